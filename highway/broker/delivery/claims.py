@@ -48,8 +48,8 @@ class Claims(NamedTuple):
         """Return the offsets that are free if some holders are gone; `key` is that of these claims."""
         free = set(self.free)
         for holder in holders:
-            settled = state.get(settled_key(node_of(holder), key)) or b"[]"
-            free |= set(self.held[holder]).difference(_offsets(json.loads(settled)))
+            settled = decode_settled(state.get(settled_key(node_of(holder), key)))
+            free |= set(self.held[holder]) - settled
         return sorted(free)
 
 
@@ -85,6 +85,11 @@ def settled_key(node: str, key: bytes) -> bytes:
 def encode_settled(offsets: Iterable[int]) -> bytes:
     """Return the value for `settled_key`."""
     return json.dumps(_ranges(sorted(offsets))).encode()
+
+
+def decode_settled(value: bytes | None) -> set[int]:
+    """Return the offsets in the value of `settled_key`, which may be missing."""
+    return set(_offsets(json.loads(value))) if value else set()
 
 
 def stored_groups(meta: KeyValues) -> set[bytes]:

@@ -11,6 +11,7 @@ ends, because they may wait for a node that is gone.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import count
@@ -23,7 +24,7 @@ from highway.broker.logs.subscription import DENIED, NOTHING
 from highway.broker.sessions.inflight import SENT_1
 from highway.storage import Record
 
-from .claims import GROUPS, Claims, encode_settled, node_of, settled_key, stored_groups
+from .claims import GROUPS, Claims, decode_settled, encode_settled, node_of, settled_key, stored_groups
 from .group_cursor import MAX_SET_ASIDE, GroupCursor
 from .groups import Group, Member
 
@@ -207,6 +208,15 @@ class SharedCursor(GroupCursor):
         gone = [holder for holder in claims.held if is_gone(node_of(holder))]
         return claims.left_by(gone, self._key, self.reader.core.storage.meta) if gone else claims.free
 
+    def redeliver(self, offset: int) -> None:
+        """Deliver a message again, at another node if this one has no member online."""
+        claims = self._claims()
+        if claims is not None and self.next_offset <= offset < claims.next:
+            insort(self._returned, offset)  # another node has claimed it, so this position is going to skip it
+        super().redeliver(offset)
+        if self.reader.members and not self.reader.is_online:
+            self.store_soon()
+
     def set_aside(self, offset: int) -> bool:
         """Give a message back, because the member that may get it is at another node, or may return there."""
         if len(self._declined) >= MAX_SET_ASIDE:
@@ -234,6 +244,14 @@ class SharedCursor(GroupCursor):
         settled = self._held.difference(self._unsettled(), self._freed)
         key = settled_key(self.reader.core.storage.node, self._key)
         return [(key, encode_settled(settled))] if settled else []
+
+    def _unsettle(self, held: list[int]) -> None:
+        """Store that messages which have come back to this node aren't settled. The next change waits for that."""
+        core = self.reader.core
+        key = settled_key(core.storage.node, self._key)
+        settled = decode_settled(core.storage.meta.get(key))
+        if not settled.isdisjoint(held):
+            core.store([(key, encode_settled(settled.difference(held)))])
 
     def leave(self) -> None:
         """Give back all claims, because the group has no members at this node any more."""
@@ -274,6 +292,7 @@ class SharedCursor(GroupCursor):
         holder = self._new_holder()
         if group.members:
             changed.held[holder] = changed.held.pop(self._holder)
+            self._unsettle(changed.held[holder])
         self._is_storing = True
         change = _Change(claims, holder, changed.held.get(holder), wanted, freed)
         done = partial(serve, group, self._stored, change)
