@@ -104,6 +104,9 @@ class ClusterPeers(Peers):
     def release(self, client_id: str, *, ends_session: bool) -> None:
         self._handover.release(client_id, ends_session=ends_session)
 
+    def has_client(self, client_id: str) -> bool:
+        return self._handover.has_client(client_id)
+
     def have_sessions(self) -> bool:
         return any(key[2:].decode() not in self._registry for key, _ in self._core.storage.meta.items(b"s/"))
 
@@ -185,7 +188,10 @@ class ClusterPeers(Peers):
         if not isinstance(found, Message):
             offset, log, source = found
             group, feed = self._registry.groups.get(source), self._registry.router.logs.feeds.get(log)
-            if group is not None and feed in group.cursors:
+            if group is None:
+                return
+            group.place_missing()  # it has no cursors if no member has been online at this node
+            if feed in group.cursors:
                 group.cursors[feed].redeliver(offset)
 
     def nodes_changed(self) -> None:

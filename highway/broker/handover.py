@@ -79,8 +79,9 @@ class Handover:
 
     def _take_in_turn(self, login: Login, check_owner: CheckOwner, done: Done) -> Steps[None]:
         refusal = None
+        rivals: list[str] = []
         try:
-            while not login.is_abandoned and not (yield from self._try_to_take(login, check_owner)):
+            while not login.is_abandoned and not (yield from self._try_to_take(login, check_owner, rivals)):
                 pass
         except ProtocolError as error:
             refusal = error
@@ -95,14 +96,15 @@ class Handover:
             del self._logins[login.client_id]
         done(refusal)
 
-    def _try_to_take(self, login: Login, check_owner: CheckOwner) -> Steps[bool]:
+    def _try_to_take(self, login: Login, check_owner: CheckOwner, rivals: list[str]) -> Steps[bool]:
+        """`rivals` are nodes that have the client although nothing stored says so; this sets them for the next attempt."""
         cluster, client_id = self._cluster, login.client_id
         if not cluster.has_lease:
             raise _no_lease()
         last_node, revision = yield partial(cluster.find_client, client_id)
         asked, keys = {""}, _keys_of(client_id)
         # Meanwhile a third node may take over the sessions of the one that is asked.
-        while nodes := {last_node, *map(cluster.node_of, keys)} - asked:
+        while nodes := {last_node, *rivals, *map(cluster.node_of, keys)} - asked:
             if login.is_abandoned:  # the client may have connected to that node since
                 return False
             if (stored := self._core.storage.meta.get(keys[0])) is not None:
@@ -112,6 +114,9 @@ class Handover:
             yield partial(cluster.take_client, node, client_id, ends_session=login.clean_start)
         self._owning.add(client_id)
         is_owned = yield partial(cluster.own_client, client_id, revision)
+        if is_owned is None:  # the store is full, and readers must still be able to connect
+            rivals[:] = yield partial(cluster.search_client, client_id)
+            is_owned = not rivals
         # Another node may have read the new key, and asked for the client, before the answer arrived here.
         is_taken = bool(is_owned) and client_id in self._owning
         self._owning.discard(client_id)
@@ -119,6 +124,10 @@ class Handover:
             self.released.pop(client_id, None)
             self._load_session(client_id)
         return is_taken
+
+    def has_client(self, client_id: str) -> bool:
+        """See `storage.interface.ClusterMember`."""
+        return client_id in self._registry or client_id in self._owning
 
     def continue_session(self, client_id: str) -> None:
         """Load the session of a node that is gone, unless its client is at another node by now."""

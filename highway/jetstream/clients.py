@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from highway.errors import StorageError
+from highway.storage.interface import ClusterMember
 
 from .bucket import Bucket, hashed
 from .errors import MissingStreamError, RefusedError
@@ -31,6 +32,9 @@ class ClientKeys:
         self._node = node
         self._bucket = Bucket(node.link, "HW_clients")
         self._requests = asyncio.Semaphore(_REQUESTS)
+        self._refused: dict[
+            str, int
+        ] = {}  # the revisions of the keys that a full store has kept this node from changing
 
     async def open(self) -> None:
         await self._bucket.create(self._node.replicas, EXPIRY_S)
@@ -51,17 +55,39 @@ class ClientKeys:
             raise
         return ("", 0) if found is None else (found.data.decode(), found.sequence)
 
-    async def own(self, client_id: str, revision: int) -> bool:
-        """Make this node that of a client; return False if the key must be read again."""
+    async def own(self, client_id: str, revision: int) -> bool | None:
+        """Make this node that of a client; return False if the key must be read again, and None if the store is full."""
         try:
             async with self._requests:
                 await self._bucket.put(hashed(client_id.encode()), self._node.node.encode(), revision)
-        except RefusedError:  # the store is full, and readers must still be able to connect
-            return True
+        except RefusedError:
+            self._refused[client_id] = revision
+            return None
         except StorageError:
             await asyncio.sleep(_RETRY_S)
             return False
+        self._refused.pop(client_id, None)
         return True
+
+    async def store_refused(self, member: ClusterMember) -> None:
+        """Change the keys that were refused, and give up the clients that another node has got meanwhile."""
+        self._refused = {one: revision for one, revision in self._refused.items() if member.has_client(one)}
+        refused = list(self._refused.items())
+        for start in range(0, len(refused), _RENEWED_AT_ONCE):
+            some = dict(refused[start : start + _RENEWED_AT_ONCE])
+            await asyncio.gather(*(self._store_refused(member, *one) for one in some.items()))
+            if some.keys() <= self._refused.keys():
+                return  # the store is still full
+
+    async def _store_refused(self, member: ClusterMember, client_id: str, refused_revision: int) -> None:
+        node, revision = await self.find(client_id)
+        if self._refused.get(client_id) != refused_revision or not member.has_client(client_id):
+            return  # it has connected again, or has left
+        if revision == refused_revision or node in ("", self._node.node):
+            await self.own(client_id, revision)
+        else:
+            del self._refused[client_id]
+            member.release(client_id, ends_session=False)
 
     async def renew(self, client_ids: Sequence[str]) -> None:
         """Keep the keys of some clients from expiring, unless they have moved."""

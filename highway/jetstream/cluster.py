@@ -1,8 +1,9 @@
 """What the nodes do together: hand over clients, choose one node for a task, and share their settings."""
 
 import asyncio
+import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -13,7 +14,7 @@ from highway.storage.interface import ClusterMember
 from .bucket import Bucket
 from .calls import Calls
 from .clients import ClientKeys
-from .errors import ConflictError, NoResponderError
+from .errors import ConflictError, MissingStreamError, NoResponderError, UnavailableError
 from .node import Node, run_all
 from .nodes import Nodes
 from .owners import Owners
@@ -53,7 +54,8 @@ class NatsCluster:
         self._awaiting_current: list[Callable[[], None]] = []
         self._wanted: dict[str, list[tuple[tuple[str, bool], Callable[[], None]]]] = {}  # clients, by their node
         self._clients = ClientKeys(node)
-        self._unstored_clients: Callable[[], Sequence[str]] = list
+        self._member: ClusterMember | None = None
+        self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
         self.claims = owners
         self.nodes = Nodes(node, self._calls, owners, fence, read_streams)
         self.handlers = self._calls.handlers
@@ -61,7 +63,8 @@ class NatsCluster:
     def serve(self, member: ClusterMember) -> None:
         self.nodes.on_gone = member.nodes_changed
         self.handlers["release"] = partial(self._release, member)
-        self._unstored_clients = member.unstored_clients
+        self.handlers["has_client"] = partial(self._has_client, member)
+        self._member = member
 
     async def open(self, *, is_new: bool) -> None:
         """Create the buckets. If the streams are new, forget the settings of earlier ones."""
@@ -108,6 +111,12 @@ class NatsCluster:
             one for one in await asyncio.gather(*calls, return_exceptions=True) if not isinstance(one, BaseException)
         ]
 
+    async def ask_each(self, name: str, argument: object) -> list[Any]:
+        """Return the results of a handler at all nodes, also this one. Raises StorageError if one doesn't answer."""
+        await self.claims.refresh()  # a node may have just joined
+        calls = [self.call(node, name, argument, ABSENT_S) for node in self.others()]
+        return await asyncio.gather(self.handlers[name](argument), *calls)
+
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
         async def ask() -> None:
             calls = [self.call(node, name, argument, ABSENT_S) for node in self.others()]
@@ -150,14 +159,32 @@ class NatsCluster:
 
         self._node.start(find())
 
-    def own_client(self, client_id: str, revision: int, done: Callable[[bool], None]) -> None:
+    def own_client(self, client_id: str, revision: int, done: Callable[[bool | None], None]) -> None:
         async def own() -> None:
             done(await self._clients.own(client_id, revision))
 
         self._node.start(own())
 
+    def search_client(self, client_id: str, done: Callable[[list[str]], None]) -> None:
+        async def search() -> None:
+            nodes = [node for node in await self.ask_all("has_client", client_id) if node]
+            if nodes:  # two nodes that want the client must not keep taking it from each other in step
+                await asyncio.sleep(random.uniform(0, _RETRY_S))  # noqa: S311  no secret
+            done(nodes)
+
+        self._node.start(search())
+
+    async def _has_client(self, member: ClusterMember, client_id: str) -> str:
+        return self._node.node if member.has_client(client_id) else ""
+
     async def renew_clients(self) -> None:
-        await self._clients.renew(self._unstored_clients())
+        if self._member is not None:
+            await self._clients.renew(self._member.unstored_clients())
+
+    async def store_refused_clients(self) -> None:
+        """Store the keys of the clients that connected while the store was full."""
+        if self._member is not None:
+            await self._clients.store_refused(self._member)
 
     def take_client(self, node: str, client_id: str, done: Callable[[], None], *, ends_session: bool) -> None:
         if node not in self._wanted:
@@ -237,12 +264,24 @@ class NatsCluster:
     # Settings.
 
     async def settings(self) -> bytes | None:
+        self._known_settings = await self._stored_settings()
+        return self._known_settings
+
+    async def check_settings(self) -> None:
+        """Raise StorageError if another node has changed the settings since this one read them."""
+        known = self._known_settings
+        with suppress(MissingStreamError):
+            if await self._stored_settings() not in (None, known):
+                raise UnavailableError("this node has not applied the new topic entries of the cluster yet")
+
+    async def _stored_settings(self) -> bytes | None:
         found = await self._bucket.get(_SETTINGS)
         return found.data if found is not None and found.data else None  # `nats kv del` stores an empty value
 
     async def change_settings(self, before: bytes | None, after: bytes) -> bool:
         found = await self._bucket.get(_SETTINGS)
         if found is not None and found.data == after:
+            self._known_settings = after
             return True
         if found is not None and found.data and found.data != before:
             return False
@@ -250,4 +289,5 @@ class NatsCluster:
             await self._bucket.put(_SETTINGS, after, 0 if found is None else found.sequence)
         except ConflictError:
             return False
+        self._known_settings = after
         return True

@@ -203,8 +203,10 @@ class JetStream(Node):
         self.has_started = True
         self.cluster.handlers["topics"] = self._own_topics
         self.cluster.handlers["indexes"] = self._adds_blocks
+        self.cluster.handlers["unstored"] = self._unstored_keys
         self.cluster.handlers["copy"] = lambda _: self.copy_state()
         self.start(self._repeat(_REFRESH_S, self.cluster.refresh))
+        self.start(self._repeat(_REFRESH_S, self.cluster.store_refused_clients))
         self.start(self._repeat(RENEW_S, self.cluster.renew_clients))
         self.start(self._repeat(_COPY_S, self._copy_and_shorten))
         self.start(self._repeat(_CHECK_S, self._check_servers))
@@ -255,6 +257,10 @@ class JetStream(Node):
             stream.follow(message)
 
     async def _refresh(self) -> None:
+        """Read what all nodes have appended. Raises StorageError, also while they may have a log that isn't known here."""
+        await run_all([self.cluster.check_settings(), self._refresh_known()])
+
+    async def _refresh_known(self) -> None:
         async def refresh(stream: EntryStream) -> None:
             try:
                 await stream.maintain()
@@ -271,6 +277,7 @@ class JetStream(Node):
             self.available()
 
     async def _fence(self, node: str) -> None:
+        await self.cluster.check_settings()  # each log needs a fence
         await run_all(stream.fence(node) for stream in self._streams.values())
 
     async def _check_servers(self) -> None:
@@ -408,13 +415,22 @@ class JetStream(Node):
 
     async def _forget_deleted(self) -> None:
         """Forget deleted keys when this node has their earlier values from all streams, or those would return."""
+        deleted = dict(self.meta.deleted)
+        if len(deleted) <= 1:
+            return
+        # An earlier value may still wait at any node, for example for space in its log.
+        last_number, _ = max(deleted.values())
+        for keys in await self.cluster.ask_each("unstored", last_number):
+            for key in keys:
+                deleted.pop(bytes.fromhex(key), None)
+        await self._refresh()
+        async with self._copying:  # a copy that has begun has earlier positions, so it needs the deletions
+            self.meta.forget(deleted)
+
+    async def _unstored_keys(self, last_number: int) -> list[str]:
+        """Return, in hexadecimal, the keys of the appends up to `last_number` that this node has not stored yet."""
         appends = (append for stream in self._streams.values() for append in stream.unstored)
-        unstored = {key for append in appends for key, _ in append.changes}
-        deleted = {key: rank for key, rank in self.meta.deleted.items() if key not in unstored}
-        if len(deleted) > 1:
-            await self._refresh()
-            async with self._copying:  # a copy that has begun has earlier positions, so it needs the deletions
-                self.meta.forget(deleted)
+        return list({key.hex() for append in appends if append.number <= last_number for key, _ in append.changes})
 
     async def copy_state(self) -> None:
         """Copy the changes of the state, and delete old ones from their stream."""

@@ -26,6 +26,7 @@ from .upgrading import earlier_nodes
 LEASES = "HW_leases"
 LEASE_S = 15.0  # the servers need up to 9 s to notice that a leader is gone and to elect another one
 _STEADY_S = 8.0  # after an outage of the servers, the other nodes have this long to renew their leases
+_TELL_S = 2.0
 _MEMBERS = b"members"
 
 _logger = logging.getLogger(__name__)
@@ -115,6 +116,7 @@ class Nodes:
 
     async def join(self) -> None:
         """Make this node known, and take over from the others at once if none of them is online."""
+        self._calls.handlers["expel"] = self._be_expelled
         await self._calls.listen(self._own)
         await self._leases.create(self._node.replicas, LEASE_S)
         await self.renew()
@@ -170,6 +172,14 @@ class Nodes:
         """Fence a node, and remove it from the members."""
         _logger.warning("taking over from another node, because %s: node=%s", why, node)
         await self._fence(node)
-        with suppress(RefusedError):  # readers must be able to move while the store is full
+        try:
             await self._change_members([node])
+        except RefusedError:
+            # Readers must be able to move while the store is full. It has no space for a fence either, so the node is
+            # told to drop its appends before the servers accept them again.
+            with suppress(StorageError):
+                await self._calls.call(node, "expel", None, _TELL_S)
         await self.refresh()
+
+    async def _be_expelled(self, _: None) -> None:
+        self._node.expelled("another node has taken over from this one")

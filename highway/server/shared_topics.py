@@ -73,16 +73,20 @@ class SharedTopics:
             )
         return shared.logs, stored
 
-    async def agree(self, settings: Settings) -> Settings:
-        """Store the entries that a reload has changed here, or return the settings with those of another node.
-
-        Raises StorageError; then call it again later.
-        """
+    async def store(self, settings: Settings) -> None:
+        """Store the entries that a reload changes here, unless another node was faster. Raises StorageError."""
         own = self._in_force if settings is self._agreed else _encode(settings)
         if own != self._in_force and await self.cluster.change_settings(self._stored, own):
             self._stored = self._in_force = own
         if own == self._in_force:
             self._agreed = settings
+
+    async def agree(self, settings: Settings) -> Settings:
+        """Store the entries that a reload has changed here, or return the settings with those of another node.
+
+        Raises StorageError; then call it again later.
+        """
+        await self.store(settings)
         stored = await self.cluster.settings()
         if stored is None or stored == self._stored:
             return settings

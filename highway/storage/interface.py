@@ -176,6 +176,9 @@ class ClusterMember(Protocol):
     def release(self, client_id: str, *, ends_session: bool) -> None:
         """Close the connection of a client that another node takes, and store nothing more for it afterwards."""
 
+    def has_client(self, client_id: str) -> bool:
+        """Return whether this node has the connection or session of a client, or is about to get it."""
+
     def nodes_changed(self) -> None:
         """Continue what this node keeps of nodes that are gone."""
 
@@ -216,8 +219,14 @@ class Cluster(Protocol):
     def find_client(self, client_id: str, done: Callable[[tuple[str, int]], None]) -> None:
         """Call `done` with the other node that had a client last or "", and a revision, like `Engine.when_current`."""
 
-    def own_client(self, client_id: str, revision: int, done: Callable[[bool], None]) -> None:
-        """Make this node that of a client. `done` gets False if another one may have done so since `revision`."""
+    def own_client(self, client_id: str, revision: int, done: Callable[[bool | None], None]) -> None:
+        """Make this node that of a client. `done` gets False if another one may have done so since `revision`.
+
+        It gets None if the store is full. Then only `search_client` finds the node of a client.
+        """
+
+    def search_client(self, client_id: str, done: Callable[[list[str]], None]) -> None:
+        """Call `done` with the other nodes that say that they have a client."""
 
     def take_client(self, node: str, client_id: str, done: Callable[[], None], *, ends_session: bool) -> None:
         """Call `done` when a node can store nothing more from a client, and this one has all that it has stored.
@@ -238,7 +247,10 @@ class Cluster(Protocol):
         """Let another node claim a task."""
 
     async def settings(self) -> bytes | None:
-        """Return the settings that all nodes share; None if there are none yet."""
+        """Return the settings that all nodes share; None if there are none yet.
+
+        Put them in force at once, also after `change_settings`: this node takes nothing over until it has read them.
+        """
 
     async def change_settings(self, before: bytes | None, after: bytes) -> bool:
         """Replace the settings; return False if another node has replaced `before` already."""

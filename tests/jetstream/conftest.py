@@ -6,6 +6,7 @@ import pytest
 
 from tests.jetstream.harness import JetStreamHarness
 from tests.jetstream.server import NatsServer
+from tests.jetstream.test_broker import Node
 
 
 @pytest.fixture
@@ -34,3 +35,12 @@ def node(server):
     node.open(["a"])
     yield node
     node.end()
+
+
+@pytest.fixture
+def pair(server):
+    """Two brokers of one cluster."""
+    nodes = Node(server), Node(server)
+    yield nodes
+    for node in nodes:
+        node.engine.end()

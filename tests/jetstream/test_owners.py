@@ -13,17 +13,9 @@ from highway.jetstream.errors import UnavailableError
 from tests.broker.test_resuming import allow_all_but
 from tests.harness import packets, packets5
 from tests.harness.broker_process import wait_until
-from tests.jetstream.test_broker import Node, join, publish, publish_numbers, take_over, work
+from tests.jetstream.test_broker import join, publish, publish_numbers, take_over, work
 
 SESSION = {"session_expiry_interval": 3600, "clean_start": False}
-
-
-@pytest.fixture
-def pair(server):
-    nodes = Node(server), Node(server)
-    yield nodes
-    for node in nodes:
-        node.engine.end()
 
 
 def run_until(nodes, condition):

@@ -21,6 +21,7 @@ def test_a_deleted_packet_id_does_not_return_at_a_node_that_reads_its_message_la
     with monkeypatch.context() as patch:
         patch.setattr(slow.log("a"), "follow", lambda _: None)
         patch.setattr(slow.log("a"), "refresh", fail)
+        patch.setattr(slow.storage.cluster, "others", list)  # a node that doesn't answer would keep the deletion, too
         if renews:
             patch.setattr(keys, "_SMALL_BYTES", -1 << 30)
         node.store("a", b"0", puts=[(b"q/id", b"1")])

@@ -1,0 +1,91 @@
+"""A reload has changed the topic entries at one node, and another one has not applied them yet."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from highway.broker.settings import TopicEntry
+from highway.config import Source
+from highway.errors import NodeExpelledError, StorageError
+from highway.server.serving import serving
+from highway.storage import LogSettings
+from tests.harness import packets
+from tests.jetstream.test_nodes import storage_of
+from tests.jetstream.test_owners import run_until
+
+
+def add_log(node):
+    """Do what the reloader does for a new topic entry, which may be that of another node."""
+    assert node.engine.complete(node.storage.cluster.change_settings(None, b"with the new log"))
+    node.storage.change_logs([LogSettings("new")])
+    entries = TopicEntry(b"new/#", "new"), *node.settings.entries
+    node.broker.reconfigure(replace(node.settings, entries=entries))
+    node.settle()
+
+
+def move_early(nodes, client_id, monkeypatch):
+    """Connect a client to the second node, which gets the new entry only after many chances to accept the client."""
+    other = nodes[1]
+    refresh = AsyncMock(wraps=other.storage.cluster.refresh)
+    monkeypatch.setattr(other.storage.cluster, "refresh", refresh)
+    monkeypatch.setattr("highway.jetstream.cluster._RETRY_S", 0)
+    client = other.unsettled(packets.connect(client_id, clean=False))
+    run_until(nodes, lambda: client.link.written or refresh.await_count > 20)
+    add_log(other)
+    return client
+
+
+def test_a_session_that_moves_gets_its_unacknowledged_message_of_a_new_log_once(pair, monkeypatch):
+    node, _ = pair
+    client = node.connect("s", clean=False).send(packets.subscribe(1, ("new/#", 2)))
+    add_log(node)
+    publisher = node.connect("p").send(packets.publish("new/1", b"0", qos=2, packet_id=1))
+    assert [message.payload for message in client.drain()] == [b"0"]
+    publisher.send(packets.publish("new/1", b"1", qos=2, packet_id=2))
+    assert [message.payload for message in move_early(pair, "s", monkeypatch).drain()] == [b"1"]
+
+
+def test_a_qos_2_message_in_a_new_log_is_stored_once_although_its_publisher_moves(pair, monkeypatch):
+    node, other = pair
+    add_log(node)
+    node.connect("p", clean=False).send(packets.publish("new/1", b"0", qos=2, packet_id=1))
+    move_early(pair, "p", monkeypatch).send(packets.publish("new/1", b"0", qos=2, packet_id=1, dup=True))
+    assert other.engine.contents("new") == {0: b"0"}
+
+
+def test_a_node_is_not_taken_over_before_its_new_log_is_fenced(pair):
+    node, other = pair
+    add_log(node)
+    with pytest.raises(StorageError, match="topic entries"):
+        other.engine.complete(other.storage._nodes.expel(node.storage.node, "it is silent"))
+    assert other.storage.cluster.others() == [node.storage.node]
+    add_log(other)
+    other.engine.complete(other.storage._nodes.expel(node.storage.node, "it is silent"))
+    node.engine.append("new", b"late")
+    with pytest.raises(NodeExpelledError):
+        node.settle()
+    other.follow()
+    assert other.engine.contents("new") == {}
+
+
+def test_a_reload_stores_its_entries_before_a_new_log_can_get_messages(server, tmp_path):
+    """Otherwise no other node would read that log if this one dies."""
+    path, steps = tmp_path / "highway.yaml", Mock()
+    source = Source(path, tmp_path / "data", listen="127.0.0.1:0", http="")
+
+    async def reload():
+        path.write_text(json.dumps({"storage": storage_of(server)}))
+        async with serving(source.load(), source, steps.failed) as (reloader, _):
+            storage = reloader.broker.core.storage
+            storage.change_logs = steps.applied = Mock(wraps=storage.change_logs)
+            storage.cluster.change_settings = steps.stored = AsyncMock(wraps=storage.cluster.change_settings)
+            path.write_text(json.dumps({"storage": storage_of(server), "topics": [{"topic": "new/#", "log": "new"}]}))
+            await reloader.reload()
+
+    asyncio.run(reload())
+    assert [name for name, _, _ in steps.mock_calls] == ["stored", "applied"]
