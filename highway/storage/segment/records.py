@@ -284,8 +284,9 @@ def _heads_before(data: bytes, topic: bytes) -> list[int] | None:
 def _stride(length: int) -> re.Pattern[bytes]:
     """Return a pattern for _STRIDE_RECORDS records of about this length. It passes them faster than a loop does."""
     lengths = sorted(range(max(0, length - 16), length + 17), key=lambda other: abs(other - length))
-    record = b"|".join(re.escape(_LENGTH.pack(other)) + b".{%d}" % other for other in lengths)
-    return re.compile(b"(?:%b){%d}" % (record, _STRIDE_RECORDS), re.DOTALL)
+    # Only one length can match, so the repetitions are possessive: preparing to go back takes a third of the time.
+    record = b"|".join(re.escape(_LENGTH.pack(other)) + b".{%d}+" % other for other in lengths)
+    return re.compile(b"(?:%b){%d}+" % (record, _STRIDE_RECORDS), re.DOTALL)
 
 
 class RecordBatch:
