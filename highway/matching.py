@@ -20,9 +20,14 @@ def has_wildcard(text: bytes) -> bool:
 
 def matches(topic_filter: bytes, topic_name: bytes) -> bool:
     """Return whether `topic_filter` matches `topic_name`. Both must be valid, and the filter not shared."""
-    if topic_filter == topic_name:
+    if topic_filter == topic_name or is_below(topic_filter, topic_name):
         return True
     return levels_cover(topic_filter.split(b"/"), topic_name.split(b"/"))
+
+
+def is_below(topic_filter: bytes, topic: bytes) -> bool:
+    """Return whether a topic begins with all that precedes the `/#` of a filter: the usual match, found without levels."""
+    return topic_filter.endswith(b"/#") and topic.startswith(topic_filter[:-1])
 
 
 def levels_cover(wide: Sequence[bytes], narrow: Sequence[bytes]) -> bool:

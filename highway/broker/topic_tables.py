@@ -17,6 +17,7 @@ Owner: the event loop. Filters must be valid: the protocol layer checks them whe
 from collections.abc import Callable
 from typing import Any, Generic, TypeAlias, TypeVar
 
+from highway.matching import is_below
 from highway.mqtt.topics import levels_cover
 
 T = TypeVar("T")
@@ -147,7 +148,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
                 if None in node:
                     hits.append(node[None])
         if names:
-            hits += [name for name in names if name == topic or _overlap(levels, name.split(b"/"))]
+            hits += [key for key in names if key == topic or is_below(key, topic) or _overlap(levels, key.split(b"/"))]
         return hits
 
 
