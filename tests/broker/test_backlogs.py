@@ -2,6 +2,7 @@
 
 import pytest
 
+from highway.broker.connections.receiving import receive
 from highway.broker.logs import feed, refilling, routing, searching
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -87,6 +88,31 @@ def test_clients_that_leave_in_the_middle_of_routing_miss_nothing(tmp_path, stop
     getattr(harness, stop)()
     for name in FILTERS:
         assert numbers(wake(harness, name).drain()) == [*range(20)]
+
+
+@pytest.mark.parametrize(("search_s", "visible"), [(routing.SLOW_RESOLVE_S / 2, 400), (routing.SLOW_RESOLVE_S * 5, 0)])
+def test_routing_keeps_up_with_the_first_messages_of_a_fleet_unless_searches_are_slow(
+    tmp_path, monkeypatch, search_s, visible
+):
+    harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))
+    live, _ = subscribe_all(harness)
+    sensors = [harness.connect(f"s{number}") for number in range(400)]
+    filters, buffer = harness.broker.router.filters, harness.broker.dispatcher.buffer
+    find = filters.find
+
+    def find_slowly(topic):
+        harness.clock.advance(search_s)
+        return find(topic)
+
+    monkeypatch.setattr(filters, "find", find_slowly)
+    buffer.begin()
+    for number, sensor in enumerate(sensors):
+        receive(sensor.client, burst([number]))
+    buffer.end()
+    harness.storage.settle()
+    assert harness.broker.logs.feeds["other"].visible == visible
+    harness.settle()
+    assert numbers(live.drain()) == [*range(400)]
 
 
 # Delayed logs.

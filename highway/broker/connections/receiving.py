@@ -271,15 +271,18 @@ def _add_checked(client: Client, session: Session, packet: PublishPacket, route:
     assert route.feed is not None
     log = route.feed.log
     durability = max(log.acknowledge_at, requests.durability)
-    answer = _ACKNOWLEDGEMENTS[packet.qos or 1]([packet.packet_id])
     if not is_added:
         if packet.qos:
-            _answer(client, answer, durability=durability)
+            _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id]), durability=durability)
         return
-    if client.ack_offsets:
+    client.router.resolve_early(route)
+    with_offset = b""
+    if client.ack_offsets and packet.qos:
+        answer = _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id])
         if not client.core.peers.may_publish:
             answer.properties.add_user_property("offset", str(log.log_end_offset))
         answer.properties.add_user_property("durability", durability.name)
+        with_offset = answer.encode(client.version)
     index = len(client.buffer.batch.payloads) - 1
     _acknowledge(
         client,
@@ -287,7 +290,7 @@ def _add_checked(client: Client, session: Session, packet: PublishPacket, route:
         [packet.packet_id.to_bytes(2, "big")] if packet.qos else [],
         {index: packet.packet_id} if packet.qos == 2 else {},
         durability=requests.durability,
-        answer=answer.encode(client.version) if client.ack_offsets and packet.qos else b"",
+        answer=with_offset,
     )
     client.know_topic(route)
 
