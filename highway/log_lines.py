@@ -38,6 +38,8 @@ FLUSH_S = 1.0
 MAX_FIELD_CHARS, MAX_VALUE_CHARS = 200, 1000
 MAX_TRACEBACK_CHARS = 20_000
 
+_PLACEHOLDER = re.compile(r"%(?:\(\w+\))?[-+#\d.*]*[a-zA-Z%]")
+
 HIDDEN = "(hidden)"
 # What follows the first group is secret. The lengths are bounded, because the text may come from a large wrong file.
 _CREDENTIALS = (
@@ -192,7 +194,7 @@ class LogHandler(logging.Handler):
             text, fields = record.getMessage(), _fields_of(record)
             with self._guard:
                 if len(self._seen) >= MAX_LINES and key not in self._seen:
-                    text, fields = f"of many clients: {str(record.msg).replace('%s', '...')}", {}
+                    text, fields = f"of many clients: {_without_values(record)}", {}
                     key = ("", record.name, text)
                 if key in self._seen:
                     self._repeated[key] += 1
@@ -265,6 +267,13 @@ class LogHandler(logging.Handler):
         data = text.encode("utf-8", "backslashreplace")
         while data:
             data = data[os.write(descriptor, data) :]
+
+
+def _without_values(record: logging.LogRecord) -> str:
+    """Return the message of a line with `...` for each of its values."""
+    if not record.args:  # then it is no template
+        return str(record.msg)
+    return _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else "...", str(record.msg))
 
 
 def _shorten(record: logging.LogRecord) -> None:

@@ -269,3 +269,17 @@ def test_long_names_and_values_are_shortened(form, tell):
 
 def test_a_noun_after_one_is_singular():
     assert [counted(number, "gap") for number in (0, 1, 2000)] == ["0 gaps", "1 gap", "2,000 gaps"]
+
+
+def test_the_summary_of_many_clients_has_no_placeholders(tell):
+    told = tell()
+    template = "log %s: offsets %d to %5d of %r, %.1f%% done, code %#04x"
+    for number in range(MAX_LINES + 2):
+        told.logger.info(template, "a", 1, 2, "b", 0.5, 3, extra=about(client=f"c{number}"))
+    for name in "ab":
+        told.logger.info("the rule for %u is 100% done", extra=about(client=name))
+    told.handler.flush_repeated(everything=True)
+    assert [line.partition("of many clients: ")[2].partition(" repeated=")[0] for line in told.lines[-2:]] == [
+        "log ...: offsets ... to ... of ..., ...% done, code ...",
+        "the rule for %u is 100% done",
+    ]
