@@ -4,16 +4,24 @@ from dataclasses import replace
 
 import pytest
 
+from highway.broker.authorisation import AclRule, Right
 from highway.broker.connections import resting_sessions
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_keeping import command, flood, sleep, wait, wake
+from tests.broker.test_paused_subscriptions import change
+from tests.harness import packets
 
 pytestmark = [
     pytest.mark.parametrize("stop", ["restart", "kill"]),
     pytest.mark.parametrize("topic_filter", ["door/lock", "$share/g/door/lock"]),
 ]
+
+NO_COMMANDS = (
+    AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"door/lock"),
+    AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#"),
+)
 
 
 @pytest.fixture(autouse=True, params=[0, 100], ids=["resting", "whole"])
@@ -64,4 +72,88 @@ def test_a_command_without_room_for_its_log_arrives_later(tmp_path, monkeypatch,
     flood(harness)
     assert "door/door/bell" not in harness.storage.logs
     getattr(harness, stop)()
+    assert wake(harness)[0] == [b"1"]
+
+
+@pytest.fixture
+def full(tmp_path, topic_filter):
+    """A broker whose entry for `door/#` has become full after the door has subscribed."""
+    harness = start(tmp_path, per_topic={"door": 1})
+    sleep(harness, topic_filter=topic_filter)
+    command(harness, b"ring", topic="door/bell")
+    return harness
+
+
+def forget_the_overflow(harness):
+    flood(harness)
+    wait(harness, 6 * 3600)
+    flood(harness)
+    harness.restart()
+    assert harness.broker.logs.holding([b"door/lock"]) == set()
+
+
+@pytest.mark.parametrize("large_fleet_later", [0, 100])
+def test_a_stop_before_all_sessions_are_routed_loses_no_command(full, monkeypatch, stop, large_fleet_later):
+    with monkeypatch.context() as patch:
+        patch.setattr("highway.broker.core.Core.for_each", lambda *_: None)
+        full.restart()
+        command(full, b"1")
+        getattr(full, stop)()
+    monkeypatch.setattr(resting_sessions, "MANY_SESSIONS", large_fleet_later)
+    getattr(full, stop)()
+    forget_the_overflow(full)
+    assert wake(full)[0] == [b"1"]
+    assert list(full.storage.meta.items(b"F/")) == []
+
+
+@pytest.mark.parametrize("connects_first", [True, False])
+def test_a_stop_before_an_online_subscriber_has_acknowledged_loses_no_command(
+    tmp_path, topic_filter, stop, connects_first
+):
+    harness = start(tmp_path, per_topic={"door": 1})
+    sleep(harness, topic_filter=topic_filter)
+    if connects_first:
+        harness.connect("door", clean=False)
+    command(harness, b"ring", topic="door/bell")
+    if not connects_first:
+        harness.restart()
+        harness.connect("door", clean=False)
+    command(harness, b"1")
+    getattr(harness, stop)()
+    forget_the_overflow(harness)
+    assert wake(harness)[0] == [b"1"]
+
+
+def test_unsubscribing_from_another_topic_loses_no_command(full, stop):
+    sleep(full, topic_filter="door/light")
+    command(full, b"1")
+    forget_the_overflow(full)
+    full.unsettled(packets.connect("door", clean=False) + packets.unsubscribe(1, "door/light"))
+    full.settle()
+    getattr(full, stop)()
+    assert wake(full)[0] == [b"1"]
+
+
+def test_a_wrong_access_rule_at_the_return_loses_no_command(full, stop):
+    command(full, b"1")
+    forget_the_overflow(full)
+    change(full, NO_COMMANDS)
+    assert wake(full)[0] == []
+    getattr(full, stop)()
+    change(full, None)
+    assert wake(full)[0] == [b"1"]
+
+
+def test_a_paused_subscription_of_an_online_client_loses_no_command(tmp_path, topic_filter, stop):
+    harness = start(tmp_path, per_topic={"door": 1})
+    sleep(harness, topic_filter=topic_filter)
+    harness.connect("door", clean=False)
+    change(harness, NO_COMMANDS)
+    command(harness, b"expires")
+    wait(harness, 6 * 3600)
+    command(harness, b"ring", topic="door/bell")
+    command(harness, b"1")
+    getattr(harness, stop)()
+    forget_the_overflow(harness)
+    change(harness, None)
     assert wake(harness)[0] == [b"1"]

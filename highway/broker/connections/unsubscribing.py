@@ -68,4 +68,5 @@ def drop_unneeded(reader: SessionReader) -> Puts:
     if len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
         return []  # finding the logs that they need takes long, and an unneeded position costs little
     needed = reader.session.router.logs.holding(reader.topic_filters)
+    needed |= reader.logs_with_deleted(reader.topic_filters)
     return [reader.drop(feed) for feed in list(reader.cursors) if feed not in needed]

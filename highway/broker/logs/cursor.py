@@ -85,6 +85,10 @@ class Reader(ABC):
         """Return whether it is certain that no subscription began in the past, as a replay does."""
         return False
 
+    def first_position_puts(self, _feed: Feed, _topic_filter: bytes) -> Puts:
+        """Return the changes without which a crash would forget that the subscriptions to a filter read a log."""
+        return []
+
     def reaches(self, _feed: Feed) -> bool:
         """Return whether the reader reads a log that matches its filters."""
         return True

@@ -220,6 +220,7 @@ class SessionReader(Reader):
             feeds.update(feed for feed in self.cursors if feed.log.name in since)
             # A log without an offset was created while the subscription was paused.
             return {feed: since.get(feed.log.name, feed.origin) for feed in feeds}
+        feeds |= self.logs_with_deleted([subscription.topic_filter])
         return {feed: max(self.cursors[feed].next_offset, since.get(feed.log.name, 0)) for feed in feeds}
 
     def continue_at(self, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
@@ -363,6 +364,30 @@ class SessionReader(Reader):
             subscription.since.setdefault(feed.log.name, feed.origin)
         paused = self.session.subscription_puts([subscription.name for subscription in self.paused])
         return [(self.key(feed), encode_offsets(feed.origin)), *paused]
+
+    def first_position_puts(self, feed: Feed, topic_filter: bytes) -> Puts:
+        session, log = self.session, feed.log.name
+        paused = [one for one in self.paused if one.topic_filter == topic_filter and log not in one.since]
+        for subscription in paused:
+            subscription.since[log] = feed.origin
+        if not session.persistent:
+            return []
+        puts = session.subscription_puts([subscription.name for subscription in paused])
+        if session.core.storage.meta.get(self.key(feed)) is None:
+            puts += session.progress_puts()
+        return puts
+
+    def logs_with_deleted(self, topic_filters: Collection[bytes]) -> set[Feed]:
+        """Return the logs in which kept messages or a gap may wait. `Logs.holding` forgets a former log before that."""
+        in_flight = self.session.inflight.lowest_offsets()
+        found = set()
+        for feed, cursor in self.cursors.items():
+            if not any(not feed.topic_name or matches(name, feed.topic_name) for name in topic_filters):
+                continue
+            paused_at = [subscription.since.get(feed.log.name, NO_LIMIT) for subscription in self.paused]
+            if min(cursor.next_offset, in_flight.get(cursor, NO_LIMIT), *paused_at) < feed.log.log_start_offset:
+                found.add(feed)
+        return found
 
     def drop(self, feed: Feed) -> tuple[bytes, None]:
         """Remove the position in a log that no subscription needs any more; return the change that deletes it."""

@@ -19,6 +19,7 @@
                                              length u16, topic, then like r/; no payload if it deletes the retained
                                              message
     e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs`
+    F/<log> NUL <topic>                      a topic beyond `max_logs` whose subscribers may lack a position in this log
     i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`; P/ in older versions
     a/<log>                                  u64: the offset at which the log of a single topic began
     k/<log> NUL <offset u64>                 a message that sessions wait for, beyond retention: see `logs.kept`
@@ -183,6 +184,7 @@ _NAMES = {
     b"t/": "time of earlier runs",
     b"e/": "topic entries of the last run",
     b"f/": "note of older topics in log {}",
+    b"F/": "note that log {} stores topic {}",
     b"h/": "history of {} in log {}",
     b"a/": "first offset of log {}",
     b"G/": "generation of the logs",
