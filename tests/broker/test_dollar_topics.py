@@ -59,3 +59,43 @@ def test_a_qos_2_message_on_a_dollar_topic_is_delivered_once_across_a_crash(harn
     again = harness.connect("p", clean=False).send(packets.publish("$x/y", b"once", qos=2, packet_id=7, dup=True))
     assert again.take()[-1] == (0x50, b"\0\7")
     assert watcher.messages() == []
+
+
+def subscribe_slowly(harness, topic_filter, next_filter):
+    """Return a publisher, and a subscriber whose second SUBACK waits for the disk."""
+    door = harness.connect("door")
+    office = harness.connect("office", clean=False).send(packets.subscribe(1, (topic_filter, 2)))
+    office.take()
+    door.feed(packets.publish("unwritten", b"1"))
+    office.feed(packets.subscribe(2, (next_filter, 2)))
+    assert office.take() == []
+    return door, office
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize(
+    "filters", [("$x/y", "$x/y"), ("$x/y", "other"), ("other", "$x/y"), ("$share/g/$x/y", "other")], ids=" then ".join
+)
+def test_messages_that_come_while_a_suback_waits_follow_it(harness, filters, qos):
+    """3.1.1 [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4]"""
+    door, office = subscribe_slowly(harness, *filters)
+    for number in (1, 2):
+        door.feed(packets.publish("$x/y", b"%d" % number, qos=qos, packet_id=number))
+    harness.settle()
+    suback, *others = office.take()
+    assert suback == (0x90, b"\0\2\2")
+    assert [packets.parse_publish(*packet).payload for packet in others] == [b"1", b"2"]
+
+
+def test_only_a_write_buffer_of_messages_waits_for_a_suback(tmp_path):
+    harness = BrokerHarness(tmp_path, write_buffer_bytes=2000)
+    door, office = subscribe_slowly(harness, "$x/y", "other")
+    door.send(packets.publish("$x/y", bytes(1000)) * 5)
+    assert (len(office.messages()), harness.broker.core.counters.dropped_slow) == (2, 3)
+
+
+def test_a_message_that_waited_for_a_suback_comes_on_the_next_connection(harness):
+    door, office = subscribe_slowly(harness, "$x/y", "other")
+    door.feed(packets.publish("$x/y", b"1", qos=1, packet_id=1))
+    office.drop()
+    assert harness.connect("office", clean=False).payloads() == [b"1"]

@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from highway.broker.authorisation import Right
 from highway.broker.core import Core
 from highway.broker.logs.feed import Feed
-from highway.broker.sessions.notices import NOTICE_TOPICS
 from highway.broker.sessions.reader import ORDINARY, SessionReader
 from highway.broker.sessions.session import Session
 from highway.mqtt import SubscribePacket, Subscription as Request
@@ -54,8 +53,6 @@ def may_have_retained(core: Core, topic_filter: bytes, feeds: Iterable[Feed]) ->
     """Return False if a filter matches no retained message, nor one that its logs have accepted but don't show yet."""
     if core.peers.may_publish or core.retained.may_match(topic_filter):
         return True
-    if topic_filter[:1] == b"$" and not topic_filter.startswith(NOTICE_TOPICS):
-        return True  # one may come while the SUBACK waits, and no log would keep it for the session
     for feed in feeds:
         for batch in feed.invisible:
             if batch.retained_changes:

@@ -51,7 +51,8 @@ class Outbox:
         while self._held and self._held[0].is_ready:
             first = self._held.pop(0)
             self.held_bytes -= len(first.data)
-            self._write(first.data, first.count, first.payload_bytes)
+            if first.data:  # otherwise it has only held back the later ones
+                self._write(first.data, first.count, first.payload_bytes)
 
     def _write(self, data: bytes, count: int, payload_bytes: int) -> None:
         self._link.write(data)

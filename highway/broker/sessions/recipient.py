@@ -53,6 +53,7 @@ class Recipient(Observed, ABC):
     _outbox: Outbox | None = None
     _waits_for_outbox: bool = False
     _corked: int = 0  # number of CONNACKs and SUBACKs that must be sent before anything else
+    _cork: Held | None = None  # holds back the messages without a log until then
 
     # Rights.
     _user: str | None = None  # the name of the connected client for access rules
@@ -164,6 +165,17 @@ class Recipient(Observed, ABC):
         if self.link is None or self._outbox is None or self._corked:
             return True
         return self.link.congested or self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
+
+    def admit_unlogged(self) -> bool:
+        """Return whether a message that no log holds may be sent. It follows a CONNACK or SUBACK that still waits.
+
+        A SUBSCRIBE must not interrupt the flow of messages: 3.1.1 [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4].
+        """
+        if self.link is None or self._outbox is None or self.link.congested:
+            return False
+        if self._corked and self._cork is None:
+            self._cork = self._outbox.hold(b"", 0, 0)
+        return self._outbox.held_bytes < self.core.settings.write_buffer_bytes
 
     def has_written_all(self) -> bool:
         """Return whether no packet waits for the disk; if one does, the session is woken after it."""
