@@ -15,6 +15,7 @@ from highway.broker.delivery.lag import groups_of, lag_in, session_lag
 from highway.broker.logs.cursor import Cursor, cursors_among
 from highway.broker.logs.feed import Feed, gaps_between, messages_between
 from highway.broker.logs.kept import Kept
+from highway.broker.logs.lossless import own_exception
 from highway.broker.logs.searching import has_lost_nothing
 from highway.broker.logs.starting import find_starts
 from highway.broker.logs.subscription import Subscription
@@ -309,9 +310,8 @@ def reset_session(
                 kept = _first_kept(session.router.kept, feed, filters, start)
                 starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
                 reader.place(feed, starts[feed])
-                # At the end it can lack nothing, and all sessions that share a filter would be told of a gap.
-                if starts[feed] < feed.visible:
-                    broker.core.store(session.router.lossless.exclude(feed, reader.topic_filters, feed.visible))
+                if starts[feed] < feed.visible:  # nothing was kept for it there
+                    broker.core.store(session.router.lossless.exclude(feed, [own_exception(client_id)], feed.visible))
         reader.start_over()
         session.note(logging.INFO, "session moved to %r by an operator", text)
         if session.persistent:

@@ -293,3 +293,46 @@ def test_a_reset_to_the_end_gives_no_notice_to_others_with_the_same_filter(harne
     getattr(harness, stop)()
     assert wake(harness) == ([b"1"], False)
     assert wake(harness, "spare") == ([], False)
+
+
+@pytest.mark.parametrize("stop", ["restart", "kill"])
+def test_a_reset_to_the_past_gives_a_notice_only_to_that_session(harness, stop):
+    sleep(harness, "early", "door/#")
+    command(harness, b"1")
+    sleep(harness, "spare")
+    command(harness, b"on", topic="lamp")
+    sleep(harness, "spare", "lamp")
+    flood(harness)
+    administration.reset_session(harness.broker, "spare", "earliest", lambda _: None)
+    harness.advance(1)
+    getattr(harness, stop)()
+    assert wake(harness, "early") == ([b"1"], False)
+    assert wake(harness, "spare") == ([b"1"], True)
+
+
+@pytest.mark.parametrize("stop", ["restart", "kill"])
+@pytest.mark.parametrize(("qos", "expected"), [(1, ([b"1"], False)), (0, ([], True))])
+def test_after_a_restart_a_group_is_told_only_of_a_loss(harness, stop, qos, expected):
+    sleep(harness, topic_filter="$share/g/door/#")
+    command(harness, b"1", qos=qos)
+    flood(harness)
+    getattr(harness, stop)()
+    assert wake(harness) == expected
+
+
+def test_a_group_that_begins_in_the_deleted_past_is_told(harness):
+    command(harness, b"1")
+    flood(harness)
+    harness.restart()
+    door = harness.connect("door").send(packets.subscribe(1, ("$gap/#", 1), ("$share/g/$replay/0/door/#", 1)))
+    assert [message.topic for message in door.drain()] == ["$gap/other"]
+
+
+def test_a_group_is_told_of_an_unacknowledged_command_without_a_copy_after_a_crash(harness, monkeypatch):
+    monkeypatch.setattr(keeping, "MAX_KEPT_BYTES", 0)
+    sleep(harness, topic_filter="$share/g/door/#")
+    command(harness, b"1")
+    assert harness.connect("door", clean=False).payloads() == [b"1"]
+    flood(harness)
+    harness.kill()
+    assert wake(harness) == ([], True)

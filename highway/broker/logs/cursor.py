@@ -80,9 +80,8 @@ class Reader(ABC):
     def leave_log(self, feed: Feed) -> Puts:
         """Remove the position in a log that is about to be removed; return the changes to store."""
 
-    @property
-    def has_only_waited(self) -> bool:
-        """Return whether it is certain that no subscription began in the past, as a replay does."""
+    def has_only_waited(self, _feed: Feed, _start: int) -> bool:
+        """Return whether the reader is certainly older than the messages from an offset on, unlike a replay."""
         return False
 
     def first_position_puts(self, _feed: Feed, _topic_filter: bytes) -> Puts:

@@ -1,4 +1,4 @@
-"""The deleted offsets of each log in which ordinary subscriptions lost nothing, because all that they waited for was kept.
+"""The deleted offsets of each log in which waiting readers lost nothing, because all that they waited for was kept.
 
 Backlogs show this too, but only until a restart. Without it, a whole fleet would then be told of a gap. It is stored
 under `K/<log>`, as JSON. Less knowledge is always safe: a reader is told of a gap in which it had no message.
@@ -15,6 +15,11 @@ from .feed import Feed
 
 PREFIX = b"K/"
 MAX_FILTER_BYTES = 32 * 1024  # of the exceptions of one log
+
+
+def own_exception(client_id: str) -> bytes:
+    """Return a name that stands for one session among the filters. No filter has a NUL."""
+    return b"\0" + client_id.encode()
 
 
 @dataclass(slots=True)

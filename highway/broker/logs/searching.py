@@ -10,6 +10,7 @@ from .backlog import Backlog
 from .cursor import Cursor, Found, Reader
 from .feed import Feed, Listed
 from .loader import Searched
+from .lossless import own_exception
 from .routing import Router
 
 # A reader with more filters reads the whole log, because asking all its backlogs or the index takes too long.
@@ -133,7 +134,8 @@ def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bo
     tails = tails_of(cursor.reader, cursor.feed, start, router)
     if tails is None:
         reader = cursor.reader
-        return reader.has_only_waited and router.lossless.covers(cursor.feed, reader.filters, start, end)
+        names = [*reader.filters, own_exception(reader.served.name)]
+        return reader.has_only_waited(cursor.feed, start) and router.lossless.covers(cursor.feed, names, start, end)
     waiting = {offset for offset, _, _ in merged(tails, end)}
     return not waiting or waiting.issubset(router.kept.offsets(cursor.feed, cursor.reader.filters, start))
 

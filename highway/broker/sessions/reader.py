@@ -164,8 +164,7 @@ class SessionReader(Reader):
             self._filters = frozenset([s.topic_filter for s in self.subscriptions.values() if not s.is_paused])
         return self._filters
 
-    @property
-    def has_only_waited(self) -> bool:
+    def has_only_waited(self, _feed: Feed, _start: int) -> bool:
         return self.source == ORDINARY and not any(one.history_ms for one in self.subscriptions.values())
 
     def filters_of(self, topic_name: bytes) -> Collection[bytes]:
