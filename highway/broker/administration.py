@@ -11,7 +11,7 @@ from typing import Any
 
 from highway.broker.delivery.group_cursor import GroupCursor
 from highway.broker.delivery.groups import Group, Member
-from highway.broker.delivery.lag import groups_of, lag_in, session_lag
+from highway.broker.delivery.lag import Lag, groups_of, lag_in, session_lag
 from highway.broker.logs.cursor import Cursor, cursors_among
 from highway.broker.logs.feed import Feed, gaps_between, messages_between
 from highway.broker.logs.kept import Kept
@@ -108,8 +108,8 @@ def lag_of(session: Session) -> int:
     return session_lag(session).messages
 
 
-def session_summary(session: Session) -> dict[str, Any]:
-    """Return the state of one session, without its subscriptions and positions."""
+def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
+    """Return the state of one session, without its subscriptions and positions; `lag` if that is known already."""
     stand_in = session.stand_in
     if isinstance(stand_in, StandIn):  # a list of all sessions must not load them
         protocol, is_persistent, subscriptions = stand_in.last_version, True, len(stand_in.topic_filters)
@@ -119,7 +119,7 @@ def session_summary(session: Session) -> dict[str, Any]:
         inflight, oldest = len(session.inflight), next(iter(session.inflight), None)
         full_since_ms = session.inflight.full_since_ms
     catching_up = session.link is not None and any(not cursor.live for cursor in session.subscriptions.cursors())
-    lag = session_lag(session)
+    lag = lag or session_lag(session)
     since_ms = session.core.storage.time.wall_ms(session.since_ms)
     return {
         "client": session.client_id,

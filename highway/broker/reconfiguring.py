@@ -22,7 +22,6 @@ from .delivery.groups import Group
 from .logs.cursor import Cursor, cursors_among
 from .logs.feed import Feed, is_unused
 from .logs.routing import Router
-from .logs.topic_logs import Logs
 from .sessions.reader import SessionReader
 from .sessions.resting import StandIn
 
@@ -42,19 +41,25 @@ def change_entries(sessions: Registry) -> None:
             stand_in = session.stand_in
             readers += [stand_in] if isinstance(stand_in, StandIn) else session.subscriptions.readers.values()
     topic_filters = {name for reader in readers for name in reader.topic_filters}
-    before = {name: _whole_logs(logs, name) for name in topic_filters}
+    before = {name: logs.shared_holding(name) for name in topic_filters}
     logs.change(core.settings.entries)
     router.clear()
-    after = {name: _whole_logs(logs, name) for name in topic_filters}
+    after = {name: logs.shared_holding(name) for name in topic_filters}
+    unused = {feed for feed in logs.feeds.values() if feed.all_cursors is None and is_unused(feed)}
     puts: Puts = []
     for reader in readers:
-        names = reader.topic_filters
-        new = {feed for name in names for feed in after[name] if not reader.has_position(feed)}
+        earlier: set[Feed] = set()
+        new: set[Feed] = set()
+        for name in reader.topic_filters:
+            earlier |= before[name]
+            new |= after[name]
+        # A resting session needs no position in an unused log.
+        settled = unused.union(reader.feeds) if isinstance(reader, StandIn) else set(reader.cursors)
+        new -= settled
         if not reader.is_online:
-            earlier = {feed for name in names for feed in before[name] if not reader.has_position(feed)}
             new -= earlier  # it will read them from their start
-            for feed in earlier:
-                if reader.reaches(feed) and not is_unused(feed):
+            for feed in earlier - settled - unused:
+                if reader.reaches(feed):
                     puts += reader.place_at_origin(feed)
         for feed in new:
             if isinstance(reader, Group | StandIn):
@@ -62,11 +67,6 @@ def change_entries(sessions: Registry) -> None:
             elif reader.reaches(feed):
                 puts += sessions[reader.session.client_id].place_at_end(reader, feed)
     core.store(puts)
-
-
-def _whole_logs(logs: Logs, topic_filter: bytes) -> set[Feed]:
-    """Return the logs that may hold messages of topics which match a filter, without logs of single topics."""
-    return {feed for feed in logs.holding([topic_filter]) if feed.all_cursors is None}
 
 
 def remove_empty_logs(sessions: Registry, *, at_once: bool = False) -> None:

@@ -58,7 +58,8 @@ def groups_of(session: Session) -> set[Group]:
 
 def lag_in(reader: Reader, feed: Feed) -> Lag:
     """Return the lag of a reader in one log."""
-    offset, end = max(reader.position_in(feed), feed.log.log_start_offset), feed.visible
+    position = reader.position_in(feed)
+    offset, end = max(position, feed.log.log_start_offset), feed.visible
     if isinstance(reader, SessionReader):
         router, end = reader.session.router, min(end, reader.end_in(feed))
     elif isinstance(reader, StandIn):
@@ -67,7 +68,9 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
         assert isinstance(reader, Group)
         router = reader.router
     lag = _in_log(reader, feed, offset, end, router)
-    kept = [one for one in router.kept.offsets(feed, reader.filters, reader.position_in(feed)) if one < offset]
+    if position == offset and not isinstance(reader, Group):
+        return lag  # kept messages count only below the start of the log
+    kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
     is_certain = all(_is_certain(reader, router.kept.record(feed, one)) for one in kept)
@@ -76,11 +79,15 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
 
 def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -> Lag:
     stored = messages_between(feed.log, offset, end)
+    if not stored:
+        return Lag(0, is_upper_bound=False, first_offset=offset)
     is_paused = isinstance(reader, SessionReader) and bool(reader.paused)
     may_lack_backlogs = is_paused or (router.filters.missing is not None and isinstance(reader, StandIn))
-    tails = tails_of(reader, feed, offset, router) if stored and not may_lack_backlogs else None
+    tails = None if may_lack_backlogs else tails_of(reader, feed, offset, router)
     if tails is None:
-        return Lag(stored, stored > 0, offset)
+        return Lag(stored, is_upper_bound=True, first_offset=offset)
+    if not tails:
+        return Lag(0, is_upper_bound=False, first_offset=offset)
     count = sum(len(backlog.entries) - index for backlog, index in tails)
     first_offset = min((backlog.entries[index][0] for backlog, index in tails), default=offset)
     if count > MAX_EXAMINED:

@@ -43,6 +43,7 @@ from highway.storage import Durability, KeyValues, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .feed import Counts, Deliver, Feed
+from .shapes import Shapes
 
 logger = logging.getLogger("highway.broker")
 
@@ -141,6 +142,7 @@ class Logs:
         self._delays: dict[str, int] = {}  # ms, by name of the entry's log
         self._configure(self._last_entries())
         self._former = FormerLogs(core.storage.meta, self.feeds)
+        self._forget_holding()
         # New topic logs start at this offset, which is above the end of all removed logs.
         self._floor = int.from_bytes(core.storage.meta.get(_FLOOR) or b"", "big")
 
@@ -190,6 +192,7 @@ class Logs:
             limit = limits.get(entry.log, entry.max_logs)
             if limit < entry.max_logs and limit <= len(self._topic_logs[entry.log]):
                 puts += self._give_room(number, entry.topic_filter)
+        self._forget_holding()
         rows = [(entry.topic_filter.decode(), entry.log, 0, entry.per_topic, entry.max_logs) for entry in entries]
         self.note_change()
         value = json.dumps(rows).encode()
@@ -326,8 +329,33 @@ class Logs:
 
     def holding(self, topic_filters: Iterable[bytes]) -> set[Feed]:
         """Return all logs that may hold messages of topics which match any of the filters, former logs included."""
-        filters = list(topic_filters)
-        return self.feeds_of(filters).union(former.feed for name in filters for former in self._former.of(name))
+        found: set[Feed] = set()
+        for topic_filter in topic_filters:
+            fixed = self._shapes.result_for(topic_filter)
+            found |= self._search_holding(topic_filter) if fixed is None else fixed
+        return found
+
+    def shared_holding(self, topic_filter: bytes) -> frozenset[Feed]:
+        """Like `holding`, without the logs of single topics."""
+        fixed = self._shapes.result_for(topic_filter)
+        if fixed is not None:
+            return fixed
+        return frozenset(feed for feed in self._search_holding(topic_filter) if feed.all_cursors is None)
+
+    def _search_holding(self, topic_filter: bytes) -> set[Feed]:
+        return {*self._feeds_of(topic_filter), *(former.feed for former in self._former.of(topic_filter))}
+
+    def _fixed_holding(self, topic_filter: bytes) -> frozenset[Feed] | None:
+        """Return the logs of a filter; None if logs of single topics may be among them, which come and go."""
+        if any(self.entries[number].per_topic for number in self._matching(topic_filter)):
+            return None
+        found = self._search_holding(topic_filter)
+        return frozenset(found) if all(feed.all_cursors is None for feed in found) else None
+
+    def _forget_holding(self) -> None:
+        """Call this after each change of the entries or of the former logs."""
+        known = [entry.topic_filter for entry in self.entries] + [former.topic_filter for former in self._former]
+        self._shapes: Shapes[frozenset[Feed] | None] = Shapes(known, self._fixed_holding)
 
     def _open(self, log: Log) -> Feed:
         head, slash, topic_name = log.name.partition("/")
@@ -388,6 +416,7 @@ class Logs:
             if entry.per_topic and entry.log in entry_logs and self._topic_logs[entry.log].is_full:
                 puts += self._give_room(number, entry.topic_filter)
         puts += self._former.forget_deleted(gone)
+        self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
         for name, _, topic_name in names:
             del self.feeds[f"{name}/{topic_name}"]

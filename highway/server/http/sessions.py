@@ -1,12 +1,13 @@
 """Sessions: list them, show one, move its positions, disconnect its client, or end it."""
 
 import heapq
+import json
 from functools import partial
-from operator import itemgetter
 
 from aiohttp import web
 
 from highway.broker import administration
+from highway.broker.delivery.lag import session_lag
 from highway.broker.sessions.session import Session
 from highway.callbacks import result_of, time_at
 
@@ -32,13 +33,16 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
     limit = parse_number(request.query.get("limit", str(len(sessions))), "limit")
     search = request.query.get("search", "").casefold()
     found = [
-        (administration.lag_of(session), session)
+        (session_lag(session), session)
         async for session in in_turns(sessions)
         if not search or search in _names_of(session).casefold()
     ]
-    furthest_behind = heapq.nlargest(limit, found, key=itemgetter(0))
-    summaries = [administration.session_summary(session) async for _, session in in_turns(furthest_behind)]
-    return web.json_response(summaries)
+    furthest_behind = heapq.nlargest(limit, found, key=lambda row: row[0].messages)
+    # Encoding a whole fleet at once would hold up live messages.
+    rows = [
+        json.dumps(administration.session_summary(session, lag)) async for lag, session in in_turns(furthest_behind)
+    ]
+    return web.json_response(text=f"[{', '.join(rows)}]")
 
 
 @operation("get", "/api/v1/sessions/{client}", json_of("Session"))

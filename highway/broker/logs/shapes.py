@@ -1,0 +1,36 @@
+"""Remember one result for all topic filters that differ only in levels which no topic entry names.
+
+`fleet/1/cmd` and `fleet/2/cmd` match the same entries, unless one of these has the level `1` or `2`. A reload and a
+list of sessions need the logs of every filter of a fleet, and a search takes several times as long as this look-up.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+# Clients choose the filters, so the memory is bounded.
+MAX_SHAPES = 4096
+MAX_LEVELS = 32
+
+
+class Shapes(Generic[T]):
+    """The results of `compute`, which may depend only on how its filter overlaps the `known` ones."""
+
+    def __init__(self, known: Iterable[bytes], compute: Callable[[bytes], T]) -> None:
+        self._levels = {level: level for topic_filter in (*known, b"+/#") for level in topic_filter.split(b"/")}
+        self._compute = compute
+        self._results: dict[tuple[object, ...], T] = {}
+
+    def result_for(self, topic_filter: bytes) -> T:
+        # A wildcard doesn't match a first level that begins with `$`.
+        shape = (topic_filter[:1] == b"$", *map(self._levels.get, topic_filter.split(b"/")))
+        try:
+            return self._results[shape]
+        except KeyError:
+            if len(self._results) >= MAX_SHAPES:
+                self._results.clear()
+        result = self._compute(topic_filter)
+        if len(shape) <= MAX_LEVELS:
+            self._results[shape] = result
+        return result
