@@ -20,7 +20,7 @@ from highway.broker.message import Message
 from highway.broker.peers import Peers
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.inflight import decode_entry
-from highway.storage import Cluster, Engine
+from highway.storage import Cluster, Engine, Log
 
 logger = logging.getLogger("highway.broker")
 
@@ -89,6 +89,9 @@ class ClusterPeers(Peers):
         for key in keys:
             claims.change(key, shared.pop(key, None), lambda _: None)
         return shared
+
+    def end_before_change(self, log: Log) -> int:
+        return self._cluster.agreed_ends.get(log.name, 0)
 
     def check_safe(self) -> None:
         if self._cluster.unsafe is not None:

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+from highway.storage import Log
+
 from .authentication import Login
 from .generations import Generations
 from .scheduling import Steps
@@ -33,6 +35,10 @@ class Peers:
     def have_sessions(self) -> bool:
         """Return whether there are stored sessions that this broker doesn't have. This reads all keys."""
         return False
+
+    def end_before_change(self, log: Log) -> int:
+        """Return where a log ended before any node used the topic entries that come into force here now."""
+        return log.log_end_offset
 
     def check_safe(self) -> None:
         """Raise StorageError if a publisher can't have the durability SAFE."""

@@ -46,6 +46,8 @@ def change_entries(sessions: Registry) -> None:
     router.clear()
     after = {name: logs.shared_holding(name) for name in topic_filters}
     unused = {feed for feed in logs.feeds.values() if feed.all_cursors is None and is_unused(feed)}
+    if core.peers.may_publish:
+        unused.clear()  # other nodes may still use the earlier entries
     puts: Puts = []
     for reader in readers:
         earlier: set[Feed] = set()
@@ -62,10 +64,11 @@ def change_entries(sessions: Registry) -> None:
                 if reader.reaches(feed):
                     puts += reader.place_at_origin(feed)
         for feed in new:
+            end = min(feed.accepted, core.peers.end_before_change(feed.log))
             if isinstance(reader, Group | StandIn):
-                puts += reader.place_at_end(feed)
+                puts += reader.place_at_end(feed, end)
             elif reader.reaches(feed):
-                puts += sessions[reader.session.client_id].place_at_end(reader, feed)
+                puts += sessions[reader.session.client_id].place_at_end(reader, feed, end)
     core.store(puts)
 
 

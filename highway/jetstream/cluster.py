@@ -3,7 +3,7 @@
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -56,6 +56,7 @@ class NatsCluster:
         self._clients = ClientKeys(node)
         self._member: ClusterMember | None = None
         self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
+        self.agreed_ends: Mapping[str, int] = {}
         self.claims = owners
         self.nodes = Nodes(node, self._calls, owners, fence, read_streams)
         self.handlers = self._calls.handlers

@@ -192,6 +192,7 @@ class JetStream(Node):
             await stream.maintain()
         await self._check_servers()  # now the servers with replicas are known
         self.check()
+        await self._check_settings()
         await self._nodes.join()
         read_groups(self.meta, self._owners)
         with suppress(DiskFullError, RefusedError):  # readers are served, and the operator can trim a log
@@ -258,7 +259,12 @@ class JetStream(Node):
 
     async def _refresh(self) -> None:
         """Read what all nodes have appended. Raises StorageError, also while they may have a log that isn't known here."""
-        await run_all([self.cluster.check_settings(), self._refresh_known()])
+        await run_all([self._check_settings(), self._refresh_known()])
+
+    async def _check_settings(self) -> None:
+        ends = {name: log.high_watermark for name, log in self.logs.items()}
+        await self.cluster.check_settings()
+        self.cluster.agreed_ends = ends
 
     async def _refresh_known(self) -> None:
         async def refresh(stream: EntryStream) -> None:
@@ -277,7 +283,7 @@ class JetStream(Node):
             self.available()
 
     async def _fence(self, node: str) -> None:
-        await self.cluster.check_settings()  # each log needs a fence
+        await self._check_settings()  # each log needs a fence
         await run_all(stream.fence(node) for stream in self._streams.values())
 
     async def _check_servers(self) -> None:

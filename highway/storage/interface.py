@@ -190,6 +190,7 @@ class Cluster(Protocol):
     """One node among those that share an engine. The coroutines raise StorageError."""
 
     handlers: dict[str, Callable[[Any], Awaitable[Any]]]  # by name; they answer `call`
+    agreed_ends: Mapping[str, int]  # of the logs, from before this node last found the settings unchanged
 
     def serve(self, member: ClusterMember) -> None:
         """Begin to hand over clients, and to take over from other nodes."""

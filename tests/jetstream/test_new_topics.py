@@ -28,6 +28,12 @@ def add_log(node):
     node.settle()
 
 
+def remove_log(node):
+    assert node.engine.complete(node.storage.cluster.change_settings(b"with the new log", b"without it"))
+    node.broker.reconfigure(node.settings)
+    node.settle()
+
+
 def move_early(nodes, client_id, monkeypatch):
     """Connect a client to the second node, which gets the new entry only after many chances to accept the client."""
     other = nodes[1]
@@ -89,3 +95,40 @@ def test_a_reload_stores_its_entries_before_a_new_log_can_get_messages(server, t
 
     asyncio.run(reload())
     assert [name for name, _, _ in steps.mock_calls] == ["stored", "applied"]
+
+
+@pytest.mark.parametrize("topic_filter", ["new/#", "$share/workers/new/#"])
+@pytest.mark.parametrize("is_online", [True, False])
+def test_a_subscriber_misses_nothing_when_its_topic_moves_to_a_log_that_exists(pair, topic_filter, is_online):
+    node, other = pair
+    publisher = node.connect("p")
+    for one in pair:
+        add_log(one)
+    client = other.connect("s", clean=False).send(packets.subscribe(1, (topic_filter, 1)))
+    if not is_online:
+        client.drop()
+    remove_log(node)
+    publisher.send(packets.publish("new/1", b"0", qos=1, packet_id=1))
+    other.engine.complete(other.storage.logs["all"].refresh())
+    other.settle()
+    remove_log(other)
+    if not is_online:
+        client = other.connect("s", clean=False)
+    assert client.payloads() == [b"0"]
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+def test_a_subscriber_gets_what_another_node_still_stores_in_the_former_log(pair, is_online):
+    node, other = pair
+    client = node.connect("s", clean=False).send(packets.subscribe(1, ("new/#", 1)))
+    publisher = other.connect("p")
+    if not is_online:
+        client.drop()
+    for one in pair:
+        add_log(one)
+    remove_log(node)
+    publisher.send(packets.publish("new/1", b"0", qos=1, packet_id=1))
+    node.follow()
+    if not is_online:
+        client = node.connect("s", clean=False)
+    assert client.payloads() == [b"0"]

@@ -70,9 +70,9 @@ class StandIn(Reader):
         assert stored is not None
         return decode_offsets(stored)[0]
 
-    def place_at_end(self, feed: Feed) -> Puts:
+    def place_at_end(self, feed: Feed, end: int) -> Puts:
         """Like `Session.place_at_end`. The caller stores the changes at once."""
-        return [] if is_unused(feed) else self._add_position(feed, feed.accepted)
+        return [] if is_unused(feed) else self._add_position(feed, end)
 
     def place_at_origin(self, feed: Feed) -> Puts:
         return self._add_position(feed, feed.origin)
