@@ -89,6 +89,9 @@ def test_a_node_with_a_refused_qos_2_message_gives_it_up_although_no_fence_can_b
 def test_a_refused_put_does_not_outlive_its_deletion(pair, refused):
     """Otherwise the next QoS 2 message with that id would be acknowledged as a repetition, and not stored."""
     node, other = pair
+    # The second node has asked it for a copy at its start. Of two nodes that copy at once, one gives up.
+    node.engine.complete(node.storage._copying.acquire())
+    other.engine.complete(other.storage.copy_state())
     refused.append("hw.append.log-all")
     node.engine.append("all", b"0", puts=[(b"q/id", b"1")])
     for key in (b"q/id", b"later", b"last"):
@@ -97,8 +100,10 @@ def test_a_refused_put_does_not_outlive_its_deletion(pair, refused):
     other.follow()
     copying = other.engine.loop.create_task(other.storage._copy_and_shorten())
     run_until(pair, copying.done)
+    copying.result()
     assert b"later" not in dict(other.storage.meta.values()), "other deletions don't pile up meanwhile"
     refused.clear()
+    node.storage._copying.release()
     node.settle()
     other.follow()
     assert other.engine.contents("all") == {0: b"0"}
