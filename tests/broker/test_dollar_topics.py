@@ -99,3 +99,13 @@ def test_a_message_that_waited_for_a_suback_comes_on_the_next_connection(harness
     door.feed(packets.publish("$x/y", b"1", qos=1, packet_id=1))
     office.drop()
     assert harness.connect("office", clean=False).payloads() == [b"1"]
+
+
+def test_only_a_write_buffer_of_replies_waits_behind_such_a_message(tmp_path):
+    harness = BrokerHarness(tmp_path, write_buffer_bytes=2000)
+    harness.connect("p").send(packets.publish("large", bytes(1000)))
+    door, office = subscribe_slowly(harness, "$x/y", "other")
+    door.feed(packets.publish("$x/y", b"1"))
+    office.send(b"".join(packets.subscribe(number, ("$fetch/0/large", 0)) for number in range(3, 8)))
+    codes = [body[-1] for first_byte, body in office.take() if first_byte == 0x90]
+    assert codes == [2, 0, 0, 0x80, 0x80, 0x80]

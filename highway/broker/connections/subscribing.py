@@ -484,7 +484,7 @@ class SubscribeOperation:
         replies = []
         for index, qos, message in self._replies:
             # A request of 20 bytes may have a reply of a megabyte.
-            if client.link.congested:
+            if client.link.congested or session.is_outbox_full():
                 self._refuse(index, ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED))
             else:
                 self._codes[index] = qos

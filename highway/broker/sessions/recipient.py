@@ -166,6 +166,10 @@ class Recipient(Observed, ABC):
             return True
         return self.link.congested or self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
 
+    def is_outbox_full(self) -> bool:
+        """Return whether a write buffer of packets is held back. The link doesn't know of these."""
+        return self._outbox is not None and self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
+
     def admit_unlogged(self) -> bool:
         """Return whether a message that no log holds may be sent. It follows a CONNACK or SUBACK that still waits.
 
@@ -175,7 +179,7 @@ class Recipient(Observed, ABC):
             return False
         if self._corked and self._cork is None:
             self._cork = self._outbox.hold(b"", 0, 0)
-        return self._outbox.held_bytes < self.core.settings.write_buffer_bytes
+        return not self.is_outbox_full()
 
     def has_written_all(self) -> bool:
         """Return whether no packet waits for the disk; if one does, the session is woken after it."""
