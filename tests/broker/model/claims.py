@@ -16,6 +16,7 @@ class Published:
     offset: int = -1
     is_acknowledged: bool = False
     is_lost: bool = False  # in a crash, as the durability of its log allows
+    meets_move: bool = False  # its log may have to wait for a former log, while other logs go on
     precedes: float = math.inf  # messages from this number on came at least a millisecond after it was visible
 
     def __str__(self):

@@ -15,6 +15,15 @@ ENTRIES = (
 )
 PER_TOPIC = {"own": 2}  # the third topic finds the entry full
 SHORT_LIVED, RETENTION_S = ("own", "settings"), 60
+# Entries that an operator may put before the others, and remove again, as (filter, log).
+MOVES = (
+    ("fleet/0/cmd", "settings"),
+    ("fleet/1/#", "other"),
+    ("fleet/+/set", "commands"),
+    ("own/0", "jobs"),
+    ("jobs/+", "settings"),
+    ("all", "readings"),
+)
 
 COMMANDS = ("fleet/0/cmd", "fleet/1/cmd", "fleet/2/cmd")
 JOBS = ("jobs/new", "jobs/pay")

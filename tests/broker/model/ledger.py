@@ -48,6 +48,12 @@ class Ledger:
             if names:
                 claim.levels.add(min(claim.message.qos, max(matching[name].qos for name in names)))
 
+    def note_former_logs(self):
+        """Mark the messages that follow a move, by a change of entries or by `max_logs`."""
+        for message in self.published:
+            feed = self.harness.broker.logs.feeds.get(message.log)
+            message.meets_move |= feed is not None and any(end <= message.offset for end, _ in feed.read_first)
+
     def time_passes(self):
         count = len(self.published)
         for message in self.published:

@@ -9,6 +9,7 @@ from functools import partial
 from logging.handlers import BufferingHandler
 
 from highway.broker.authorisation import AclRule, Right
+from highway.broker.settings import TopicEntry
 from tests.broker.model import fleet
 from tests.broker.model.claims import Published
 from tests.broker.model.ledger import Ledger
@@ -94,10 +95,22 @@ class Simulation:
     def _stop(self, stop_and_start):
         self.ledger.stopping()
         stop_and_start()
+        self.ledger.note_former_logs()
         for subscriber in self.ledger.online():
             subscriber.observe()
             subscriber.detach()
         self._connect_publisher()
+
+    def move(self, step, *moves):
+        """Replace the entries that come before the usual ones, by the step `reload`, `restart` or `crash`."""
+        settings = self.harness.settings
+        first = [TopicEntry(topic_filter.encode(), log) for topic_filter, log in moves]
+        self.harness.settings = replace(settings, entries=(*first, *settings.entries[-len(fleet.ENTRIES) :]))
+        getattr(self, step)()
+
+    def reload(self):
+        self.harness.broker.reconfigure(self.harness.settings)
+        self.ledger.note_former_logs()
 
     def deny(self, *denials):
         """Replace the access rules."""
@@ -141,6 +154,7 @@ class Simulation:
         self._publisher.feed(data)
         for message in messages:
             message.log, message.offset = self.harness.places[b"%d" % message.number]
+        self.ledger.note_former_logs()
         self.ledger.note("", f"published {messages[0]}" + f" to {messages[-1].number}" * (len(messages) > 1))
 
     def publish_during_reads(self, topics):
@@ -154,10 +168,12 @@ class Simulation:
         if subscriber is None:
             return
         again = dict(subscriber.subscriptions) if subscribes_again else {}
-        requests = b"".join(self._request(subscriber, *item) for item in again.items())
+        requests = b"".join(self._request(subscriber, *item, number) for number, item in enumerate(again.items(), 1))
         assert self._open(subscriber, window, max_alias, requests), f"session lost: {name}"
-        for item in again.items():
-            self._check_suback(subscriber, *item)
+        # By packet id, because a SUBACK that needs no sync may overtake one that does.
+        subacks = sorted(self._answer_to(subscriber) for _ in again)
+        for item, suback in zip(again.items(), subacks, strict=True):
+            self._check_suback(subscriber, *item, suback)
 
     def begin(self, name, version):
         """End the session of a client, if it has one, and connect it with a new one."""
@@ -232,18 +248,18 @@ class Simulation:
             self.harness.during_reads.clear()
             subscription = Subscription(qos, option)
             subscriber.peer.feed(self._request(subscriber, topic_filter, subscription))
-            self._check_suback(subscriber, topic_filter, subscription)
+            self._check_suback(subscriber, topic_filter, subscription, self._answer_to(subscriber))
             self.harness.during_reads.extend(postponed)
 
-    def _request(self, subscriber, topic_filter, subscription):
+    def _request(self, subscriber, topic_filter, subscription, packet_id=1):
         """Return a SUBSCRIBE, and expect what follows from it."""
         if not subscriber.is_denied(subscription.right, topic_filter):
             self.ledger.subscribed(subscriber, topic_filter, subscription)
         properties = {"user_property": OPTIONS[subscription.option]} if subscription.option else {}
-        return subscriber.codec.subscribe(1, (topic_filter, subscription.qos), **properties)
+        return subscriber.codec.subscribe(packet_id, (topic_filter, subscription.qos), **properties)
 
-    def _check_suback(self, subscriber, topic_filter, subscription):
-        code = self._answer_to(subscriber)[1][-1]
+    def _check_suback(self, subscriber, topic_filter, subscription, suback):
+        code = suback[1][-1]
         expected = 0x80 if subscriber.is_denied(subscription.right, topic_filter) else subscription.qos
         assert min(code, 0x80) == expected, f"wrong SUBACK: {subscriber.name} got {code:#x} for {topic_filter}"
 

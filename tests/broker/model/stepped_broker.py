@@ -60,6 +60,8 @@ class SteppedBroker(BrokerHarness):
         for name, value in bounds.items():
             if value is not None:
                 self._patches.setattr(f"{BOUNDS[name][0]}.{name}", value)
+        # Operators see only the last gaps, and moves and crashes make more of them between two looks of the ledger.
+        self._patches.setattr("highway.broker.sessions.history.MAX_MISSED", 1000)
         self._watch_storage()
         super().__init__(
             Path(tempfile.mkdtemp(prefix="highway-model-")),
@@ -182,7 +184,7 @@ class SteppedBroker(BrokerHarness):
 
     def run_until(self, condition):
         """Take no more steps than `condition` needs."""
-        for _ in range(MAX_ROUNDS):
+        for _ in range(MAX_ROUNDS + 2 * len(self.places)):  # with short turns, a search takes some for each frame
             for step in (self.commit, self.turn, self.run_jobs, self.finish_jobs):
                 if condition():
                     return

@@ -190,7 +190,7 @@ class Subscriber:
         newest = self.newest.get(message.topic, -1)
         assert newest < message.number, f"order of a topic: {self.name} got {message} after message {newest}"
         self.newest[message.topic] = message.number
-        if claim.keeps_order:
+        if claim.keeps_order and not message.meets_move:
             newest = max(number for topic, number in self.newest.items() if self._are_read_together(claim, topic))
             assert newest < message.precedes, f"order of publishing: {self.name} got {message} after message {newest}"
 

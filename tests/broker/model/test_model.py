@@ -187,6 +187,20 @@ class Delivery(RuleBasedStateMachine):
         self.do("trim", topic)
         self.go_on(progress)
 
+    @rule(
+        step=one_of("reload", "reload", "restart", "crash"),
+        moves=st.lists(one_of(*fleet.MOVES), unique=True, max_size=3),
+        qos=QOS,
+        progress=PROGRESS,
+    )
+    def move_topics(self, step, moves, qos, progress):
+        topics = [topic for topic in fleet.TOPICS if any(fleet.matches(name, topic) for name, _ in moves)] or ["all"]
+        self.do("publish", topics, qos)
+        self.go_on(progress)
+        self.do("move", step, *moves)
+        self.do("publish", topics, qos)
+        self.go_on(progress)
+
     @rule(stop=STOPS, progress=PROGRESS)
     def stop(self, stop, progress):
         self.do(stop)
