@@ -82,6 +82,8 @@ class GroupCursor(Cursor):
         return True
 
     def reconsider(self) -> None:
+        if self._aside:
+            self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
         self._returned, self._aside = sorted(self.without_member), []
 
     def redeliver(self, offset: int) -> None:

@@ -197,3 +197,20 @@ def test_returned_messages_do_not_make_a_group_repeat_one_that_is_stored_as_in_f
         ("restart",),
         ("balance",),
     )
+
+
+def test_a_group_repeats_nothing_after_a_message_that_was_set_aside():
+    repeat(
+        {},
+        ("move", "reload", ("jobs/+", "settings")),
+        ("deny", ("subscribe", "jobs/pay", "trainee")),
+        ("begin", "clerk", 5),
+        ("subscribe", "clerk", "$share/team/jobs/#", 1),
+        ("drop", "clerk"),
+        ("begin", "trainee", 5),
+        ("subscribe", "trainee", "$share/team/jobs/#", 0),
+        ("publish", ["jobs/pay", "jobs/new"]),
+        ("settle",),
+        ("restart",),
+        ("balance",),
+    )
