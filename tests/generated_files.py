@@ -8,7 +8,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any
 
-from highway.config.schema import LimitsSection, json_schema, topics_json_schema
+from highway.config.schema import LimitsSection, LogKeys, json_schema, topics_json_schema
 from highway.metrics import METRICS
 
 ROOT = Path(__file__).parents[1]
@@ -62,7 +62,7 @@ def reference() -> str:
         for title, section in _sections(name, key, schema["$defs"]):
             properties, note = section["properties"], ""
             if title == "topics":
-                properties = {key: properties[key] for key in ("topic", "log")}
+                properties = {key: value for key, value in properties.items() if key not in LogKeys.model_fields}
                 note = " An entry can also have every key of [defaults](#defaults)."
             parts += [f"\n## {title}\n\n{section['description']}{note}\n", _table(properties, schema["$defs"])]
     return "\n".join(parts) + "\n"

@@ -466,6 +466,12 @@ def test_the_shipped_files_are_valid_and_equal_to_the_defaults():
     )
 
 
+def test_the_reference_has_every_key():
+    page = (ROOT / "docs" / "configuration.md").read_text("utf-8")
+    keys = {key for section in json_schema()["$defs"].values() for key in section["properties"]}
+    assert [key for key in keys if f"| `{key}` |" not in page] == []
+
+
 def test_generated_files_are_up_to_date():
     for path, text in generated().items():
         assert path.read_text("utf-8") == text, f"{path} is outdated; run: make generated"
