@@ -5,7 +5,7 @@ configuration file (null: built-in), and the settings that delete messages:
 
     {"file": "/etc/highway/highway.yaml", "max_bytes": null, "logs": {"other": [86400000, 268435456, "delete"]}}
 
-`time_fields` has the `time_field` of each log, for commands that read the directory.
+`time_fields` has the `time_field` of each log, for commands that read the directory, and for logs whose entry is gone.
 
 Earlier releases wrote only last-good.yaml, which has the settings but not the name of their file. A backup of
 such a directory has a LAST_RUN with their `outline`.
@@ -66,7 +66,7 @@ def record_run(settings: Settings, source: Source) -> None:
         "file": None if path is None else str(path.absolute()),
         "max_bytes": settings.storage.max_bytes,
         "logs": {log.name: Kept(log.retention_ms, log.retention_bytes, log.cleanup) for log in settings.logs},
-        "time_fields": settings.broker.time_fields,
+        "time_fields": time_fields_after(time_fields_of(settings.data_dir), settings),
     }
     write_if_changed(settings.data_dir / LAST_RUN, json.dumps(content).encode())
 
@@ -104,10 +104,17 @@ def read_last_run(data_dir: Path) -> LastRun | None:
 
 
 def time_fields_of(data_dir: Path) -> dict[str, str]:
-    """Return the `time_field` of the topic entries that a data directory last ran with, by log."""
+    """Return the `time_field` that each log of a data directory last ran with."""
     with suppress(*_UNREADABLE):
         return dict(json.loads(read_text(data_dir / LAST_RUN, _MAX_BYTES))["time_fields"])
     return {}
+
+
+def time_fields_after(earlier: dict[str, str], settings: Settings) -> dict[str, str]:
+    """Return the `time_field` of each log. A log whose entry is gone still has its readings, so it keeps its field."""
+    configured = {log.name for log in settings.logs}
+    without_entry = {log: field for log, field in earlier.items() if log not in configured}
+    return without_entry | settings.broker.time_fields
 
 
 def _kept_by(entry: dict[str, Any]) -> Kept:

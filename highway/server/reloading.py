@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from highway.broker import Broker
 from highway.callbacks import result_of
 from highway.config import Settings
-from highway.config.last_run import LAST_GOOD, record_run, write_if_changed
+from highway.config.last_run import LAST_GOOD, record_run, time_fields_after, write_if_changed
 from highway.config.loading import Source
 from highway.config.plan import Plan, exposed_listeners, in_force, make_plan
 from highway.config.rendering import to_yaml
@@ -189,7 +189,7 @@ class Reloader:
             authenticator.adopt(sessions.clients.values())
             if authenticator.passwords is not None and old.passwords is not None:
                 authenticator.passwords.continue_from(old.passwords)
-        self.broker.reconfigure(replace(settings.broker, checks_names=authenticator.checks_names))
+        self._reconfigure_broker(settings)
         if authenticator.plugins is not None:
             authenticator.plugins.forget_logins()
         has_plugins = authenticator.plugins is not None or old.plugins is not None  # they are asked again
@@ -206,6 +206,11 @@ class Reloader:
         await self.bridges.configure(settings.file.bridges, settings.file.sinks)
         if authenticator is not old:
             await asyncio.to_thread(old.close)
+
+    def _reconfigure_broker(self, settings: Settings) -> None:
+        time_fields = time_fields_after(self.broker.core.settings.time_fields, settings)
+        checks_names = self.authenticator.checks_names
+        self.broker.reconfigure(replace(settings.broker, checks_names=checks_names, time_fields=time_fields))
 
     def _warn_of_removed_backlogs(self, settings: Settings) -> None:
         """Positions belong to a name, so a renamed bridge doesn't send the backlog of its old one."""
@@ -232,7 +237,7 @@ class Reloader:
             return
         removed = {log.name for log in before.logs} - {log.name for log in self.settings.logs}
         core.storage.change_logs(self.settings.logs, removed)
-        self.broker.reconfigure(replace(self.settings.broker, checks_names=self.authenticator.checks_names))
+        self._reconfigure_broker(self.settings)
         logger.info("reload: the topic entries of another node are in force")
 
     def _log_changes(self, plan: Plan) -> None:

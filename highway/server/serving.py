@@ -12,7 +12,7 @@ from highway.bridge.claiming import ClaimedBridges
 from highway.broker import Broker
 from highway.clock import SystemClock
 from highway.config import Settings, Source
-from highway.config.last_run import record_run
+from highway.config.last_run import record_run, time_fields_after, time_fields_of
 from highway.config.plan import unnamed_logs_warning
 from highway.config.topic_entries import OTHER_LOG
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
@@ -101,7 +101,11 @@ async def serving(
 
     storage.on_fault = storage_failed
     on_open()
-    broker_settings = replace(settings.broker, checks_names=authenticator.checks_names)
+    broker_settings = replace(
+        settings.broker,
+        checks_names=authenticator.checks_names,
+        time_fields=time_fields_after(time_fields_of(settings.data_dir), settings),
+    )
     broker = Broker(broker_settings, storage, loop, clock, authenticator, generation, begins_generation=True)
     bridges = _bridges_for(storage)(broker, name, is_isolated=source.is_isolated)
     connections = Connections(broker, loop)

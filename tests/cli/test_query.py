@@ -95,6 +95,30 @@ def test_a_late_reading_belongs_to_the_hour_in_which_it_was_taken(broker, topic,
     assert [point["value"] for point in get(broker, "history", time_field=time_field, **period).json()] == speeds
 
 
+def test_readings_keep_their_times_when_their_log_loses_its_entry(tmp_path):
+    def times():
+        (point,) = get(broker, "history", topic="meter/1").json()
+        ((queried,),) = rows(broker, "select epoch_ms(time) from readings")
+        exported = json.loads(run(broker, "export", "jsonl", "meter").out)
+        return {point["time"], queried, exported["time_ms"]}
+
+    def reload(**entry):
+        broker.write_config({"topics": [{"topic": "meter/#", **entry}]})
+        assert run(broker, "reload").code == 0
+
+    with BrokerProcess(tmp_path, topics=TOPICS) as broker:
+        reading = json.dumps({"ts": BEGIN_MS, "speed": 7})
+        assert highway("pub", "-p", str(broker.port), "-q", "1", "-t", "meter/1", "-m", reading).code == 0
+        reload(log="renamed", time_field="ts")
+        assert times() == {BEGIN_MS}
+        broker.kill()
+        broker.start()
+        assert times() == {BEGIN_MS}
+        reload(log="meter")  # an entry without the key turns it off
+        ((commit_ms,),) = rows(broker, "select epoch_ms(commit_time) from readings")
+        assert times() == {commit_ms}
+
+
 @pytest.mark.parametrize(
     ("aggregate", "values"), [("min", [1, 11, 21]), ("max", [3, 18, 23]), ("last", [3, 18, 23]), ("count", [2, 3, 2])]
 )
