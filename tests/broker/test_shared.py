@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.authorisation import AclRule, Right
+from highway.broker.sessions.stored import encode_offsets
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
@@ -362,3 +363,17 @@ def test_messages_that_return_to_a_group_after_a_crash_hide_no_others(tmp_path: 
     harness.kill()
     got = take(member(harness, leaves)) + take(harness.connect(stays, clean=False))
     assert set(got) == set(range(20))
+
+
+def test_a_returned_message_above_the_stored_position_hides_no_others(tmp_path):
+    """Version 0.1.0 stored the lowest unacknowledged offset, also if later ones were stored as in flight."""
+    harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))
+    leaving, _ = member(harness, "leaves", clean=False), member(harness, "stays", clean=False)
+    publish(harness, 0, 20)
+    leaving.drop()
+    harness.advance(3.0)
+    ((key, _),) = harness.storage.meta.items(b"g/")
+    harness.broker.core.store([(key, encode_offsets(0))], Durability.SAFE)
+    harness.settle()
+    harness.kill()
+    assert take(member(harness, "leaves")) == [*range(20)]

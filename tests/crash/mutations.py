@@ -378,7 +378,7 @@ DELIVERY_MUTANTS = (
         "highway/broker/delivery/group_cursor.py",
         "if offset < self.next_offset:",
         "self._offset = max(self._offset, offset + 1)\n        if offset < self.next_offset:",
-        (MODEL,),
+        ("tests/broker/test_shared.py::test_a_returned_message_above_the_stored_position_hides_no_others",),
     ),
     Mutant(
         "rebuilt postings skip the frames that were appended meanwhile",
