@@ -32,9 +32,8 @@ class ClientKeys:
         self._node = node
         self._bucket = Bucket(node.link, "HW_clients")
         self._requests = asyncio.Semaphore(_REQUESTS)
-        self._refused: dict[
-            str, int
-        ] = {}  # the revisions of the keys that a full store has kept this node from changing
+        # The revisions of the keys that a full store has kept this node from changing.
+        self._refused: dict[str, int] = {}
 
     async def open(self) -> None:
         await self._bucket.create(self._node.replicas, EXPIRY_S)
