@@ -285,3 +285,19 @@ def test_the_history_of_one_sensor_among_many_has_each_reading_once(tmp_path):
         points = get(process, "history", topic="road/77", until="90078").json()
     hours = [offset // 1000 for offset in range(77, 90_078, 1500)]
     assert points == [{"time": BEGIN_MS + hour * HOUR_MS, "value": hour} for hour in hours]
+
+
+def test_offsets_left_unused_by_a_crash_and_then_by_a_move_are_no_damage(tmp_path):
+    with BrokerProcess(tmp_path, topics=TOPICS) as broker:
+        assert highway("pub", "-p", str(broker.port), "-q", "1", "-t", "road/A1", "-m", "1").code == 0
+        broker.kill()
+    small = StorageSettings(journal_file_bytes=4 << 20, reserve_bytes=1 << 20)
+    storage = StorageHarness(DISK, small, ManualClock(BEGIN_MS), broker.data)
+    storage.open([LogSettings("road")])
+    log = storage.log("road")
+    log.skip_to(log.log_end_offset + 10)
+    storage.store("road", b"2")
+    assert [gap.reason for gap in log.gaps] == ["unclean-stop", "skipped"]
+    storage.close()
+    assert rows(broker, "select value from readings") == [(1,), (2,)]
+    assert run(broker, "export", "csv", "road").code == 0

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 
 from highway.errors import StorageError
-from highway.storage.gaps import find_gap
+from highway.storage.gaps import skip_gaps
 from highway.storage.log.reader import Lost, find_time, load_at, load_before
 from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.segment.records import Record, RecordBatch
@@ -50,8 +50,7 @@ def iterate_batches(
             segments = [new or segment for new, segment in zip(renewed, segments, strict=True)]
             continue
         for lost in loaded.lost:
-            gap = find_gap(log.state.gaps, max(lost.from_offset, offset))
-            if gap is None or gap.to_offset < lost.to_offset:
+            if skip_gaps(log.state.gaps, max(lost.from_offset, offset)) < lost.to_offset:
                 on_lost(lost)
         if loaded.batch is None:
             break
