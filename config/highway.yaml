@@ -113,8 +113,8 @@ limits:
   # Largest CONNECT packet. The default is enough for a long password (JWT) and a will of some kilobytes. Together,
   # clients that are not logged in may use 64 MiB; then the oldest is disconnected.
   max_connect_packet: 64KiB
-  # CONNECTs from one IP address. Further ones wait, at most for `connect_timeout`. A CONNECT takes 0.3 ms, so one
-  # address can use a third of a core.
+  # CONNECTs from one IP address. Further ones wait, at most for `connect_timeout`. The default keeps the CONNECTs of
+  # one address from taking the whole core.
   connect_rate_per_address: 60000/m
   # CONNECTs with one client id, because two devices with the same id disconnect each other again and again. Further
   # ones wait, at most for `connect_timeout`.

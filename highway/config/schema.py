@@ -271,8 +271,8 @@ class LimitsSection(Section):
     """Largest CONNECT packet. The default is enough for a long password (JWT) and a will of some kilobytes. Together,
     clients that are not logged in may use 64 MiB; then the oldest is disconnected."""
     connect_rate_per_address: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.connect_rate_per_address
-    """CONNECTs from one IP address. Further ones wait, at most for `connect_timeout`. A CONNECT takes 0.3 ms, so one
-    address can use a third of a core."""
+    """CONNECTs from one IP address. Further ones wait, at most for `connect_timeout`. The default keeps the
+    CONNECTs of one address from taking the whole core."""
     reconnect_rate: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.reconnect_rate
     """CONNECTs with one client id, because two devices with the same id disconnect each other again and again. Further
     ones wait, at most for `connect_timeout`."""
