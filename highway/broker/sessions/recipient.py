@@ -173,7 +173,7 @@ class Recipient(Observed, ABC):
     def admit_unlogged(self) -> bool:
         """Return whether a message that no log holds may be sent. It follows a CONNACK or SUBACK that still waits.
 
-        A SUBSCRIBE must not interrupt the flow of messages: 3.1.1 [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4].
+        A SUBSCRIBE must not interrupt the flow of messages: 5.0 [MQTT-3.8.4-4].
         """
         if self.link is None or self._outbox is None or self.link.congested:
             return False
