@@ -1,4 +1,4 @@
-"""Clients still move between nodes while the servers refuse to store who has them."""
+"""Clients still move between nodes while the NATS store is too full to record the node of each client."""
 
 from __future__ import annotations
 
