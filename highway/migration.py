@@ -19,8 +19,6 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
-from highway.broker.cluster import parts_for
-from highway.broker.generations import GENERATIONS_KEY
 from highway.broker.sessions.stored import describe
 from highway.callbacks import batch_at, result_of
 from highway.clock import SystemClock
@@ -41,6 +39,9 @@ from highway.storage.disk.layout import Layout, lock_directory
 from highway.storage.log.commit_time import RUNS_KEY
 from highway.storage.segment.format import FRAME_RECORDS
 from highway.storage.segment.records import MAX_DELTA_MS, encode_record
+
+from .broker.cluster.node import parts_for
+from .broker.extensions.generations import GENERATIONS_KEY
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping

@@ -26,12 +26,14 @@ MAX_FUNCTION_LINES = 70
 
 # A layer may import layers of lower rank and itself, but no others of the same rank.
 RANKS = {
-    "cli": 9,
-    "embedding": 8,
-    "importing": 8,
-    "migration": 8,
-    "server": 7,
-    "bridge": 6,
+    "cli": 10,
+    "embedding": 9,
+    "importing": 9,
+    "migration": 9,
+    "server": 8,
+    "bridge": 7,
+    "sinks": 7,
+    "forwarding": 6,
     "config": 5,
     "exporting": 4,
     "broker": 3,

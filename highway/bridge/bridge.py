@@ -10,11 +10,12 @@ import time
 from collections.abc import Callable
 
 from highway.broker import Broker
-from highway.broker.bridging import VERSION
+from highway.broker.extensions.bridging import VERSION
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
 from highway.errors import HighwayError
+from highway.forwarding.forwarder import TICK_S, Forwarder, StoppedError
 from highway.log_lines import about
 from highway.mqtt import (
     MAX_PACKET_BYTES,
@@ -32,7 +33,6 @@ from highway.mqtt import (
 )
 
 from .connection import Connection, ConnectionFailedError
-from .forwarder import TICK_S, Forwarder, StoppedError
 from .handshake import Handshake, Peer
 from .inbound import Inbound, client_prefix
 from .messages import Encoder, Identities

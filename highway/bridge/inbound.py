@@ -1,7 +1,7 @@
 """Publish messages of the other broker here, and acknowledge them once they are synced.
 
 The other broker keeps a session for the bridge, so it resends what was not acknowledged. Another Highway also sends the
-origin of each message, see `highway.broker.bridging`. Within a generation, the sequences of a topic never repeat,
+origin of each message, see `highway.broker.extensions.bridging`. Within a generation, the sequences of a topic never repeat,
 so each message is stored once.
 
 Owner: the event loop.
@@ -15,14 +15,24 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from highway.broker import Broker
-from highway.broker.authentication import Identity
-from highway.broker.bridging import NO_TRAIL, ORIGIN, RESTORING, VERSION, Trail, identity, number_in, split_trail
+from highway.broker.access.authentication import Identity
 from highway.broker.connections.receiving import receive
+from highway.broker.extensions.bridging import (
+    NO_TRAIL,
+    ORIGIN,
+    RESTORING,
+    VERSION,
+    Trail,
+    identity,
+    number_in,
+    split_trail,
+)
 from highway.broker.logs.feed import Feed
 from highway.broker.message import mark_publisher
 from highway.broker.publishing.requests import NO_REQUESTS
 from highway.config.bridges import BridgeSection, rule_for
 from highway.errors import ProtocolError
+from highway.forwarding.forwarder import Counters
 from highway.log_lines import about
 from highway.mqtt import (
     V5,
@@ -41,7 +51,6 @@ from highway.mqtt.reason_codes import PacketType
 from highway.storage import SKIPPED, UNCLEAN_STOP
 
 from .connection import Connection, words
-from .forwarder import Counters
 from .handshake import Peer
 
 logger = logging.getLogger("highway.bridge")

@@ -1,4 +1,4 @@
-"""Turn stored messages into packets for the other broker. `highway.broker.bridging` describes what is added."""
+"""Turn stored messages into packets for the other broker. `highway.broker.extensions.bridging` describes what is added."""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -7,21 +7,21 @@ from functools import lru_cache
 from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
-from highway.broker.bridging import FLAG_COPIED_TRAIL, NO_TRAIL, RESTORING, Trail, identity, split_trail
 from highway.broker.core import Core
-from highway.broker.generations import Generations
+from highway.broker.extensions.bridging import FLAG_COPIED_TRAIL, NO_TRAIL, RESTORING, Trail, identity, split_trail
+from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
+from highway.broker.extensions.generations import Generations
 from highway.broker.message import remaining, split_publisher
-from highway.broker.publishing.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
+from highway.forwarding.readers import RangeReader, Reader
+from highway.forwarding.sources import LogSource
 from highway.mqtt import FIXED_HEADERS, V5, encode_publish, property_block, publish_first_byte
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.mqtt.wire import encode_binary
 from highway.storage import FLAG_RETAIN, Record
 
 from .handshake import Peer
-from .readers import RangeReader, Reader
-from .sources import LogSource
 
 MAX_ROUTES = 65_536  # topics whose rule is remembered
 

@@ -3,7 +3,7 @@
 The log is the queue: nothing is copied, and a new connection continues at the stored positions. Messages of one log are
 sent in order, up to `max_inflight` of all logs at a time.
 
-Another Highway gets small messages in bundles, see `highway.broker.publishing.bundle`. That takes a fraction of the
+Another Highway gets small messages in bundles, see `highway.broker.extensions.bundle`. That takes a fraction of the
 bytes and of the time.
 
 Owner: the event loop.
@@ -15,22 +15,22 @@ from collections.abc import Sequence
 from functools import cache
 from typing import NamedTuple
 
-from highway.broker.bridging import RESTORING
-from highway.broker.publishing.bundle import MAX_BUNDLE_BYTES
+from highway.broker.access.token_bucket import TokenBucket
+from highway.broker.extensions.bridging import RESTORING
+from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
 from highway.broker.publishing.requests import WINDOW
-from highway.broker.token_bucket import TokenBucket
 from highway.config.bridges import BridgeSection
+from highway.forwarding.forwarder import Counters
+from highway.forwarding.policy import MQTT_ACCEPTED, MQTT_FAILURES, Action, Failure, action_after
+from highway.forwarding.positions import Positions
+from highway.forwarding.readers import NO_END, Reader
+from highway.forwarding.sources import LogSource
 from highway.mqtt import PubackPacket, ReasonCode
 from highway.storage import FLAG_RETAIN, Engine, Record
 
 from .connection import Connection, words
-from .forwarder import Counters
 from .handshake import Peer
 from .messages import Encoder, Identities, Outgoing, Producer, Route
-from .policy import MQTT_ACCEPTED, MQTT_FAILURES, Action, Failure, action_after
-from .positions import Positions
-from .readers import NO_END, Reader
-from .sources import LogSource
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond

@@ -9,6 +9,8 @@ from collections import deque
 from itertools import cycle
 
 from highway.config.bridges import BridgeSection
+from highway.forwarding.policy import Backoff
+from highway.forwarding.positions import Positions
 from highway.mqtt import (
     V5,
     Properties,
@@ -26,8 +28,6 @@ from highway.storage import SKIPPED, UNCLEAN_STOP
 from .connection import Connection, words
 from .handshake import Peer
 from .outbound import MAX_PACKET_ID
-from .policy import Backoff
-from .positions import Positions
 
 logger = logging.getLogger("highway.bridge")
 

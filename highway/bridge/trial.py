@@ -12,12 +12,12 @@ and the message never is. The connections without pings let it pass a link that 
 import asyncio
 import time
 
+from highway.forwarding.policy import MQTT_FAILURES, Failure
+from highway.forwarding.readers import Reader
 from highway.mqtt import PINGREQ
 
 from .connection import Connection, ConnectionFailedError
 from .outbound import Flight, Outbound
-from .policy import MQTT_FAILURES, Failure
-from .readers import Reader
 
 MAX_STRIKES = 6  # connections in a row
 MAX_PING_BYTES = 1024 * 1024  # a link that carries this much counts as healthy

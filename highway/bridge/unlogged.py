@@ -8,15 +8,14 @@ from itertools import count, takewhile
 from struct import Struct
 
 from highway.broker import Broker
-from highway.broker.bridging import RESTORING
 from highway.broker.core import Puts
+from highway.broker.extensions.bridging import RESTORING
 from highway.broker.message import FLAG_PUBLISHER, Message, mark_publisher
 from highway.config.bridges import TopicRule
+from highway.forwarding.positions import Positions
+from highway.forwarding.readers import Track
+from highway.forwarding.sources import QueueSource
 from highway.storage import FLAG_RETAIN, Record
-
-from .positions import Positions
-from .readers import Track
-from .sources import QueueSource
 
 # Of the messages on `$` topics that wait for one bridge. Beyond this, the oldest ones are lost.
 MAX_QUEUED = 10_000

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from highway.clock import Clock
 from highway.storage import Durability, Engine
 
-from .authentication import Authenticator, Identity
-from .cluster import parts_for
+from .access.authentication import Authenticator, Identity
+from .cluster.node import parts_for
 from .connections.registry import Client, Registry
 from .core import Core, Puts
-from .delivery.groups import Group
+from .delivery.groups.group import Group
 from .delivery.live import deliver_live
 from .delivery.pending import deliver_pending
 from .keeping import Keeper
@@ -21,9 +21,9 @@ from .logs.cursor import cursors_among
 from .logs.feed import Deliver, messages_between
 from .logs.routing import Router
 from .logs.topic_logs import Logs
+from .operations.reconfiguring import change_entries, remove_empty_logs
 from .publishing.dispatcher import Dispatcher
 from .publishing.wills import Wills
-from .reconfiguring import change_entries, remove_empty_logs
 from .scheduling import TURN_S, Scheduler
 from .sessions.link import Link
 from .sessions.session import Session

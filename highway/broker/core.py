@@ -10,8 +10,9 @@ from highway.clock import Clock
 from highway.errors import StorageError
 from highway.storage import Durability, Engine
 
+from .access.token_bucket import TokenBuckets
 from .devices import Devices, Refusal
-from .generations import Generations
+from .extensions.generations import Generations
 from .message import Message
 from .order import Order
 from .peers import Peers
@@ -19,7 +20,6 @@ from .scheduling import MAX_TURNS, TURN_S, Deliveries, Lookups, Reads, Scheduler
 from .settings import BrokerSettings
 from .syncing import Puts as Puts, Syncs  # noqa: PLC0414  all parts import it from here
 from .sys_topics import Counters
-from .token_bucket import TokenBuckets
 from .topic_tables import TopicMap
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from highway.log_lines import about, counted
 from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
 
 from .connections.registry import Registry
-from .delivery.groups import Group
+from .delivery.groups.group import Group
 from .logs.cursor import Reader, cursors_among
 from .logs.feed import NO_LIMIT, Feed
 from .logs.kept import Copy

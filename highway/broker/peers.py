@@ -1,11 +1,11 @@
-"""The other nodes of a broker. This is all that its parts know of clusters; `cluster.py` has the code for those."""
+"""The other nodes of a broker. This is all that its parts know of clusters; the folder `cluster` has the code for those."""
 
 from collections.abc import Callable
 
 from highway.storage import Log
 
-from .authentication import Login
-from .generations import Generations
+from .access.authentication import Login
+from .extensions.generations import Generations
 from .scheduling import Steps
 
 

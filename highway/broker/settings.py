@@ -7,9 +7,9 @@ range.
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
-from .authentication import Identity
-from .authorisation import AclRule, Rights, RuleIndex, rights_of
-from .token_bucket import Rate
+from .access.authentication import Identity
+from .access.authorisation import AclRule, Rights, RuleIndex, rights_of
+from .access.token_bucket import Rate
 
 # Topic aliases that a client may set. A sensor has a handful of topics, and each alias keeps a name in memory.
 # mosquitto also allows ten, so devices that are configured for mosquitto work unchanged.

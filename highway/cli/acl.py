@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.broker.authorisation import Right, deciding_rule
+from highway.broker.access.authorisation import Right, deciding_rule
 from highway.cli.admin import check_topic_filter, config_option
 from highway.cli.exits import Exit
 from highway.cli.tables import json_option, print_object

@@ -22,7 +22,7 @@ from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
 
 if TYPE_CHECKING:
-    from highway.broker.replay_requests import From
+    from highway.broker.extensions.replay_requests import From
 
 # The same as in `highway.server.http`. Importing that would load the whole broker.
 ADMIN_SOCKET = "admin.sock"
@@ -52,7 +52,7 @@ def broker_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def parse_position(text: str, option: str) -> From:
     """Return the position in a log that the value of `option` means. Raises BadParameter if it is invalid."""
-    from highway.broker.replay_requests import parse_from  # noqa: PLC0415  slow to import
+    from highway.broker.extensions.replay_requests import parse_from  # noqa: PLC0415  slow to import
 
     try:
         return parse_from(text.encode(), SystemClock().now_ms())

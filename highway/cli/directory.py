@@ -7,7 +7,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
-from highway.broker.replay_requests import From, FromKind
+from highway.broker.extensions.replay_requests import From, FromKind
 from highway.cli.exits import CommandError, Exit
 from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
+from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
-from highway.broker.replay_requests import FromKind
 from highway.cli.admin import broker_options, check_topic_filter, parse_position
 from highway.cli.cluster import readable_directory
 from highway.cli.directory import offsets_between, selected_messages, view_of

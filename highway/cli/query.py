@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from highway.broker.replay_requests import From
+from highway.broker.extensions.replay_requests import From
 from highway.cli.admin import broker_options, check_topic_filter, parse_position
 from highway.cli.cluster import readable_directory
 from highway.cli.directory import offsets_between, selected_messages, view_of

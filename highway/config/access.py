@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from highway.broker.authorisation import USERNAME, AclRule, Right
+from highway.broker.access.authorisation import USERNAME, AclRule, Right
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.problems import KeyPath, Mark
 from highway.config.rule_warnings import rule_warnings

@@ -17,7 +17,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
-from highway.broker.token_bucket import Rate
+from highway.broker.access.token_bucket import Rate
 from highway.config.problems import KeyPath
 from highway.config.sections import (
     Backoff,

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import product
 from typing import TypeAlias
 
-from highway.broker.authorisation import CLIENT_ID, USERNAME, AclRule, Right
+from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Right
 from highway.broker.topic_tables import TopicMap
 from highway.mqtt.topics import levels_cover, split_levels
 

@@ -13,8 +13,8 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, Wit
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
+from highway.broker.access.token_bucket import Rate
 from highway.broker.settings import BrokerSettings
-from highway.broker.token_bucket import Rate
 from highway.config.bridges import BridgeSection
 from highway.config.sections import (
     FilePath,

@@ -24,7 +24,7 @@ from pydantic import (
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import core_schema
 
-from highway.broker.token_bucket import Rate
+from highway.broker.access.token_bucket import Rate
 from highway.config.secret_files import find_secret_file, read_secret
 from highway.config.text_files import is_special_file
 from highway.config.units import (

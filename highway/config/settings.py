@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from highway.broker.authorisation import AclRule
+from highway.broker.access.authorisation import AclRule
 from highway.broker.settings import BrokerSettings, TopicEntry
 from highway.config.access import (
     AuthSettings,

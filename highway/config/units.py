@@ -9,7 +9,7 @@ import ipaddress
 import re
 from fractions import Fraction
 
-from highway.broker.token_bucket import Rate
+from highway.broker.access.token_bucket import Rate
 
 UNLIMITED = "unlimited"
 

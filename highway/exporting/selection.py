@@ -9,8 +9,8 @@ from functools import partial
 from itertools import compress
 from typing import NamedTuple
 
-from highway.broker.bridging import ORIGINAL_TIME
-from highway.broker.replay_requests import From, FromKind
+from highway.broker.extensions.bridging import ORIGINAL_TIME
+from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.topic_tables import Remembered
 from highway.mqtt.topics import has_wildcard, matches
 from highway.storage import Columns, RecordBatch

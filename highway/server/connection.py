@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, cast
 
 from highway.broker import Broker
-from highway.broker.authentication import anonymous_at
+from highway.broker.access.authentication import anonymous_at
 from highway.broker.connections.receiving import receive, take_plain
 from highway.broker.connections.registry import Client
 from highway.broker.scheduling import Deliveries

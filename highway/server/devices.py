@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.broker import Broker
-from highway.broker.bridging import original_time_ms
 from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign_of_life
+from highway.broker.extensions.bridging import original_time_ms
 from highway.broker.topic_tables import Remembered, TopicMap
 from highway.callbacks import result_of, scan
 from highway.errors import StorageError

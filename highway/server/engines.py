@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from highway.broker.generations import Generations
+from highway.broker.extensions.generations import Generations
 from highway.clock import Clock
 from highway.config import Settings
 from highway.errors import StorageError
@@ -18,7 +18,7 @@ from highway.extras import install_command
 from highway.log_lines import hide_credentials
 from highway.storage import Engine, Storage
 
-from .shared_topics import SharedTopics
+from .cluster.shared_topics import SharedTopics
 
 if TYPE_CHECKING:
     from highway.jetstream import JetStream

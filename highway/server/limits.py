@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from highway.broker import Broker
-from highway.broker.token_bucket import TokenBuckets
+from highway.broker.access.token_bucket import TokenBuckets
 from highway.config.units import format_address
 from highway.log_lines import about
 from highway.process import open_file_limit

@@ -39,11 +39,11 @@ from highway.metrics import Histogram
 from highway.storage import Deletion, Engine, LogSettings
 
 from .access.authenticator import ConfiguredAuthenticator, load_authenticator
+from .cluster.shared_topics import SharedTopics
 from .listeners import Listeners
-from .shared_topics import SharedTopics
 
 if TYPE_CHECKING:
-    from highway.bridge.bridges import Bridges
+    from .bridges import Bridges
 
 
 logger = logging.getLogger("highway.server")

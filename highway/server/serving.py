@@ -7,8 +7,6 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 
-from highway.bridge.bridges import Bridges
-from highway.bridge.claiming import ClaimedBridges
 from highway.broker import Broker
 from highway.clock import SystemClock
 from highway.config import Settings, Source
@@ -21,6 +19,9 @@ from highway.metrics import Histogram
 from highway.storage import Engine
 
 from .access.authenticator import load_authenticator
+from .bridges import Bridges
+from .cluster.claiming import ClaimedBridges
+from .cluster.shared_topics import SharedTopics
 from .connection import Connections
 from .engines import close_storage, open_engine
 from .http.node_server import NodeHttpServer
@@ -28,7 +29,6 @@ from .http.server import ADMIN_SOCKET, HttpServer
 from .listeners import Listeners
 from .reloading import Reloader, logs_with_messages
 from .retention_check import RetentionCheck
-from .shared_topics import SharedTopics
 
 logger = logging.getLogger("highway.server")
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import duckdb
 
-from highway.bridge.positions import MIN_BACKLOG
+from highway.forwarding.positions import MIN_BACKLOG
 from tests.bridge.conftest import QUICK, Forwarding, restore_in_place, save
 from tests.harness import http
 from tests.harness.broker_process import BrokerProcess, wait_until
@@ -39,7 +39,7 @@ ALLOWED = [
 # A broker for whose Parquet sink an hour lasts a second.
 HURRIED = """
 import runpy
-from highway.bridge.sinks import parquet
+from highway.sinks import parquet
 parquet._PERIODS["hour"] = 1000, parquet._PERIODS["hour"][1]
 parquet._GRACE_MS = 0
 runpy.run_module("highway", run_name="__main__")

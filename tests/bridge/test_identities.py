@@ -3,15 +3,15 @@
 import asyncio
 from types import SimpleNamespace
 
-from highway.bridge.forwarder import Counters
 from highway.bridge.handshake import Peer
 from highway.bridge.inbound import Inbound
 from highway.bridge.messages import Encoder, Identities
 from highway.bridge.outbound import Outbound
-from highway.bridge.positions import Positions
-from highway.broker.generations import Generations
-from highway.broker.replay_requests import user_property
+from highway.broker.extensions.generations import Generations
+from highway.broker.extensions.replay_requests import user_property
 from highway.config.bridges import BridgeSection
+from highway.forwarding.forwarder import Counters
+from highway.forwarding.positions import Positions
 from highway.mqtt import V5, PubackPacket, PublishPacket, publish_first_byte
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from highway.bridge.forwarder import Counters
 from highway.bridge.handshake import Peer
 from highway.bridge.inbound import Inbound
-from highway.broker.replay_requests import user_property
+from highway.broker.extensions.replay_requests import user_property
 from highway.config.bridges import BridgeSection
 from highway.errors import DiskFullError
+from highway.forwarding.forwarder import Counters
 from highway.mqtt import V5, PubackPacket, PublishPacket, ReasonCode, publish_first_byte
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 
 from highway.bridge.bridge import Bridge
-from highway.bridge.forwarder import Counters
 from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities, Producer
 from highway.bridge.outbound import Outbound
-from highway.bridge.policy import Failure
-from highway.bridge.positions import Positions
-from highway.bridge.readers import NO_END, RangeReader, Reader, Track
-from highway.bridge.sources import LogSource
-from highway.broker.generations import Generations
+from highway.broker.extensions.generations import Generations
 from highway.config.bridges import BridgeSection
 from highway.errors import DiskFailedError, OutOfResourcesError
+from highway.forwarding.forwarder import Counters
+from highway.forwarding.policy import Failure
+from highway.forwarding.positions import Positions
+from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
+from highway.forwarding.sources import LogSource
 from highway.mqtt import V5
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -111,7 +111,7 @@ def test_a_rewind_during_a_slow_read_skips_no_message(harness: BrokerHarness, mo
         loaded[1].set_result(log.read(2))
         return (await reading)[0][0]
 
-    monkeypatch.setattr("highway.bridge.sources.batch_at", slow_batch)
+    monkeypatch.setattr("highway.forwarding.sources.batch_at", slow_batch)
     assert asyncio.run(asyncio.wait_for(read(), 5)) == 2
 
 
@@ -174,7 +174,7 @@ def test_a_refused_message_that_can_not_be_read_now_is_not_done(
         raise OutOfResourcesError("too many open files")
 
     with monkeypatch.context() as patch:
-        patch.setattr("highway.bridge.sources.batch_at", fail)
+        patch.setattr("highway.forwarding.sources.batch_at", fail)
         assert asyncio.run(positions.read(track.retry, 1)) == ()
     assert list(positions.unreadable.values()) == ["too many open files"]
     positions.retry_unreadable()

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from highway.broker import administration
+from highway.broker.operations import administration
 from highway.errors import HighwayError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

@@ -10,8 +10,8 @@ from typing import Any, TypeAlias
 import pytest
 from hypothesis import given, strategies as st
 
-from highway.broker.authentication import Identity, Login
-from highway.broker.authorisation import AclRule, Right, rights_of
+from highway.broker.access.authentication import Identity, Login
+from highway.broker.access.authorisation import AclRule, Right, rights_of
 from highway.mqtt.topics import matches
 from tests.broker.harness import BrokerHarness, FakeClient, FakeClient5
 from tests.harness import packets, packets5
@@ -465,7 +465,7 @@ def test_the_decision_about_a_topic_is_cached(make: Make, monkeypatch: pytest.Mo
     )
     peer = harness.connect("c")
     peer.send(packets.publish("t/1", b"x"))
-    monkeypatch.delattr("highway.broker.authorisation.levels_cover")
+    monkeypatch.delattr("highway.broker.access.authorisation.levels_cover")
     peer.send(packets.publish("t/1", b"x") * 3)
     assert harness.storage.logs["other"].log_end_offset == 4
     harness.connect("has equal rights").send(packets.publish("t/1", b"x"))
@@ -492,7 +492,7 @@ def test_rights_are_checked_once_for_each_topic_and_not_for_each_subscriber(
     publisher = harness.connect("p")
     asked = []
     monkeypatch.setattr(
-        "highway.broker.authorisation.split_levels", lambda topic: asked.append(topic) or topic.split(b"/")
+        "highway.broker.access.authorisation.split_levels", lambda topic: asked.append(topic) or topic.split(b"/")
     )
     publisher.send(b"".join(packets.publish(f"t/{number}", b"x") for number in range(5)))
     assert [[m.topic for m in peer.messages()] for peer in peers] == [["t/0", "t/1", "t/2", "t/4"]] * 20

@@ -2,12 +2,12 @@
 
 import pytest
 
-from highway.broker import generations as generations_module
-from highway.broker.bridging import NO_TRAIL, Trail, identity, split_identity, split_trail
-from highway.broker.generations import Generations
+from highway.broker.extensions import generations as generations_module
+from highway.broker.extensions.bridging import NO_TRAIL, Trail, identity, split_identity, split_trail
+from highway.broker.extensions.generations import Generations
+from highway.broker.extensions.replay_requests import user_property
 from highway.broker.publishing import requests
 from highway.broker.publishing.requests import block_producer
-from highway.broker.replay_requests import user_property
 from highway.config import Source
 from highway.mqtt import V311, ConnectPacket
 from highway.storage import Durability

@@ -10,8 +10,8 @@ import pytest
 import zstandard
 from hypothesis import given, strategies as st
 
-from highway.broker.authorisation import AclRule, Question, Right, Rights
-from highway.broker.publishing.bundle import MAX_BUNDLE_BYTES, Bundle, decode_bundle, encode_bundle
+from highway.broker.access.authorisation import AclRule, Question, Right, Rights
+from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES, Bundle, decode_bundle, encode_bundle
 from highway.broker.publishing.requests import Stored
 from highway.errors import ProtocolError, StorageError
 from highway.storage import FLAG_RETAIN, Durability

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker import administration
+from highway.broker.operations import administration
 from highway.storage.log.writer import SETTLING_CHECKPOINTS
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

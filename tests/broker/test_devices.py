@@ -3,8 +3,8 @@
 import pytest
 
 from highway.broker import devices
-from highway.broker.bridging import Trail
 from highway.broker.devices import Devices, Refusal
+from highway.broker.extensions.bridging import Trail
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from highway.broker.authorisation import Rights
+from highway.broker.access.authorisation import Rights
 from highway.errors import DiskFullError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient

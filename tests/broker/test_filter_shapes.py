@@ -4,8 +4,8 @@ import random
 from dataclasses import replace
 from itertools import product
 
-from highway.broker import administration
 from highway.broker.logs.topic_logs import Logs
+from highway.broker.operations import administration
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker import administration
 from highway.broker.connections.receiving import receive
 from highway.broker.delivery.pending import deliver_pending
 from highway.broker.logs.topic_logs import LAST_ENTRIES
+from highway.broker.operations import administration
 from highway.broker.sessions.session import Session, SessionCursor, SessionReader
 from highway.broker.topic_tables import TopicMap
 from highway.storage import Durability

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.authentication import Identity
+from highway.broker.access.authentication import Identity
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.authenticator import EveryoneAuthenticator

@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import administration, keeping
+from highway.broker import keeping
 from highway.broker.logs import backlog
+from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
 from highway.storage import SIZE, Durability
 from tests.broker.harness import BrokerHarness

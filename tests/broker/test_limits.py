@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.token_bucket import MAX_BUCKETS, Rate, TokenBuckets
 from highway.broker.connections import subscribing
 from highway.broker.connections.receiving import receive
 from highway.broker.logs import routing
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.settings import BrokerSettings
-from highway.broker.token_bucket import MAX_BUCKETS, Rate, TokenBuckets
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient5
 from tests.harness import packets, packets5

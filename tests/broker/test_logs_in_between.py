@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.connections import resting_sessions
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability

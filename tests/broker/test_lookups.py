@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.authorisation import Question, Rights
+from highway.broker.access.authorisation import Question, Rights
+from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.logs.starting import find_starts
-from highway.broker.replay_requests import From, FromKind
 from highway.storage import Durability
 from highway.storage.log.log import Log
 from tests.broker.harness import BrokerHarness

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from highway.broker import TopicEntry
-from highway.broker.administration import reset_session, session_detail
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.operations.administration import reset_session, session_detail
 from highway.broker.scheduling import MAX_READS
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient
@@ -498,7 +498,7 @@ class TopicAuthoriser:
 @pytest.fixture
 def authoriser(harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> TopicAuthoriser:
     """Return the authoriser of client `s`."""
-    from highway.broker.authorisation import rights_of
+    from highway.broker.access.authorisation import rights_of
 
     found = TopicAuthoriser()
     monkeypatch.setattr(

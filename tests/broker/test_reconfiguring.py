@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from highway.broker import TopicEntry
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

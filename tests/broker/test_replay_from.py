@@ -8,7 +8,7 @@ import datetime as dt
 import pytest
 from hypothesis import given, strategies as st
 
-from highway.broker.replay_requests import (
+from highway.broker.extensions.replay_requests import (
     LATEST,
     From,
     FromKind,

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import administration
 from highway.broker.connections import resting_sessions
+from highway.broker.operations import administration
 from highway.broker.sessions.stored import encode_offsets, position_key
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError, StorageError

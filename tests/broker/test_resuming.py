@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import administration
-from highway.broker.authorisation import AclRule, Right
-from highway.broker.token_bucket import Rate
+from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.token_bucket import Rate
+from highway.broker.operations import administration
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.model.trace import repeat

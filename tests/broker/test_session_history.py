@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker import administration
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.operations import administration
 from highway.broker.sessions.history import MAX_EVENTS
 from highway.errors import HighwayError
 from tests.broker.harness import BrokerHarness

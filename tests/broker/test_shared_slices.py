@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.delivery import encoding
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker import TopicEntry, administration
-from highway.broker.reconfiguring import remove_empty_logs
+from highway.broker import TopicEntry
+from highway.broker.operations import administration
+from highway.broker.operations.reconfiguring import remove_empty_logs
 from highway.storage import Durability, LogSettings, LogTotals
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets

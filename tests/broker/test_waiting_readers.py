@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.authorisation import Right
+from highway.broker.access.authorisation import Right
 from highway.broker.sessions.session import Session
 from highway.errors import StorageError
 from highway.storage import Durability

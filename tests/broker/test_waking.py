@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.authentication import Identity
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authentication import Identity
+from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.scheduling import MAX_TURNS, TURN_S, Deliveries
 from highway.broker.topic_tables import TopicMap
 from highway.storage import Durability

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.publishing.wills import decode_will, encode_will
 from highway.mqtt import Will
 from highway.storage import Durability

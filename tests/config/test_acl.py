@@ -7,7 +7,7 @@ import re
 import pytest
 import yaml
 
-from highway.broker.authorisation import AclRule, Right, deciding_rule
+from highway.broker.access.authorisation import AclRule, Right, deciding_rule
 from highway.config.loading import Source, shipped_text
 from highway.config.rendering import to_yaml
 from highway.errors import ConfigError

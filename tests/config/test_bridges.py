@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.token_bucket import Rate
+from highway.broker.access.token_bucket import Rate
 from highway.config.bridges import TopicRule, client_context
 from highway.config.loading import Source
 from highway.config.rendering import to_yaml

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.settings import BrokerSettings
-from highway.broker.token_bucket import Rate, TokenBucket
 from highway.config.schema import LimitsSection
 
 SOURCES = Path(__file__).parents[2] / "highway"

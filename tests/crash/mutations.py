@@ -375,7 +375,7 @@ DELIVERY_MUTANTS = (
     ),
     Mutant(
         "a returned message moves its group past unread ones",
-        "highway/broker/delivery/group_cursor.py",
+        "highway/broker/delivery/groups/cursor.py",
         "if offset < self.next_offset:",
         "self._offset = max(self._offset, offset + 1)\n        if offset < self.next_offset:",
         ("tests/broker/test_shared.py::test_a_returned_message_above_the_stored_position_hides_no_others",),

@@ -7,8 +7,8 @@ import json
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from highway.broker.bridging import FLAG_COPIED_TRAIL, Trail
-from highway.broker.replay_requests import user_property
+from highway.broker.extensions.bridging import FLAG_COPIED_TRAIL, Trail
+from highway.broker.extensions.replay_requests import user_property
 from highway.exporting.csv_text import encode_rows
 from highway.exporting.export import encode_jsonl
 from highway.exporting.readings import CONVERTERS, Decoder, as_columns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from highway.broker.authentication import Answer, Identity, Login
+from highway.broker.access.authentication import Answer, Identity, Login
 from highway.errors import ProtocolError
 from highway.mqtt import ReasonCode
 

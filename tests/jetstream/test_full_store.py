@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from highway.broker.authentication import Login
+from highway.broker.access.authentication import Login
 from highway.errors import NodeExpelledError
 from highway.jetstream.errors import error_of
 from highway.jetstream.link import Link

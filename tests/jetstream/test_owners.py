@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from highway.bridge.claiming import ClaimedBridges
-from highway.broker.delivery.claims import GROUPS, Claims
+from highway.broker.cluster.claims import GROUPS, Claims
 from highway.broker.logs.kept import Copy
 from highway.errors import NodeExpelledError
 from highway.jetstream.bucket import hashed
 from highway.jetstream.errors import UnavailableError
+from highway.server.cluster.claiming import ClaimedBridges
 from tests.broker.test_resuming import allow_all_but
 from tests.harness import packets, packets5
 from tests.harness.broker_process import wait_until
@@ -94,7 +94,7 @@ def test_a_node_takes_back_a_session_and_a_will_that_no_other_one_has_continued(
     peers.nodes_changed()
     node.settle()
     assert "c" not in node.broker.sessions
-    monkeypatch.setattr("highway.broker.handover.TAKEN_S", 0)
+    monkeypatch.setattr("highway.broker.cluster.handover.TAKEN_S", 0)
     peers._handover.check_released()
     node.settle()
     node.run_timers()
@@ -199,7 +199,7 @@ def test_a_node_without_a_lease_refuses_a_client_whose_earlier_login_still_waits
 
 @pytest.mark.parametrize("lost", ["claim", "resign"])
 def test_a_bridge_has_one_node_after_reloads_although_an_answer_is_lost(pair, monkeypatch, lost):
-    monkeypatch.setattr("highway.bridge.claiming.TICK_S", 0.01)
+    monkeypatch.setattr("highway.server.cluster.claiming.TICK_S", 0.01)
     node, other = pair
     cluster, running = node.storage.cluster, []
     bridges, request = ClaimedBridges(cluster, node.broker, "data"), getattr(cluster, lost)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from highway.broker.access.token_bucket import Rate
 from highway.broker.connections.receiving import receive
-from highway.broker.token_bucket import Rate
 from highway.mqtt import ReasonCode
 from highway.server.connection import MAX_QUEUED_BYTES, Connection, Connections
 from tests.broker.harness import BrokerHarness, ManualScheduler

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.authentication import Login
+from highway.broker.access.authentication import Login
 from highway.config.passwords import change_password_file, generate_secret, hash_password, load_passwords
 from highway.server.access import hashing
 from highway.server.access.hashing import PasswordChecker

@@ -5,7 +5,7 @@ import base64
 import hashlib
 from pathlib import Path
 
-from highway.broker.authentication import Login
+from highway.broker.access.authentication import Login
 from highway.config.passwords import Passwords, change_users, generate_secret
 from highway.server.access.hashing import MAX_THREADS, PasswordChecker
 from tests.harness import packets

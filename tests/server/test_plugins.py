@@ -15,8 +15,8 @@ import jwt
 import pytest
 from aiohttp import web
 
-from highway.broker.authentication import Login
-from highway.broker.authorisation import Question, Right
+from highway.broker.access.authentication import Login
+from highway.broker.access.authorisation import Question, Right
 from highway.config.access import AuthSettings, PluginSettings
 from highway.metrics import Histogram
 from highway.server.access.plugins import PluginHost

@@ -8,7 +8,7 @@ import ssl
 
 import pytest
 
-from highway.broker.bans import checked_name
+from highway.broker.access.bans import checked_name
 from highway.config.loading import Source
 from highway.config.passwords import hash_password
 from highway.errors import ConfigError

@@ -11,10 +11,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from highway.broker.authentication import Answer, Login, owns
-from highway.broker.authorisation import Right, Rights, Undecided, is_reserved
-from highway.broker.bridging import VERSION, BridgeKind, bridge_kind
-from highway.broker.delivery.group_registry import groups_held
+from highway.broker.access.authentication import Answer, Login, owns
+from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
+from highway.broker.delivery.groups.registry import groups_held
+from highway.broker.extensions.bridging import VERSION, BridgeKind, bridge_kind
 from highway.broker.message import check_properties
 from highway.broker.scheduling import Steps
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM

@@ -10,14 +10,14 @@ from operator import itemgetter
 from typing import Any
 
 from highway.broker.core import Core, Puts
-from highway.broker.delivery.group_cursor import GroupCursor
-from highway.broker.delivery.group_registry import Groups
-from highway.broker.delivery.groups import Group
+from highway.broker.delivery.groups.cursor import GroupCursor
+from highway.broker.delivery.groups.group import Group
+from highway.broker.delivery.groups.registry import Groups
+from highway.broker.extensions.plain_replays import is_stored_plain
+from highway.broker.extensions.replay_requests import ReplayOptions
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
-from highway.broker.plain_replays import is_stored_plain
-from highway.broker.replay_requests import ReplayOptions
 from highway.broker.sessions.inflight import MAX_PACKET_ID, NO_CONTENT, RELEASED, SENT_1, Entry, decode_entry
 from highway.broker.sessions.reader import ORDINARY, SessionCursor, SessionReader
 from highway.broker.sessions.session import Session

@@ -12,12 +12,12 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from highway.broker.authorisation import Right, Rights, Undecided
-from highway.broker.bridging import RESTORING, split_identity
+from highway.broker.access.authorisation import Right, Rights, Undecided
 from highway.broker.core import Puts
 from highway.broker.devices import is_sign_of_life
+from highway.broker.extensions.bridging import RESTORING, split_identity
+from highway.broker.extensions.bundle import BUNDLE_TOPIC, decode_bundle
 from highway.broker.logs.feed import Route
-from highway.broker.publishing.bundle import BUNDLE_TOPIC, decode_bundle
 from highway.broker.publishing.dispatcher import check_writable
 from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_of
 from highway.broker.scheduling import TURN_S

@@ -14,15 +14,16 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from highway.broker.authentication import Authenticator, Identity, Login
-from highway.broker.authorisation import Rights
-from highway.broker.bans import Bans
-from highway.broker.bridging import BridgeKind
+from highway.broker.access.authentication import Authenticator, Identity, Login
+from highway.broker.access.authorisation import Rights
+from highway.broker.access.bans import Bans
+from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.connections.idle_sessions import IdleSessions
 from highway.broker.connections.loading import load_sessions
 from highway.broker.core import Core, Puts, serve
-from highway.broker.delivery.group_registry import Groups, groups_held, return_to_group
-from highway.broker.delivery.groups import Group
+from highway.broker.delivery.groups.group import Group
+from highway.broker.delivery.groups.registry import Groups, groups_held, return_to_group
+from highway.broker.extensions.bridging import BridgeKind
 from highway.broker.logs.feed import Route
 from highway.broker.logs.routing import Router
 from highway.broker.message import Message
@@ -34,7 +35,6 @@ from highway.broker.sessions.history import BEGUN, History
 from highway.broker.sessions.link import Link
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
-from highway.broker.token_bucket import TokenBuckets
 from highway.broker.topic_tables import Remembered
 from highway.errors import StorageError
 from highway.log_lines import about

@@ -6,7 +6,7 @@ be sent again, the SUBACK is all that follows.
 
 from collections.abc import Iterable
 
-from highway.broker.authorisation import Right
+from highway.broker.access.authorisation import Right
 from highway.broker.core import Core
 from highway.broker.logs.feed import Feed
 from highway.broker.sessions.reader import ORDINARY, SessionReader

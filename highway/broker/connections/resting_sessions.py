@@ -7,8 +7,8 @@ rest from the beginning, and the router gets their filters while clients are alr
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from highway.broker.bridging import BridgeKind
-from highway.broker.delivery.group_registry import Groups
+from highway.broker.delivery.groups.registry import Groups
+from highway.broker.extensions.bridging import BridgeKind
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions.reader import ORDINARY

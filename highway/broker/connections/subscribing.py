@@ -18,18 +18,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from highway.broker.authorisation import Question, Right, Rights, Undecided
-from highway.broker.bridging import as_meant_by
+from highway.broker.access.authorisation import Question, Right, Rights, Undecided
 from highway.broker.core import Puts
-from highway.broker.delivery.groups import Group
+from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.outlet import send_message
-from highway.broker.logs.feed import Feed
-from highway.broker.logs.starting import find_starts
-from highway.broker.logs.subscription import Plan, Subscription
-from highway.broker.message import Message
-from highway.broker.plain_replays import reply_qos
-from highway.broker.publishing.fetching import UNREADABLE, fetch, reach
-from highway.broker.replay_requests import (
+from highway.broker.extensions.bridging import as_meant_by
+from highway.broker.extensions.plain_replays import reply_qos
+from highway.broker.extensions.replay_requests import (
     NO_OPTIONS,
     FromKind,
     LogRequest,
@@ -38,6 +33,11 @@ from highway.broker.replay_requests import (
     parse_special,
     source_of,
 )
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.starting import find_starts
+from highway.broker.logs.subscription import Plan, Subscription
+from highway.broker.message import Message
+from highway.broker.publishing.fetching import UNREADABLE, fetch, reach
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.notices import ANY_READER, NOTICE_TOPICS
 from highway.broker.sessions.reader import ORDINARY, SessionReader

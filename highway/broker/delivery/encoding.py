@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import repeat
 from typing import NamedTuple
 
-from highway.broker.bridging import origin
+from highway.broker.extensions.bridging import origin
+from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
-from highway.broker.replay_requests import user_property
 from highway.broker.sessions.reader import SessionReader
 from highway.mqtt import V5, PropertyId, encode_publish
 from highway.mqtt.topics import MAX_TOPIC_BYTES

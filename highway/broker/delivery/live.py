@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
-from highway.broker.authorisation import Right, Rights
+from highway.broker.access.authorisation import Right, Rights
 from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.logs.routing import Router

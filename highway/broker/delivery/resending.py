@@ -10,9 +10,9 @@ from highway.broker.sessions.session import Session
 from highway.mqtt import PubrelPacket
 from highway.storage import FLAG_RETAIN, Durability, Record
 
-from .group_cursor import GroupCursor
-from .group_registry import return_to_group
-from .groups import Group
+from .groups.cursor import GroupCursor
+from .groups.group import Group
+from .groups.registry import return_to_group
 from .outlet import Outlet
 
 

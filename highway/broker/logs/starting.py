@@ -7,8 +7,8 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import TypeAlias
 
+from highway.broker.extensions.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
 from highway.broker.logs.feed import Feed
-from highway.broker.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
 from highway.broker.scheduling import Steps
 from highway.broker.topic_tables import Remembered
 from highway.errors import OffsetNotFoundError, ProtocolError, StorageError, describe_range

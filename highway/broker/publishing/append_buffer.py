@@ -16,12 +16,12 @@ from operator import attrgetter
 from typing import Protocol, TypeAlias
 
 from highway.broker.core import Core, Puts, serve
+from highway.broker.extensions.bundle import Bundle
 from highway.broker.logs.feed import Batch, Feed, Route
 from highway.broker.scheduling import Served
 from highway.errors import StorageError
 from highway.storage import FAST, FLAG_RETAIN, Durability
 
-from .bundle import Bundle
 from .retained import Retained
 
 # A batch is appended when those of its messages that aren't plain have this size. A packet with a topic alias has only a

@@ -8,12 +8,12 @@ Replies are not stored in a log.
 from collections.abc import Callable, Collection
 from functools import partial
 
-from highway.broker.authorisation import Right, Rights, is_reserved
+from highway.broker.access.authorisation import Right, Rights, is_reserved
 from highway.broker.core import Core
+from highway.broker.extensions.replay_requests import LogRequest, parse_special
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
 from highway.broker.message import Message, without_publisher
-from highway.broker.replay_requests import LogRequest, parse_special
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.session import Session
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError

@@ -13,8 +13,8 @@ import logging
 import struct
 from collections.abc import Callable, Container
 
-from highway.broker.authentication import Identity
-from highway.broker.authorisation import Right
+from highway.broker.access.authentication import Identity
+from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
 from highway.broker.scheduling import TimerHandle
 from highway.errors import ProtocolError, StorageError

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from highway.broker.core import Core
-from highway.broker.replay_requests import user_property
+from highway.broker.extensions.replay_requests import user_property
 from highway.log_lines import about
 from highway.storage import UNCLEAN_STOP, Gap
 

@@ -7,14 +7,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from highway.broker.authorisation import Right, Rights
+from highway.broker.access.authorisation import Right, Rights
+from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.core import Puts
+from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
 from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.searching import go_live_if_nothing_waits
 from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription, make_plan
-from highway.broker.replay_requests import NO_OPTIONS, ReplayOptions
-from highway.broker.token_bucket import Rate, TokenBucket
 from highway.broker.topic_tables import Remembered
 from highway.log_lines import about
 from highway.mqtt import V5

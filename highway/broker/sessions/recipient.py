@@ -12,15 +12,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from highway.broker.authorisation import Question, Right, Rights
-from highway.broker.bridging import BridgeKind
+from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
+from highway.broker.extensions.bridging import BridgeKind
+from highway.broker.extensions.plain_replays import gets_gap_messages
 from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Plan
-from highway.broker.plain_replays import gets_gap_messages
 from highway.broker.scheduling import TimerHandle
 from highway.log_lines import about
 from highway.mqtt import V5, ReasonCode

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from highway.broker.core import Puts
+from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
-from highway.broker.replay_requests import NO_OPTIONS, source_of
 from highway.storage import KeyValues
 
 from .reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionCursor, SessionReader

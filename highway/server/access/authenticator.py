@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from highway.broker.authentication import Answer, Identity, Login, anonymous_at
+from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
 from highway.broker.connections.registry import Client
 from highway.config.access import AuthSettings
 from highway.errors import ProtocolError

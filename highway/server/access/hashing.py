@@ -26,7 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from highway.broker.authentication import Login
+from highway.broker.access.authentication import Login
 from highway.config.passwords import Passwords, is_fast, verify_password
 from highway.process import lower_thread_priority
 

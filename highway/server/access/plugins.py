@@ -39,8 +39,8 @@ from amqtt.session import Session
 from amqtt.utils import import_string
 from dacite import Config as Conversion, WrongTypeError, from_dict
 
-from highway.broker.authentication import Login
-from highway.broker.authorisation import Question, Right, TopicAuthoriser
+from highway.broker.access.authentication import Login
+from highway.broker.access.authorisation import Question, Right, TopicAuthoriser
 from highway.config.access import AuthSettings, PluginSettings, reveal_options
 from highway.errors import HighwayError
 from highway.metrics import Histogram

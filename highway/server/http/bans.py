@@ -5,7 +5,7 @@ from functools import partial
 
 from aiohttp import web
 
-from highway.broker.bans import KINDS, checked_name
+from highway.broker.access.bans import KINDS, checked_name
 from highway.callbacks import result_of
 from highway.errors import StorageError
 from highway.storage import Durability

@@ -4,8 +4,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from highway.broker import Broker, administration
+from highway.broker import Broker
 from highway.broker.devices import Refusal
+from highway.broker.operations import administration
 
 _STEP_CLIENTS = 50  # in one turn of the event loop
 

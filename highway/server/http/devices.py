@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from highway.broker import administration
 from highway.broker.devices import Device, Refusal
+from highway.broker.operations import administration
 from highway.mqtt.topics import matches
 
 from . import models

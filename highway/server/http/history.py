@@ -13,8 +13,8 @@ from typing import Any
 
 from aiohttp import web
 
+from highway.broker.extensions.replay_requests import parse_from
 from highway.broker.logs.feed import Feed
-from highway.broker.replay_requests import parse_from
 from highway.callbacks import scan
 from highway.config.units import parse_duration
 from highway.exporting.readings import (

@@ -6,7 +6,7 @@ from functools import partial
 
 from aiohttp import web
 
-from highway.broker.authorisation import is_reserved
+from highway.broker.access.authorisation import is_reserved
 from highway.broker.message import Message, remaining
 from highway.callbacks import result_of
 from highway.errors import StorageError

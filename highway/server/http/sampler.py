@@ -9,8 +9,9 @@ from collections import deque
 from itertools import pairwise
 from typing import Any
 
-from highway.broker import Broker, administration
+from highway.broker import Broker
 from highway.broker.logs.feed import Feed
+from highway.broker.operations import administration
 from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
 from highway.server.devices import DeviceWatch

@@ -6,8 +6,8 @@ from functools import partial
 
 from aiohttp import web
 
-from highway.broker import administration
-from highway.broker.delivery.lag import session_lag
+from highway.broker.operations import administration
+from highway.broker.operations.lag import session_lag
 from highway.broker.sessions.session import Session
 from highway.callbacks import result_of, time_at
 

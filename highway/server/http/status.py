@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from highway.broker import administration
+from highway.broker.extensions.replay_requests import parse_from
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.starting import Starts, find_starts
-from highway.broker.replay_requests import parse_from
+from highway.broker.operations import administration
 from highway.callbacks import result_of
 
 from .api import Api
@@ -25,7 +25,7 @@ from .problems import Problem
 from .sampler import describe_log
 
 if TYPE_CHECKING:
-    from highway.bridge.forwarder import Forwarder
+    from highway.forwarding.forwarder import Forwarder
 
 
 @operation("get", "/livez", PLAIN_TEXT)

@@ -1,6 +1,6 @@
 """The model itself: all messages and sessions, and how each event changes what the broker owes them."""
 
-from highway.broker import administration
+from highway.broker.operations import administration
 from highway.storage import Durability
 from tests.broker.model import fleet
 from tests.broker.model.claims import Claim, Claims

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from logging.handlers import BufferingHandler
 
-from highway.broker.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.settings import TopicEntry
 from tests.broker.model import fleet
 from tests.broker.model.claims import Published

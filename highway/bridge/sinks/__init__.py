@@ -1,1 +1,0 @@
-"""Sinks: databases and files that get the stored messages of some topics."""

@@ -1,0 +1,1 @@
+"""Who may connect and what a client may do: authentication, access rules, bans and rate limits."""

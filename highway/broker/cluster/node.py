@@ -1,0 +1,217 @@
+"""What a broker does as one node of a cluster: move sessions between nodes, and apply what the others have stored."""
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from highway.broker.access.authentication import Login
+from highway.broker.access.bans import BANS
+from highway.broker.connections.registry import Registry
+from highway.broker.delivery.groups.group import Group
+from highway.broker.extensions.generations import Generations
+from highway.broker.logs.feed import Feed
+from highway.broker.message import Message
+from highway.broker.peers import Peers
+from highway.broker.scheduling import Steps
+from highway.broker.sessions.inflight import decode_entry
+from highway.storage import Cluster, Engine, Log
+
+from .claims import GROUPS, delete_abandoned, from_shared_state, source_of, to_shared_state
+from .handover import CheckOwner, Handover
+from .shared_feed import SharedFeed
+from .shared_groups import SharedGroup
+
+logger = logging.getLogger("highway.broker")
+
+# After a longer pause of this process, its clients may be connected to other nodes.
+PAUSE_S = 5.0
+_TICK_S = 1.0
+
+
+class Parts(NamedTuple):
+    """What differs between a single broker and a node."""
+
+    peers: Peers
+    feed_type: type[Feed]
+    group_type: type[Group]
+    start: Callable[[Registry], None]  # to call when the sessions are loaded
+
+
+def parts_for(storage: Engine) -> Parts:
+    """Return the parts of a broker on an engine. No other code of the broker asks whether there is a cluster."""
+    if storage.cluster is None:
+        return Parts(Peers(), Feed, Group, lambda _: None)
+    peers = ClusterPeers(storage.cluster)
+    return Parts(peers, SharedFeed, SharedGroup, peers.start)
+
+
+class _OneGeneration(Generations):
+    """The generation of a cluster, which its engine names. A restore makes new streams, and so a new name."""
+
+    def _stored(self) -> None:
+        """Ignore the generations of a single broker that was moved here."""
+
+    def begin(self) -> None:
+        """Do nothing."""
+
+
+class ClusterPeers(Peers):
+    """The other nodes of a cluster. `Peers` and `ClusterMember` describe the methods without a docstring."""
+
+    may_subscribe = may_publish = may_take_sessions = True
+    generations_type = _OneGeneration
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._close_connections: Callable[[], None] = lambda: None
+        self._ticked_at = math.inf
+        self._had_lease = True  # at the last tick
+        self._loading = 0  # the number of runs of `_continue_sessions` that haven't ended
+
+    def start(self, registry: Registry) -> None:
+        """Begin to work with the other nodes."""
+        cluster = self._cluster
+        self._registry = registry
+        self._core = registry.core
+        self._handover = Handover(cluster, registry)
+        cluster.serve(self)
+        cluster.handlers["may_get"] = self._may_get
+        delete_abandoned(self._core, cluster.claims, registry.groups)
+        self._core.storage.on_changes = self._apply_changes
+
+    def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        return from_shared_state(state | dict(self._cluster.claims.items(GROUPS)))
+
+    def import_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        claims, shared = self._cluster.claims, to_shared_state(state)
+        keys = {key for key, _ in (*shared.items(), *claims.items()) if key.startswith(GROUPS)}
+        for key in keys:
+            claims.change(key, shared.pop(key, None), lambda _: None)
+        return shared
+
+    def end_before_change(self, log: Log) -> int:
+        return self._cluster.agreed_ends.get(log.name, 0)
+
+    def check_safe(self) -> None:
+        if self._cluster.unsafe is not None:
+            raise self._cluster.unsafe.with_traceback(None)
+
+    # Clients that come from other nodes, or go there.
+
+    def take_client(self, login: Login, check_owner: CheckOwner) -> Steps[None]:
+        refusal = yield partial(self._handover.take, login, check_owner)
+        if refusal is not None:
+            raise refusal
+
+    def release(self, client_id: str, *, ends_session: bool) -> None:
+        self._handover.release(client_id, ends_session=ends_session)
+
+    def has_client(self, client_id: str) -> bool:
+        return self._handover.has_client(client_id)
+
+    def have_sessions(self) -> bool:
+        return any(key[2:].decode() not in self._registry for key, _ in self._core.storage.meta.items(b"s/"))
+
+    def unstored_clients(self) -> list[str]:
+        return [client_id for client_id, session in self._registry.items() if not session.persistent]
+
+    async def _may_get(self, request: tuple[str, str]) -> bool:
+        """Return whether a member of a group at this node may get the messages on a topic, now or when it returns."""
+        source, topic_name = (text.encode() for text in request)
+        if self._loading or self._handover.has_moving_sessions:
+            return True  # no node has these sessions at the moment
+        group = self._registry.groups.get(source)
+        return isinstance(group, SharedGroup) and group.has_member_for(topic_name)
+
+    # Losing touch with the cluster.
+
+    def watch(self, close_connections: Callable[[], None]) -> None:
+        self._close_connections = close_connections
+        self._tick()
+
+    def _tick(self) -> None:
+        self._core.scheduler.call_later(_TICK_S, self._tick)
+        self.before_reads()
+        self._ticked_at = self._core.clock.monotonic()
+        had_lease, self._had_lease = self._had_lease, self._cluster.has_lease
+        if had_lease and not self._had_lease:
+            self._send_clients_away("this node can't reach the NATS servers")
+        if self._had_lease:
+            self._handover.check_released()
+
+    def before_reads(self) -> None:
+        """Detect a pause of the process, for example while its virtual machine moves to another host."""
+        if self._core.clock.monotonic() - self._ticked_at > PAUSE_S:
+            self._ticked_at = math.inf  # until the next tick
+            self._send_clients_away("the process was paused")
+
+    def _send_clients_away(self, why: str) -> None:
+        """Close all connections. The wills of clients that don't reconnect anywhere follow after `limits.will_grace`."""
+        logger.warning("%s: closing all connections, so that clients use other nodes", why)
+        for client in self._registry.clients.values():
+            client.leaves_will = True
+        self._close_connections()
+        self._core.storage.when_current(self._continue_sessions)
+
+    # What other nodes have stored.
+
+    def _apply_changes(self, puts: Sequence[tuple[bytes, bytes | None]]) -> None:
+        """Apply what other nodes have stored."""
+        for key, value in puts:
+            kind, client_id = key[:2], key[2:].decode(errors="replace")
+            if kind == b"s/" or (kind == b"w/" and value is not None):
+                self._handover.note_stored(client_id)
+            elif kind == b"w/":
+                self._registry.wills.resumed(client_id)
+            elif kind == b"o/" and value is not None:
+                self._delete_late_entry(key, value)
+            elif kind == BANS:
+                self._registry.bans.note_stored(key)
+                self._core.scheduler.call_soon(self._registry.disconnect_banned)
+            elif kind == b"i/":
+                self._registry.dispatcher.producers.restore([(key, value)])
+            elif kind == b"r/":
+                self._registry.dispatcher.take_retained(key[2:])
+            elif key.startswith(GROUPS):
+                group = self._registry.groups.get(source_of(key))
+                if group is not None:
+                    group.wake()
+
+    def _delete_late_entry(self, key: bytes, value: bytes) -> None:
+        """Delete the entry of a message in flight that the client's old node stored after the session continued here.
+
+        That happens if the store was full at the hand-over. The old node hasn't sent that message. If it is one of a shared
+        subscription, this node delivers it to a member.
+        """
+        if key[2:-3].decode() not in self._registry:
+            return
+        self._core.store([(key, None)])
+        _, found = decode_entry(value)
+        if not isinstance(found, Message):
+            offset, log, source = found
+            group, feed = self._registry.groups.get(source), self._registry.router.logs.feeds.get(log)
+            if group is None:
+                return
+            group.place_missing()  # it has no cursors if no member has been online at this node
+            if feed in group.cursors:
+                group.cursors[feed].redeliver(offset)
+
+    def nodes_changed(self) -> None:
+        self._core.scheduler.call_soon(self._continue_sessions)
+
+    def _continue_sessions(self) -> None:
+        """Continue the sessions and wills of the clients of a node that is gone, if this node keeps them."""
+        storage = self._core.storage
+        left = [key[2:].decode() for key, _ in storage.meta.items(b"s/") if storage.keeps(key)]
+        missing = [client_id for client_id in left if client_id not in self._registry]
+        self._loading += 1
+        self._core.for_each(missing, self._handover.continue_session, self._sessions_continued)
+
+    def _sessions_continued(self) -> None:
+        self._loading -= 1
+        self._registry.wills.start(self._registry.expiry_ms, {*self._registry.clients, *self._handover.released})
+        delete_abandoned(self._core, self._cluster.claims, self._registry.groups)
+        for group in self._registry.groups.values():
+            group.wake()

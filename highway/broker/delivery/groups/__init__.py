@@ -1,0 +1,1 @@
+"""Shared subscriptions: groups of sessions that read the logs together."""

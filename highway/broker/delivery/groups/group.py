@@ -1,0 +1,466 @@
+"""Shared subscriptions: a group of sessions that reads a log together; each message goes to one of them.
+
+A group has one position in each log, and exists as long as any session subscribes to it, online or offline. Members get
+messages in turn. A member is skipped while it can't take a message, because it is offline, its receive window is full,
+or its socket is congested. When a session ends, its unacknowledged messages go to other members, except for QoS 2: 5.0
+[MQTT-4.8.2-5]. While the session exists, it keeps its messages: 5.0 [MQTT-4.8.2-4].
+
+    $share/<name>/<filter>                   the group starts with new messages
+    $share/<name>/$replay/<from>/<filter>    the group starts at <from>; members that join later do not move it back
+
+QoS 2 messages for a persistent session are stored before they are sent, with their packet ids and the position of the
+group after them. After a crash, each of them is resent to the same session with the same packet id, or not sent at all.
+
+The logs of a group take turns. A message that access rules deny to all online members is set aside while an offline
+member may get it, and later messages go on. All members learn about gaps in the log, or
+if none of them can, the next one that uses MQTT 5.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+
+from highway.broker.access.authorisation import Right
+from highway.broker.core import Core, Puts
+from highway.broker.delivery.ending import knows_end
+from highway.broker.delivery.outlet import Outlet, send_message
+from highway.broker.logs.cursor import Cursor
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.loader import Loader
+from highway.broker.logs.routing import Router
+from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
+from highway.broker.message import Message
+from highway.broker.sessions.notices import MAX_NOTICES
+from highway.broker.sessions.reader import MAX_PLANS
+from highway.broker.sessions.session import Session
+from highway.broker.sessions.stored import encode_offsets, group_key
+from highway.broker.sessions.subscriptions import Membership
+from highway.broker.topic_tables import Remembered
+from highway.mqtt import V5
+from highway.mqtt.topics import matches
+from highway.storage import Durability, Gap, Record
+
+from .cursor import TURN_RECORDS, Distributor, GroupCursor
+
+logger = logging.getLogger("highway.broker")
+
+# Sessions with messages of a group in flight that are examined at once when a member goes offline (2 us each).
+MANY_HOLDERS = 100
+
+
+class Member(Membership):
+    """One session in a group, with its own QoS and options; its position is that of the group.
+
+    `$share/g/a` and `$share/g/$replay/earliest/a` are the same group. If a session has several subscriptions to the
+    group, the newest one counts.
+    """
+
+    __slots__ = ("group",)
+
+    session: Session
+
+    def __init__(self, session: Session, group: Group) -> None:
+        super().__init__(session, group.source)
+        self.group = group
+
+    @property
+    def newest(self) -> Subscription:
+        """Return the subscription that counts."""
+        return self.subscriptions[next(reversed(self.subscriptions))]
+
+    @property
+    def right(self) -> Right:
+        return Right.REPLAY if self.prefix or self.options.start_text else Right.SUBSCRIBE
+
+    @property
+    def requests_history(self) -> bool:
+        """Return whether the client has asked for messages that are older than the group."""
+        return bool(self.options.start_text) or any(one.prefix for one in self.subscriptions.values())
+
+    def add(self, subscription: Subscription) -> None:
+        self.subscriptions.pop(subscription.name, None)  # it becomes the newest one
+        self.subscriptions[subscription.name] = subscription
+        self._use_newest()
+
+    def remove(self, name: bytes) -> None:
+        """Remove a subscription; the last one ends the membership."""
+        del self.subscriptions[name]
+        if self.subscriptions:
+            self._use_newest()
+
+    def _use_newest(self) -> None:
+        self.prefix = self.newest.prefix
+        self.changed()
+
+    def matching(self, _topic_name: bytes) -> Sequence[Subscription]:
+        return [self.newest]
+
+    def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
+        """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
+        allowed = self.session.may(self.right, topic_name)
+        if allowed:
+            return granted[0].plan
+        selects = allowed if allowed is None else self.session.may(self.right, self.newest.topic_filter, selects=True)
+        if selects is None:
+            return UNDECIDED
+        return DENIED if selects else NOTHING
+
+    def may_replay(self, topic_name: bytes) -> bool:
+        """Return whether the client's rights allow messages on a topic that are older than the group."""
+        return bool(self.session.may(Right.REPLAY, topic_name))
+
+    def can_take(self, *, is_logged: bool = True) -> bool:
+        """Return whether the member can take a message of any QoS now.
+
+        Unacknowledged messages of an earlier connection are resent first.
+        """
+        session = self.session
+        if session.is_blocked() and (is_logged or not session.admit_unlogged()):
+            session.subscriptions.passed_over.add(self)
+            return False
+        if session.inflight.resend:
+            return False
+        return session.inflight.quota > 0 and (self.pace is None or self.may_go_on())
+
+    def is_before_end(self, feed: Feed, offset: int) -> bool:
+        """Return whether a message is known to be before the member's `replay-until`."""
+        return knows_end(self.session, self, self.group.cursors) and offset < self.end_in(feed)
+
+    def has_ended(self) -> bool:
+        """Return whether the group has passed the member's `replay-until` in all logs. If not, it is woken later."""
+        if not knows_end(self.session, self, self.group.cursors) or not self.until:
+            return False
+        unread = [cursor for feed, cursor in self.group.cursors.items() if cursor.first_waiting < self.end_in(feed)]
+        for cursor in unread:
+            cursor.feed.waiting.add(cursor)
+        return not unread
+
+    def changed(self) -> None:
+        super().changed()
+        self.group.reconsider()
+
+    def came_online(self) -> None:
+        self.changed()
+        self.group.came_online(self)
+
+    def went_offline(self) -> None:
+        self.group.went_offline(self)
+
+    def wake_group(self) -> None:
+        self.group.dirty = True
+        self.group.wake()
+
+    def suspend_puts(self) -> Puts:
+        # These messages are stored as in flight now. If the group moved back, it would give them out a second time.
+        for _, (cursor, offset, _) in self.session.inflight:
+            if isinstance(cursor, GroupCursor) and isinstance(offset, int):
+                cursor.exact_until = max(cursor.exact_until, offset + 1)
+        return self.group.suspend_puts()
+
+
+class Group(Distributor):
+    """The group of a shared subscription, for one share name and topic filter."""
+
+    def __init__(self, core: Core, router: Router, source: bytes, topic_filter: bytes) -> None:
+        self.core = core
+        self.source = source
+        self.topic_filter = topic_filter
+        self.members: dict[Session, Member] = {}  # all sessions that subscribe, online or offline; none after its end
+        self.cursors: dict[Feed, GroupCursor] = {}
+        self.dirty = False  # positions moved since they were stored: the next `checkpoint` stores them
+        self.router = router
+        self.loaded: tuple[Loader, ...] = ()  # see `Consumer`
+        self.end_membership: Callable[[Member], None] = lambda _: None  # set by `Groups`
+        self._filters = frozenset([topic_filter])
+        self._ending: set[Member] = set()  # online members with a `replay-until`
+        self._has_set_aside = False
+        self.routed = Subscription(source, topic_filter, 2)  # the only entry of the group in the router
+        self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
+        self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
+        self._online: OrderedDict[Member, None] = OrderedDict()  # in the order of their turns
+        self._given: dict[Member, Outlet] = {}  # what members get at the end of this turn
+        self.matches: Remembered[bool] = Remembered(MAX_PLANS, partial(matches, topic_filter))  # by topic name
+        self._unreported: list[tuple[str, Gap]] = []  # for the next MQTT 5 member, because there was none
+
+    @property
+    def name(self) -> str:
+        return self.source.decode()
+
+    def failed(self, error: Exception) -> None:
+        """Log an error of a delivery. The next message or acknowledgement triggers another attempt."""
+        logger.error("delivery to shared subscription failed: %s", self.name, exc_info=error)
+
+    @property
+    def served(self) -> Group:
+        return self
+
+    def wake(self) -> None:
+        """Schedule a delivery if any member is online."""
+        if self._online:
+            self.core.deliveries.schedule(self)
+
+    # Positions.
+
+    def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> GroupCursor:
+        """Create the cursor in a log at `next_offset`; `returned` offsets are delivered first."""
+        cursor = self.cursors[feed] = GroupCursor(self, feed, next_offset, returned)
+        feed.cursors.add(cursor)
+        self.wake()
+        return cursor
+
+    @property
+    def is_online(self) -> bool:
+        return bool(self._online)
+
+    @property
+    def topic_filters(self) -> list[bytes]:
+        return [self.topic_filter]
+
+    @property
+    def filters(self) -> frozenset[bytes]:
+        return self._filters
+
+    def filters_of(self, topic_name: bytes) -> Collection[bytes]:
+        return self._filters if self.matches[topic_name] else ()
+
+    def has_only_waited(self, feed: Feed, start: int) -> bool:
+        cursor = self.cursors.get(feed)
+        # In a cluster, another node may have begun the group.
+        return cursor is not None and start >= cursor.history_until and not self.core.peers.may_subscribe
+
+    def place_at_end(self, feed: Feed, end: int | None = None) -> Puts:
+        """Begin to read a log that the filter matches only now; return the changes to store."""
+        return self.puts([self.place(feed, feed.accepted if end is None else end)])
+
+    def place_at_origin(self, feed: Feed) -> Puts:
+        return self.puts([self.place(feed, feed.origin)])
+
+    def first_position_puts(self, feed: Feed, _topic_filter: bytes) -> Puts:
+        cursor = self.cursors[feed]
+        return [] if cursor.stored else self.puts([cursor])
+
+    def place_missing(self) -> None:
+        """Add cursors at the start of logs that got their first messages for the group since the last call."""
+        logs = self.router.logs
+        if self._logs_seen != logs.begun:
+            self._logs_seen = logs.begun
+            for feed in logs.holding([self.topic_filter]) - self.cursors.keys():
+                self.place(feed, feed.origin)
+
+    def needs(self, position: Cursor) -> bool:
+        """Return whether a client may still acknowledge a message of this log."""
+        return any(session.inflight.holds(position) for session in self.holders)
+
+    def leave_log(self, feed: Feed) -> Puts:
+        """Remove the position in a log that is about to be removed; return the changes to store."""
+        puts = self.drop_puts([feed])
+        position = self.cursors.pop(feed)
+        if self.members:
+            position.reconsider()
+            position.advance(1)  # reports that the messages are gone
+            position.report_gap(position.next_offset, feed.visible)
+        position.suspend()
+        feed.cursors.discard(position)
+        self.wake()  # another log may have waited for this one
+        return puts
+
+    def close(self) -> None:
+        """Remove the cursors of a group that has no members any more."""
+        self.router.remove(self, self.routed)
+        for feed, cursor in self.cursors.items():
+            feed.cursors.discard(cursor)
+
+    def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
+        """Return the positions (of some cursors) that changed since they were stored; none if the group has ended."""
+        if not self.members:
+            return []
+        puts: Puts = []
+        chosen = list(self.cursors.values() if cursors is None else cursors)
+        held: dict[Cursor, int] = {}  # the lowest offset that is neither acknowledged nor stored
+        for session in self.holders if chosen else ():
+            for position, offset in session.inflight.lowest_offsets().items():
+                held[position] = min(offset, held.get(position, offset))
+        for cursor in chosen:
+            offsets = cursor.to_store(held.get(cursor, cursor.next_offset))
+            if offsets != cursor.stored:
+                log = cursor.feed.log.name
+                if cursor.history_until and not cursor.stored:
+                    puts.append((group_key(self.source, log, b"h"), encode_offsets(cursor.history_until)))
+                cursor.stored = offsets
+                puts.append((group_key(self.source, log), encode_offsets(*offsets)))
+        return puts
+
+    def checkpoint(self) -> Puts:
+        """Return the changes that store the positions, and reset `dirty`; see `Broker`."""
+        self.dirty = False
+        self.holders = {session for session in self.holders if session.inflight}
+        return self.puts()
+
+    def suspend_puts(self) -> Puts:
+        """Return the positions to store together with the messages in flight of a member that went offline.
+
+        With many holders, this would take long. The next checkpoint stores the positions then.
+        """
+        self.dirty = True
+        return self.checkpoint() if len(self.holders) <= MANY_HOLDERS else []
+
+    def drop_puts(self, feeds: Iterable[Feed]) -> Puts:
+        return [(group_key(self.source, feed.log.name, prefix), None) for feed in feeds for prefix in (b"g", b"h")]
+
+    # Members.
+
+    def came_online(self, member: Member) -> None:
+        if self._unreported and member.session.version == V5:
+            for log, gap in self._unreported:
+                member.session.notices.add_gap(self.source, log, gap)
+            self._unreported.clear()
+        if member.has_end:
+            self._ending.add(member)
+        if member not in self._online:
+            self._online[member] = None
+            if len(self._online) == 1:
+                self.place_missing()
+                for cursor in self.cursors.values():
+                    cursor.behind_until = cursor.feed.visible
+                    if not cursor.feed.is_delayed:  # a full disk may have prevented messages from becoming visible
+                        cursor.seek(min(cursor.next_offset, cursor.feed.log.high_watermark))
+                self.router.add(self, self.routed)
+        self.wake()
+
+    def went_offline(self, member: Member) -> None:
+        self._ending.discard(member)
+        self.reconsider()
+        if member in self._online:
+            del self._online[member]
+            if not self._online:
+                self.router.add(self, self.routed)
+                for cursor in self.cursors.values():
+                    cursor.suspend()
+
+    def reconsider(self) -> None:
+        """Offer the messages that were set aside again, because the members or their rights have changed."""
+        if self._has_set_aside:
+            self._has_set_aside = False
+            for cursor in self.cursors.values():
+                cursor.reconsider()
+            self.wake()
+
+    def _next_member(self, topic_name: bytes, cursor: GroupCursor | None = None, offset: int = 0) -> Member | None:
+        """Return the next member in turn that may get a message, in a log or not, and can take it now; or None."""
+        for _ in range(len(self._online)):
+            member = next(iter(self._online))
+            self._online.move_to_end(member)
+            if not member.can_take(is_logged=cursor is not None) or member.plan(topic_name).qos < 0:
+                continue
+            if cursor is None:
+                return member
+            if cursor.feed in member.session.postponed:
+                continue
+            if offset < cursor.history_until and not member.may_replay(topic_name):
+                continue
+            if member in self._ending and not member.is_before_end(cursor.feed, offset):
+                continue
+            if offset >= cursor.behind_until or member.session.may_catch_up():
+                return member
+        return None
+
+    # Delivery.
+
+    def deliver_without_log(self, message: Message) -> bool:
+        """Give a message that no log holds to one member; return False if no member can take it."""
+        member = self._next_member(message.topic_name)
+        return member is not None and send_message(member.session, message, member.plan(message.topic_name))
+
+    def deliver_pending(self) -> bool:
+        """Give members what they can take now; return True if more can be delivered in the next turn."""
+        if not self._online:
+            return False  # the last member went offline in the meantime
+        budget, has_moved = TURN_RECORDS, False
+        for feed, cursor in list(self.cursors.items()):
+            before = cursor.next_offset
+            given = cursor.advance(budget)
+            has_moved |= cursor.next_offset > before
+            if given:
+                self.cursors[feed] = self.cursors.pop(feed)  # it is the last one next time
+                budget -= given
+            if budget <= 0:
+                return True
+        for member in [member for member in self._ending if member.has_ended()]:
+            self.end_membership(member)
+        # A cursor may have waited for one in another log.
+        return has_moved and any(feed.read_first and not cursor.live for feed, cursor in self.cursors.items())
+
+    def note_gap(self, log: str, gap: Gap) -> None:
+        for member in self.members.values():
+            member.session.note_gap(self.source, log, gap)
+        # The notices are stored before the position after the gap.
+        self.core.store([session.put() for session in self.members if session.persistent], Durability.FAST)
+        if not any(session.version == V5 for session in self.members):
+            self._unreported.append((log, gap))
+            del self._unreported[:-MAX_NOTICES]
+
+    def give(self, cursor: GroupCursor, record: Record) -> bool:
+        """Give a record to the next member in turn; return False if no member can take it now."""
+        offset, _, _, topic_name, _, _ = record
+        member = self._next_member(topic_name, cursor, offset)
+        if member is None:
+            if self._pass_over(cursor, topic_name, offset):
+                return True
+            cursor.behind_until = cursor.feed.visible
+            return False
+        outlet = self._given.get(member)
+        if outlet is None:
+            outlet = self._given[member] = Outlet(member.session)
+        size = outlet.size
+        is_given = outlet.add(member, cursor, record)
+        if offset < cursor.behind_until:
+            self.core.charge_catchup(member.session.client_id, outlet.size - size)
+        return is_given
+
+    def _pass_over(self, cursor: GroupCursor, topic_name: bytes, offset: int) -> bool:
+        """Skip a message or set it aside if no online member may ever get it, and return whether this was done.
+
+        This is the case if access rules deny its topic. Members without a right to the subscription (NOTHING) are
+        ignored. If all online members are such members, the group waits for another one.
+
+        It is also the case for messages that are older than the group when all members that requested them have left,
+        and no online member has the right to them.
+        """
+        if offset < cursor.history_until:
+            is_requested = any(member.requests_history for member in self.members.values())
+            if not is_requested and not any(member.may_replay(topic_name) for member in self._online):
+                return True
+        plans = {other.plan(topic_name): other for other in self._online}
+        if DENIED not in plans or not plans.keys() <= {DENIED, NOTHING}:
+            return False
+        is_awaited = self._is_awaited(topic_name)
+        if is_awaited is None:
+            return False
+        if is_awaited:
+            self._has_set_aside = True
+            return cursor.set_aside(offset)
+        plans[DENIED].session.skip("denied", topic_name, cursor.feed.log.name, offset)
+        return True
+
+    def _is_awaited(self, topic_name: bytes) -> bool | None:
+        """Return whether an absent member may get the messages on a topic; None: the group is woken when that is known."""
+        absent = (member for member in self.members.values() if member not in self._online)
+        return any(member.session.may_later(member.right, topic_name) for member in absent)
+
+    def flush(self, cursor: GroupCursor) -> None:
+        """Send each member the packets of this turn.
+
+        Everything that must be stored before is stored atomically.
+        """
+        given, self._given = self._given, {}
+        self.holders.update(member.session for member in given if member.session.inflight)
+        stored = [outlet.session for outlet in given.values() if outlet.has_qos_2 and outlet.session.persistent]
+        if stored:
+            cursor.exact_until = cursor.next_offset
+            puts = [put for session in stored for put in session.progress_puts()]
+            self.core.store(puts + self.puts([cursor]), Durability.SAFE)
+        for outlet in given.values():
+            outlet.flush()

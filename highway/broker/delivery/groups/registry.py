@@ -1,0 +1,77 @@
+"""All groups of shared subscriptions: sessions join and leave them, and return their unacknowledged messages."""
+
+from highway.broker.core import Core, Puts
+from highway.broker.logs.routing import Router
+from highway.broker.logs.subscription import Subscription
+from highway.broker.sessions.inflight import SENT_1, Entry
+from highway.broker.sessions.session import Session
+
+from .cursor import GroupCursor
+from .group import Group, Member
+
+
+class Groups(dict[bytes, Group]):
+    """The groups of all shared subscriptions, by share name and filter."""
+
+    def __init__(self, core: Core, router: Router, kind: type[Group] = Group) -> None:
+        super().__init__()
+        self.core = core
+        self.router = router
+        self._kind = kind
+
+    def join(self, session: Session, source: bytes, subscription: Subscription) -> Group:
+        """Add a subscription to a group, and create the group without cursors if it does not exist."""
+        group = self.get(source)
+        if group is None:
+            group = self[source] = self._kind(self.core, self.router, source, subscription.topic_filter)
+            group.end_membership = self._end_replay
+            self.router.add(group, group.routed)
+        member = group.members.get(session)
+        if member is None:
+            member = group.members[session] = Member(session, group)
+        member.add(subscription)
+        session.subscriptions.groups[subscription.name] = member
+        return group
+
+    def _end_replay(self, member: Member) -> None:
+        """End the subscriptions of a member, because its group has reached the member's `replay-until`."""
+        session, names = member.session, list(member.subscriptions)
+        for log, offset in member.until.items():
+            session.notify(f"$end/{log}", {"until": offset})
+        puts = [put for name in names for put in self.leave(session, name)]
+        if session.persistent:
+            puts += [*session.progress_puts(), *session.subscriptions.puts(names)]
+        self.core.store(puts)
+
+    def leave(self, session: Session, name: bytes) -> Puts:
+        """End a shared subscription of a session; if the group ends with it, return the changes to store."""
+        member = session.subscriptions.groups.pop(name)
+        assert isinstance(member, Member)
+        member.remove(name)
+        if member.subscriptions:
+            return []
+        group = member.group
+        group.went_offline(member)
+        del group.members[session]
+        session.notices.move(group.source, None)
+        if group.members:
+            group.wake()
+            return []
+        group.close()
+        del self[group.source]
+        return group.drop_puts(group.cursors)
+
+
+def groups_held(session: Session) -> list[Group]:
+    """Return the existing groups that a session has messages in flight from."""
+    readers = dict.fromkeys(cursor.reader for _, (cursor, _, _) in session.inflight if cursor is not None)
+    return [reader for reader in readers if isinstance(reader, Group) and reader.members]
+
+
+def return_to_group(entry: Entry) -> None:
+    """Return a message that a session will not acknowledge to its group, for another member, except for QoS 2."""
+    cursor, where, state = entry
+    if isinstance(cursor, GroupCursor) and isinstance(where, int):
+        cursor.reader.dirty = True  # its stored position may depend on this message
+        if state == SENT_1:
+            cursor.redeliver(where)

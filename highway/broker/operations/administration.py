@@ -1,0 +1,354 @@
+"""Functions for operators: report the state of the broker, its logs and sessions, and change sessions.
+
+They return plain values under the names that the HTTP API and `--json` promise, and print nothing.
+"""
+
+import heapq
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+from highway.broker.broker import Broker
+from highway.broker.delivery.groups.cursor import GroupCursor
+from highway.broker.delivery.groups.group import Group, Member
+from highway.broker.extensions.replay_requests import From, FromKind, parse_from
+from highway.broker.logs.cursor import Cursor, cursors_among
+from highway.broker.logs.feed import Feed, gaps_between, messages_between
+from highway.broker.logs.kept import Kept
+from highway.broker.logs.lossless import own_exception
+from highway.broker.logs.searching import has_lost_nothing
+from highway.broker.logs.starting import find_starts
+from highway.broker.logs.subscription import Subscription
+from highway.broker.scheduling import Steps
+from highway.broker.sessions.reader import ORDINARY, SessionReader
+from highway.broker.sessions.resting import StandIn
+from highway.broker.sessions.session import Session
+from highway.errors import HighwayError
+from highway.log_lines import about, rfc3339
+from highway.mqtt import ReasonCode
+from highway.storage import RETENTION, SKIPPED, LogTotals
+
+from .lag import Lag, groups_of, lag_in, session_lag
+
+logger = logging.getLogger("highway.broker")
+
+MAX_SESSIONS_SHOWN = 2000
+MAX_MEMBERS_SHOWN = 20  # of a group
+MAX_UNACKED_SHOWN = 20  # for each of them
+
+
+def status(broker: Broker) -> dict[str, Any]:
+    """Return the state of the whole broker."""
+    storage, counters = broker.core.storage, broker.core.counters
+    fault = storage.fault or storage.outage or None
+    return {
+        "uptime_seconds": round(broker.uptime_s, 3),
+        "writable": fault is None,
+        "fault": None if fault is None else str(fault),
+        "recovery": str(storage.report),
+        "clients_connected": counters.clients_connected,
+        "sessions": len(broker.sessions),
+        "groups": len(broker.sessions.groups),
+        "subscriptions": counters.subscriptions,
+        "retained": len(broker.core.retained),
+        "publish_received": counters.publish_received,
+        "publish_sent": counters.publish_sent,
+        "publish_dropped": counters.publish_dropped,
+        "topics_without_log": broker.logs.passed_on,
+        "unsynced_bytes": storage.unsynced_bytes,
+        "backlog_bytes": storage.backlog_bytes,
+    }
+
+
+def log_of(broker: Broker, name: str, totals: LogTotals) -> dict[str, Any]:
+    """Return the state of one log; `totals` comes from `Log.totals`. Raises KeyError if there is no such log."""
+    feed = broker.logs.feeds[name]
+    log = feed.log
+    counted = max(totals.end_offset, log.log_start_offset)
+    records = totals.records + messages_between(log, counted, log.log_end_offset)
+    visible = max(0, min(records, feed.visible - log.log_start_offset))
+    wall_ms = broker.core.storage.time.wall_ms
+    return {
+        "log": name,
+        "topics": broker.logs.topics_of(name),
+        "durability": log.settings.durability.name,
+        "log_start_offset": log.log_start_offset,
+        "high_watermark": feed.visible,
+        "log_end_offset": log.log_end_offset,
+        "records": visible,
+        "delayed": messages_between(log, feed.visible, log.log_end_offset) if feed.is_delayed else 0,
+        "bytes": log.stored_bytes,
+        "raw_bytes": totals.raw_bytes,
+        "ratio": round(totals.raw_bytes / totals.stored_bytes, 2) if totals.raw_bytes else None,
+        "rate": round(feed.rate, 1),
+        "segments": totals.segments,
+        "gaps": [
+            {"from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason, "when_ms": gap.when_ms}
+            for gap in log.gaps
+        ],
+        "oldest_ms": wall_ms(totals.oldest_ms or log.last_ms) if visible else None,
+        "newest_ms": wall_ms(log.last_ms) if visible else None,
+        "readers": len(feed.cursors),
+    }
+
+
+def session_of(broker: Broker, client_id: str) -> Session:
+    """Return the session of a client. Raises HighwayError, which says how the last one ended, if there is none."""
+    session = broker.sessions.get(client_id)
+    if session is None:
+        history = broker.sessions.histories.get(client_id.encode(), {})
+        ends = [f"; {rfc3339(broker.core.storage.time.wall_ms(ms))} {event}" for event, (ms, _) in history.items()]
+        raise HighwayError(f"there is no session of client {client_id!r}{''.join(ends[-1:])}")
+    return session
+
+
+def lag_of(session: Session) -> int:
+    """Return the consumer lag of a session: the stored messages that it will get, or an upper bound of them."""
+    return session_lag(session).messages
+
+
+def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
+    """Return the state of one session, without its subscriptions and positions; `lag` if that is known already."""
+    stand_in = session.stand_in
+    if isinstance(stand_in, StandIn):  # a list of all sessions must not load them
+        protocol, is_persistent, subscriptions = stand_in.last_version, True, len(stand_in.topic_filters)
+        inflight, oldest, full_since_ms = 0, None, None
+    else:
+        protocol, is_persistent, subscriptions = session.last_version, session.persistent, len(session.subscriptions)
+        inflight, oldest = len(session.inflight), next(iter(session.inflight), None)
+        full_since_ms = session.inflight.full_since_ms
+    catching_up = session.link is not None and any(not cursor.live for cursor in session.subscriptions.cursors())
+    lag = lag or session_lag(session)
+    since_ms = session.core.storage.time.wall_ms(session.since_ms)
+    return {
+        "client": session.client_id,
+        "online": session.link is not None,
+        "peer": None if session.link is None else session.link.peer,
+        "user": session.user,
+        "protocol": protocol or None,
+        "persistent": is_persistent,
+        "state": "OFFLINE" if session.link is None else "CATCHUP" if catching_up else "LIVE",
+        "since_ms": since_ms,  # of the last connect or disconnect
+        "subscriptions": subscriptions,
+        "lag": lag.messages,
+        "lag_is_upper_bound": lag.is_upper_bound,
+        "inflight": inflight,
+        "window_full_since_ms": None if full_since_ms is None else session.core.storage.time.wall_ms(full_since_ms),
+        "oldest_unacked": None if oldest is None else _where(*oldest),
+        "expires_at_ms": None
+        if session.link is not None or session.expiry_ms is None
+        else since_ms + session.expiry_ms,
+    }
+
+
+def _where(packet_id: int, entry: Any) -> dict[str, Any]:
+    cursor, where, _ = entry
+    if cursor is None:
+        return {"packet_id": packet_id, "topic": where.topic_name.decode()}
+    return {"packet_id": packet_id, "log": cursor.feed.log.name, "offset": where}
+
+
+def _lag(cursor: Cursor) -> int:
+    return lag_in(cursor.reader, cursor.feed).messages
+
+
+def positions(broker: Broker, limit: int) -> list[dict[str, Any]]:
+    """Return the positions of at most `limit` readers, those with the largest lag first.
+
+    With many sessions, only readers that catch up are examined, because the dashboard requests this every second.
+    """
+    cursors: list[Cursor] = []
+    if len(broker.sessions) > MAX_SESSIONS_SHOWN:
+        cursors += cursors_among([one for feed in broker.logs.feeds.values() for one in feed.cursors if not one.live])
+    else:
+        for session in broker.sessions.values():
+            cursors.extend(session.subscriptions.cursors())
+        for group in broker.sessions.groups.values():
+            cursors.extend(group.cursors.values())
+    return [_position(cursor) for cursor in heapq.nlargest(limit, cursors, key=_lag)]
+
+
+def _position(cursor: Cursor) -> dict[str, Any]:
+    return {
+        "reader": cursor.reader.served.name,
+        "replays": isinstance(cursor.reader, SessionReader) and bool(cursor.reader.source),
+        "state": _state(cursor),
+        "log_start_offset": cursor.feed.log.log_start_offset,
+        **_progress(cursor),
+    }
+
+
+def _state(cursor: Cursor) -> str:
+    return "OFFLINE" if not cursor.reader.is_online else "LIVE" if cursor.live else "CATCHUP"
+
+
+def _progress(cursor: Cursor) -> dict[str, Any]:
+    lag = lag_in(cursor.reader, cursor.feed)
+    return {
+        "log": cursor.feed.log.name,
+        "next_offset": cursor.next_offset,
+        "high_watermark": cursor.feed.visible,
+        "lag": lag.messages,
+        "lag_is_upper_bound": lag.is_upper_bound,
+        "compacted": cursor.feed.log.settings.cleanup == "compact",
+    }
+
+
+def session_detail(session: Session) -> dict[str, Any]:
+    """Return the state of one session with its subscriptions and its position in every log."""
+    detail = session_summary(session)
+    detail["filters"] = [_filter(session, subscription) for subscription in session.subscriptions]
+    wall_ms = session.core.storage.time.wall_ms
+    detail["history"] = [
+        {"when_ms": wall_ms(when_ms), "event": event, "count": count}
+        for event, (when_ms, count) in session.history.items()
+    ]
+    detail["skipped"] = [
+        {"reason": reason, "messages": count, "log": log, "offset": offset}
+        for reason, (count, log, offset) in session.skipped.items()
+    ]
+    detail["max_inflight"] = session.inflight.limit
+    detail["passed_over"] = session.skipped.get("denied", (0,))[0]
+    detail["positions"] = [
+        {"source": cursor.reader.source.decode() or None, "state": _state(cursor), **_progress(cursor)}
+        for cursor in session.subscriptions.cursors()
+    ]
+    detail["groups"] = [
+        row
+        for name, member in session.subscriptions.groups.items()
+        if isinstance(member, Member)
+        for row in _group_rows(name, member.group)
+    ]
+    # Gaps that were reported to the client, and those that it is going to reach.
+    missed = list(session.missed)
+    for cursor in session.subscriptions.cursors():
+        log = cursor.feed.log
+        gaps = gaps_between(log, cursor.next_offset, cursor.feed.visible)
+        missed += [
+            (log.name, gap)
+            for gap in gaps
+            if gap.reason != RETENTION or not has_lost_nothing(cursor, session.router, gap.from_offset, gap.to_offset)
+        ]
+    detail["missed"] = [
+        {"log": log, "from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason}
+        for log, gap in dict.fromkeys(missed)
+        if gap.reason != SKIPPED
+    ]
+    return detail
+
+
+def _group_rows(name: bytes, group: Group) -> Iterator[dict[str, Any]]:
+    """Yield the state of a group in each log that it reads; `name` is that of the session's subscription."""
+    unacked = _unacked(group)
+    for cursor in group.cursors.values():
+        yield {
+            "name": name.decode(),
+            "members": len(group.members),
+            "clients": [member.client_id for member in islice(group.members, MAX_MEMBERS_SHOWN)],
+            "unacked": unacked.get(cursor, {}),
+            **_progress(cursor),
+        }
+
+
+def _unacked(group: Group) -> dict[Cursor, dict[str, list[int]]]:
+    """Return the oldest offsets that each member of a group has not acknowledged, by position and client id."""
+    found: dict[Cursor, dict[str, list[int]]] = {}
+    for session in group.holders:
+        for _, (cursor, offset, _) in islice(session.inflight, MAX_UNACKED_SHOWN):
+            if isinstance(cursor, GroupCursor) and cursor.reader is group and isinstance(offset, int):
+                found.setdefault(cursor, {}).setdefault(session.client_id, []).append(offset)
+    return found
+
+
+def _filter(session: Session, subscription: Subscription) -> dict[str, Any]:
+    """Return the state of one subscription; if it is paused, with its position in each log."""
+    feeds = session.subscriptions.router.logs.feeds
+    paused_at = subscription.since if subscription.is_paused else {}
+    return {
+        "filter": subscription.name.decode(),
+        "begun_ms": session.core.storage.time.wall_ms(subscription.begun_ms) if subscription.begun_ms else None,
+        "qos": subscription.qos,
+        "no_local": subscription.no_local,
+        "paused": subscription.is_paused,
+        "paused_at": [
+            {"log": feed.log.name, "next_offset": offset, "lag": messages_between(feed.log, offset, feed.visible)}
+            for log, offset in paused_at.items()
+            if (feed := feeds.get(log)) is not None
+        ],
+    }
+
+
+def unread_batches(session: Session) -> list[tuple[Cursor, int]]:
+    """Return (cursor, offset) for each cursor with a lag; the commit time at the offset shows the lag in time."""
+    cursors: list[Cursor] = list(session.subscriptions.cursors())
+    for group in groups_of(session):
+        cursors += group.cursors.values()
+    lags = {cursor: lag_in(cursor.reader, cursor.feed) for cursor in cursors}
+    return [(cursor, lag.first_offset) for cursor, lag in lags.items() if lag.messages]
+
+
+def reset_session(
+    broker: Broker, client_id: str, text: str, done: Callable[[dict[str, int] | Exception | None], None]
+) -> None:
+    """Move the ordinary subscriptions of a session to `<from>`; `done` gets the new offset by log, or an error."""
+    session = session_of(broker, client_id)
+    session.subscriptions.place_missing()
+    reader = session.subscriptions.readers[ORDINARY]
+    filters, feeds = reader.topic_filters, list(reader.cursors)
+
+    def move() -> Steps[dict[str, int]]:
+        start = parse_from(text.encode(), broker.core.clock.now_ms())
+        if not feeds:
+            raise HighwayError(f"client {client_id!r} has no ordinary subscription to a logged topic")
+        starts = yield from find_starts(start, filters, feeds, taking=broker.logs.feeds_of(filters))
+        if broker.sessions.get(client_id) is not session:
+            raise HighwayError(f"the session of client {client_id!r} has ended in the meantime")
+        reader = session.reader(ORDINARY)  # another one if the session has rested
+        for feed, offset in starts.items():
+            if feed in reader.cursors:  # a subscription may have ended in the meantime
+                kept = _first_kept(session.router.kept, feed, filters, start)
+                starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
+                reader.place(feed, starts[feed])
+                if starts[feed] < feed.visible:  # nothing was kept for it there
+                    broker.core.store(session.router.lossless.exclude(feed, [own_exception(client_id)], feed.visible))
+        reader.start_over()
+        session.note(logging.INFO, "session moved to %r by an operator", text)
+        if session.persistent:
+            puts = [session.put(), *session.subscriptions.puts(reader.subscriptions), *session.position_puts()]
+            broker.core.store(puts)
+        session.wake()
+        return {feed.log.name: offset for feed, offset in starts.items()}
+
+    broker.core.lookups.run("operator", move(), done)
+
+
+def _first_kept(kept: Kept, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
+    """Return the first offset from `start` on that only a kept copy has. The last n messages are those of the log."""
+    for offset in kept.offsets(feed, topic_filters):
+        commit_ms = kept.copies(feed)[offset].record[2]
+        is_included = (
+            start.kind is FromKind.EARLIEST
+            or (start.kind is FromKind.OFFSET and offset >= start.value)
+            or (start.kind is FromKind.TIME and commit_ms >= start.value)
+        )
+        if is_included and offset < feed.log.log_start_offset:
+            return offset
+    return None
+
+
+def disconnect(broker: Broker, client_id: str) -> None:
+    """Disconnect a client if it is online. Its session stays, and it may reconnect."""
+    session_of(broker, client_id)
+    client = broker.sessions.clients.get(client_id)
+    if client is not None:
+        logger.info("closed by an operator", extra=about(client=client_id, peer=client.link.peer))
+        client.end(ReasonCode.ADMINISTRATIVE_ACTION)
+
+
+def drop_session(broker: Broker, client_id: str) -> None:
+    """Delete a session, and disconnect its client."""
+    session = session_of(broker, client_id)
+    disconnect(broker, client_id)
+    if client_id in broker.sessions:
+        broker.core.store(broker.sessions.end_session(session, "an operator deleted it"))

@@ -1,0 +1,121 @@
+"""Use other topic entries, and remove empty logs, while clients stay connected.
+
+When the topic entries change, the following is updated:
+
+    the feeds        a new log gets a feed; a log without an entry keeps its feed, but gets no new messages
+    the routes       which entry stores a topic
+    the positions    sessions and groups get a position at the end of logs that their filters match only now. A
+                     reader begins at the start of a log in which it has no position. Offline ones get that position
+                     now, because their topics may leave the log
+
+If a topic moves to another log, its older messages stay in the old log, and readers get them first: see `topic_logs`.
+
+Logs of single topics that retention has emptied are removed, so that other topics of their entry can have a log. Topics
+such as `reply/<uuid>` are used for a short time. Without the removal, the first `max_logs` of them would keep all logs
+for ever. When a topic is used again, it gets a new log, which starts above the end of every removed log. So no offset
+stands for two messages.
+"""
+
+from highway.broker.connections.registry import Registry
+from highway.broker.core import Puts
+from highway.broker.delivery.groups.group import Group
+from highway.broker.logs.cursor import Cursor, cursors_among
+from highway.broker.logs.feed import Feed, is_unused
+from highway.broker.logs.routing import Router
+from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.resting import StandIn
+
+# Limits for one turn of the event loop: logs that are removed, and readers that are examined.
+MAX_LOGS, MAX_READERS = 50, 1000
+PAUSE_S = 0.5  # because each removal clears the table of routes
+
+
+def change_entries(sessions: Registry) -> None:
+    """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
+    core, router, logs = sessions.core, sessions.router, sessions.router.logs
+    readers: list[SessionReader | Group | StandIn] = []
+    if logs.would_move(core.settings.entries):
+        router.filters.complete_now()
+        readers += sessions.groups.values()
+        for session in sessions.values():
+            stand_in = session.stand_in
+            readers += [stand_in] if isinstance(stand_in, StandIn) else session.subscriptions.readers.values()
+    topic_filters = {name for reader in readers for name in reader.topic_filters}
+    before = {name: logs.shared_holding(name) for name in topic_filters}
+    logs.change(core.settings.entries)
+    router.clear()
+    after = {name: logs.shared_holding(name) for name in topic_filters}
+    unused = {feed for feed in logs.feeds.values() if feed.all_cursors is None and is_unused(feed)}
+    if core.peers.may_publish:
+        unused.clear()  # other nodes may still use the earlier entries
+    puts: Puts = []
+    for reader in readers:
+        earlier: set[Feed] = set()
+        new: set[Feed] = set()
+        for name in reader.topic_filters:
+            earlier |= before[name]
+            new |= after[name]
+        # A resting session needs no position in an unused log.
+        settled = unused.union(reader.feeds) if isinstance(reader, StandIn) else set(reader.cursors)
+        new -= settled
+        if not reader.is_online:
+            new -= earlier  # it will read them from their start
+            for feed in earlier - settled - unused:
+                if reader.reaches(feed):
+                    puts += reader.place_at_origin(feed)
+        for feed in new:
+            end = min(feed.accepted, core.peers.end_before_change(feed.log))
+            if isinstance(reader, Group | StandIn):
+                puts += reader.place_at_end(feed, end)
+            elif reader.reaches(feed):
+                puts += sessions[reader.session.client_id].place_at_end(reader, feed, end)
+    core.store(puts)
+
+
+def remove_empty_logs(sessions: Registry, *, at_once: bool = False) -> None:
+    """Remove the empty logs of single topics, in several turns of the event loop unless `at_once`."""
+    _remove_some(sessions, [feed for feed in sessions.router.logs.of_topics() if feed.log.is_empty], at_once=at_once)
+
+
+def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False) -> None:
+    """Remove the logs in `empty` that are not needed, and continue in a later turn.
+
+    A log is needed if it has delayed or kept messages, if a client may still acknowledge one of its messages, or if a replay
+    ends there.
+    """
+    core, router = sessions.core, sessions.router
+    if not empty or core.storage.fault is not None:
+        return
+    router.filters.complete_now()
+    sessions.dispatcher.buffer.flush()  # the current batch may have a message for one of these logs
+    removed: set[Feed] = set()
+    puts: Puts = []
+    examined = 0
+    while empty and (at_once or (len(removed) < MAX_LOGS and examined < MAX_READERS)):
+        feed = empty.pop()
+        positions = cursors_among(feed.all_cursors)
+        examined += len(positions)
+        is_gone = router.logs.feeds.get(feed.log.name) is not feed
+        if is_gone or not feed.log.is_empty or feed.visible < feed.log.log_end_offset:
+            continue
+        if feed not in router.kept.feeds and not any(position.reader.needs(position) for position in positions):
+            removed.add(feed)
+            absent = _place_absent(router, feed)
+            examined += len(absent)
+            for position in positions + absent:
+                if position.reader.cursors.get(feed) is position:  # otherwise its subscription has ended
+                    puts += position.reader.leave_log(feed)
+            router.filters.backlogs.remove_log(feed)
+    if removed:
+        core.store(puts + router.logs.remove(removed))
+        router.clear()
+    if empty:
+        core.scheduler.call_later(PAUSE_S, _remove_some, sessions, empty)
+
+
+def _place_absent(router: Router, feed: Feed) -> list[Cursor]:
+    """Give positions to the readers that were offline for the whole life of a log, so that they learn of their loss."""
+    readers = {reader for subscribers in router.filters.match(feed.topic_name) for reader in subscribers.offline}
+    return [
+        reader.place(feed, feed.origin) for reader in readers if feed not in reader.cursors and reader.reaches(feed)
+    ]

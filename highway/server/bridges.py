@@ -1,0 +1,116 @@
+"""All bridges and sinks of the broker. Owner: the event loop."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from highway.bridge.bridge import Bridge
+from highway.broker import Broker
+from highway.broker.logs.feed import Feed
+from highway.broker.message import Message
+from highway.config.bridges import BridgeSection
+from highway.config.sinks import SinkSection
+from highway.forwarding.forwarder import TICK_S, Forwarder
+from highway.sinks.database import DatabaseSink
+from highway.sinks.influxdb import InfluxdbTarget
+from highway.sinks.parquet import ParquetSink
+from highway.sinks.postgresql import PostgresqlTarget
+
+logger = logging.getLogger("highway.bridge")
+
+
+class Bridges:
+    """The bridges and sinks of the configuration, by name."""
+
+    def __init__(self, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
+        """`data_name` is a short name for the stored data of the broker. An isolated broker starts none of them."""
+        self.by_name: dict[str, Forwarder] = {}
+        self._broker = broker
+        self._data_name = data_name
+        self._is_isolated = is_isolated
+        self._changing = asyncio.Lock()
+        self._ticker: asyncio.Task[None] | None = None
+        self._examinations: set[asyncio.Task[None]] = set()
+        self._examining = asyncio.Lock()  # thousands of logs may be announced at once
+        broker.dispatcher.forward_unlogged = self._forward_unlogged
+        storage = broker.core.storage
+        self._broker_hook, storage.before_retention = storage.before_retention, self._before_retention
+
+    async def configure(self, bridges: Mapping[str, BridgeSection], sinks: Mapping[str, SinkSection]) -> None:
+        """Start, change and stop bridges. Those with the same settings stay connected, and all keep their positions."""
+        sections: dict[str, BridgeSection | SinkSection] = {**bridges, **sinks}
+        if self._is_isolated:
+            if sections:
+                logger.info("not started because of --isolated: %s", ", ".join(sections))
+            return
+        await self._apply(sections)
+
+    async def _apply(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
+        async with self._changing:
+            await self._run_only(sections)
+
+    async def _run_only(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
+        changed = [name for name, bridge in self.by_name.items() if sections.get(name) != bridge.section]
+        await asyncio.gather(*(self.by_name[name].close() for name in changed))
+        for name in changed:
+            self.by_name.pop(name, None)  # only now, because a bridge stores messages on `$` topics for its successor
+        for name, section in sections.items():
+            if name not in self.by_name:
+                self.by_name[name] = self._new(name, section)
+        if self.by_name and self._ticker is None:
+            self._ticker = asyncio.get_running_loop().create_task(self._tick(), name="bridges")
+
+    def _new(self, name: str, section: BridgeSection | SinkSection) -> Forwarder:
+        client_id = f"{name}-{self._data_name}"
+        if isinstance(section, BridgeSection):
+            return Bridge(self._broker, name, section, client_id, self._is_sent_out)
+        if section.parquet is not None:
+            return ParquetSink(self._broker, name, section, client_id)
+        if section.influxdb is not None:
+            return DatabaseSink(self._broker, name, section, client_id, InfluxdbTarget(section))
+        assert section.postgresql is not None  # the configuration was checked
+        return DatabaseSink(self._broker, name, section, client_id, PostgresqlTarget(section))
+
+    def _is_sent_out(self, topic_name: bytes) -> bool:
+        return any(isinstance(bridge, Bridge) and bridge.sends(topic_name) for bridge in self.by_name.values())
+
+    def _forward_unlogged(self, message: Message) -> bool:
+        taken = [bridge.take_unlogged(message) for bridge in self.by_name.values() if isinstance(bridge, Bridge)]
+        return any(taken)
+
+    def _before_retention(self, log: str, end: int, reason: str, proceed: Callable[[], None]) -> None:
+        """Let bridges and sinks see the messages that retention is about to delete, and then the broker."""
+        if self._broker_hook is not None:
+            proceed = partial(self._broker_hook, log, end, reason, proceed)
+        feed = self._broker.logs.feeds.get(log)
+        if feed is None or not self.by_name:
+            proceed()
+            return
+        task = asyncio.get_running_loop().create_task(self._examine(feed, end), name=f"bridges: deletion in {log}")
+        self._examinations.add(task)
+        task.add_done_callback(self._examinations.discard)
+        task.add_done_callback(lambda _: proceed())
+
+    async def _examine(self, feed: Feed, end: int) -> None:
+        async with self._examining:
+            for bridge in list(self.by_name.values()):
+                await bridge.before_deletion(feed, end)
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            for bridge in list(self.by_name.values()):
+                try:
+                    await bridge.tick()
+                except Exception:
+                    logger.exception("%s %s: internal error", bridge.kind, bridge.name)
+
+    async def close(self) -> None:
+        """Disconnect all bridges."""
+        if self._ticker is not None:
+            self._ticker.cancel()
+        await self.configure({}, {})
+        for task in self._examinations:
+            task.cancel()
+        await asyncio.gather(*self._examinations, return_exceptions=True)

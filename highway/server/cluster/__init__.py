@@ -1,0 +1,1 @@
+"""What the server runs only as one node of a cluster."""

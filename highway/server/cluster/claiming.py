@@ -1,0 +1,76 @@
+"""The bridges and sinks of a cluster: each runs on the node that claims it first. Owner: the event loop."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from highway.broker import Broker
+from highway.config.bridges import BridgeSection
+from highway.config.sinks import SinkSection
+from highway.errors import StorageError
+from highway.forwarding.forwarder import TICK_S
+from highway.server.bridges import Bridges
+from highway.storage import Cluster
+
+_RESIGN_S = 5.0  # a node that is cut off must go on to notice that it has lost its lease
+
+
+class ClaimedBridges(Bridges):
+    """The bridges and sinks that this node runs."""
+
+    def __init__(self, cluster: Cluster, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
+        super().__init__(broker, data_name, is_isolated=is_isolated)
+        self._cluster = cluster
+        self._sections: Mapping[str, BridgeSection | SinkSection] = {}  # also those that other nodes run
+        self._claimed: set[str] = set()
+        self._asked: set[str] = set()  # the servers may name this node for these, also if their answer was lost
+        self._asking = asyncio.Lock()  # a reload must not claim what is being given up
+        self._claimer: asyncio.Task[None] | None = None
+
+    async def _apply(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
+        self._sections = sections
+        if sections:
+            await self._claim()
+            if self._claimer is None:
+                self._claimer = asyncio.create_task(self._keep_claiming(), name="bridges: claims")
+        await self._start_and_stop()
+
+    async def _claim(self) -> None:
+        """Claim the bridges and sinks that no other node runs."""
+        async with self._asking:
+            with suppress(StorageError):  # the next round tries again
+                for name in self._sections.keys() - self._claimed:
+                    self._asked.add(name)
+                    if await self._cluster.claim(name):
+                        self._claimed.add(name)
+
+    async def _resign(self) -> None:
+        """Leave the bridges and sinks that a reload has removed here to other nodes."""
+        async with self._asking:
+            removed = self._asked - self._sections.keys() - self.by_name.keys()
+            self._claimed -= removed
+            with suppress(StorageError, TimeoutError):  # the next round tries again
+                async with asyncio.timeout(_RESIGN_S):
+                    for name in removed:
+                        await self._cluster.resign(name)
+                        self._asked.discard(name)
+
+    async def _keep_claiming(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            if self._cluster.has_lease:
+                await self._claim()
+            else:  # another node is about to take them over
+                self._claimed.clear()
+            await self._start_and_stop()
+            await self._resign()
+
+    async def _start_and_stop(self) -> None:
+        async with self._changing:
+            await self._run_only({name: one for name, one in self._sections.items() if name in self._claimed})
+
+    async def close(self) -> None:
+        if self._claimer is not None:
+            async with self._changing:  # not while it closes a bridge
+                self._claimer.cancel()
+        await super().close()

@@ -1,0 +1,4 @@
+"""Sinks: databases and files that get the stored messages of some topics.
+
+`rows` makes the rows, `database` writes them in batches, and `progress` knows which are written. Each target has a module.
+"""

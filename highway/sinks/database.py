@@ -1,0 +1,181 @@
+"""Write the messages of some topics to a database, continuously.
+
+The sink reads all logs in turns, and writes what it finds as one batch. When it has caught up, it waits for a second.
+So a few messages take one write per second, and many take large ones.
+
+If the database refuses a batch, the sink writes its halves, and so on, until the refused messages are alone. For them,
+`highway.forwarding.policy` decides.
+
+Owner: the event loop.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+
+from highway.broker import Broker
+from highway.config.sinks import SinkSection
+from highway.forwarding.forwarder import TICK_S
+from highway.forwarding.policy import Failure
+from highway.forwarding.readers import NO_END, Reader, Track
+from highway.storage import Record
+
+from .progress import Progress, Target
+from .rows import Row
+from .sink import INCOMPLETE, RefusedError, Sink
+
+# A batch ends at the first of these limits.
+MAX_RECORDS = 10_000
+MAX_BYTES = 8 * 1024 * 1024
+
+
+class DatabaseSink(Sink):
+    """Writes to a database."""
+
+    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, target: Target) -> None:
+        super().__init__(broker, name, section, client_id, target.address)
+        self._target = target
+        self._tracks: dict[str, Track] = {}  # by name: the logs whose positions the database knows
+
+    def _sought(self, logs: list[str]) -> None:
+        super()._sought(logs)
+        memory = self.positions.memory
+        memory.sought_logs = sorted({*memory.sought_logs, *logs})
+
+    async def _serve(self) -> None:
+        progress = Progress(self._target, self.client_id, self._generations)
+        try:
+            await self._target.connect()
+            while self._is_wanted():
+                await self._find_positions(progress)
+                self.state = "connected"  # only now, because before, no message would count as waiting
+                batch, is_full = await self._read()
+                await self._write(progress, batch)
+                self.error = ""
+                if not is_full:
+                    await self._sleep(TICK_S)
+        finally:
+            self._tracks = {}
+            await self._target.close()
+
+    async def _find_positions(self, progress: Progress) -> None:
+        """Begin to read new logs, at the positions that the database has."""
+        positions, memory = self.positions, self.positions.memory
+        await positions.look_for_logs()
+        tracks = {track.source.name: track for track in positions.logs.values()}
+        new = {log: track.ranges[0] for log, track in tracks.items() if self._tracks.get(log) is not track}
+        if new:
+            found = await progress.open({log: reader.position for log, reader in new.items()}, set(memory.sought_logs))
+            for log, reader in new.items():
+                counted = min(reader.position, reader.track.source.start)  # what is deleted below this was counted
+                reader.skip_to(max(found[log], counted))
+                reader.returns_waiting = True  # the database must get a mark for each of them
+        self._tracks = tracks
+        if memory.sought_logs:
+            memory.sought_logs = []
+            await positions.store_durably([])  # otherwise, a crash would move the database's positions again
+
+    async def _read(self) -> tuple[dict[Reader, list[Record]], bool]:
+        """Return the next messages of all logs, and whether there may be more."""
+        ready = self.positions.ready
+        batch: dict[Reader, list[Record]] = defaultdict(list)
+        count = size = 0
+        while count < MAX_RECORDS and size < MAX_BYTES:
+            reader = next((one for one in ready if self._tracks.get(one.track.source.name) is one.track), None)
+            if reader is None:
+                return batch, False
+            track = reader.track
+            if reader is track.retry:
+                # After a rewind, the other reader returns these again.
+                track.refusals.waiting.remove_range(track.ranges[0].position, NO_END)
+            if records := await self.positions.read(reader, MAX_RECORDS):
+                reader.hold(self, records[0][0])
+                self.positions.notify(reader)  # the other logs come first
+                batch[reader] += records
+                count += len(records)
+                size += sum(len(record[5]) for record in records)
+        return batch, True
+
+    async def _write(self, progress: Progress, batch: dict[Reader, list[Record]]) -> None:
+        waiting: dict[str, list[Record]] = {}
+        new: dict[str, list[Record]] = {}
+        for reader, records in batch.items():
+            track, log = reader.track, reader.track.source.name
+            written = await progress.written(log, records, were_refused=reader is track.retry)
+            part = waiting if reader is track.retry else new
+            part[log] = [record for record in records if record[0] not in written]
+        if batch:
+            retried, incomplete = await asyncio.to_thread(self._rows.rows, waiting)
+            await self._put(progress, retried)
+            self._forget_rowless(batch, retried)
+            await self._set_aside(incomplete)
+            rows, incomplete = await asyncio.to_thread(self._rows.rows, new)
+            await self._set_aside(incomplete)
+            await self._put(progress, rows)
+            await progress.finish(new)
+            self._report_unconverted()
+        for reader in batch:
+            reader.release(self)
+            self.positions.notify(reader)
+
+    async def _set_aside(self, incomplete: Sequence[tuple[str, int]]) -> None:
+        """Set messages without a required value aside, durably, before the position in the database passes them.
+
+        They get no marks there: most messages of a topic may be like this, and marks stay for ever.
+        """
+        if not incomplete:
+            return
+        new = [(log, offset) for log, offset in incomplete if offset not in self._tracks[log].refusals.aside]
+        for log, offset in new:
+            self._tracks[log].refusals.aside.add(offset, INCOMPLETE)
+        self._report_incomplete(new, "set aside")
+        logs = {log for log, _ in incomplete}
+        await self.positions.store_durably([feed for feed in self.positions.logs if feed.log.name in logs])
+
+    @staticmethod
+    def _forget_rowless(batch: dict[Reader, list[Record]], retried: Sequence[Row]) -> None:
+        """Stop waiting for messages that the database already has, or that the sink no longer wants."""
+        tried = {(row.log, row.record[0]) for row in retried}
+        for reader, records in batch.items():
+            for record in records if reader is reader.track.retry else ():
+                if (reader.track.source.name, record[0]) not in tried:
+                    reader.track.refusals.done(record[0], record[3])
+
+    async def _put(self, progress: Progress, rows: Sequence[Row]) -> None:
+        """Write rows, except for those that the database refuses, and those that must wait behind them."""
+        troubled = {log for log in {row.log for row in rows} if self._tracks[log].refusals}
+        if troubled:
+            rows = [row for row in rows if not self._holds_back(progress, row)]
+            progress.note_aside(row for row in rows if row.record[0] in self._tracks[row.log].refusals.aside)
+        if not rows:
+            return
+        refusal = await self._try(progress, rows)
+        if refusal is None:
+            self.counters.acknowledged += len(rows)
+            for row in rows if troubled else ():
+                self._tracks[row.log].refusals.accepted(row.record[0], row.record[3])
+        elif len(rows) > 1:
+            half = len(rows) // 2
+            await self._put(progress, rows[:half])
+            await self._put(progress, rows[half:])
+        else:
+            (row,) = rows
+            progress.refuse(row)
+            self.counters.skipped += self._tracks[row.log].refusals.refuse(row.record[0], row.record[3], *refusal)
+
+    @staticmethod
+    async def _try(progress: Progress, rows: Sequence[Row]) -> tuple[Failure, str] | None:
+        """Write rows; return why the database refuses them, or None."""
+        try:
+            await progress.write(rows)
+        except RefusedError as error:
+            return error.failure, str(error)
+        return None
+
+    def _holds_back(self, progress: Progress, row: Row) -> bool:
+        """Let a row wait if it is behind the first one of a blocked topic; return whether it is."""
+        refusals, offset, topic_name = self._tracks[row.log].refusals, row.record[0], row.record[3]
+        if offset <= refusals.blocked.get(topic_name, NO_END):
+            return False
+        progress.refuse(row)
+        return refusals.holds_back(offset, topic_name)

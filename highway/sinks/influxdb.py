@@ -1,0 +1,154 @@
+"""Write to InfluxDB with its line protocol over HTTP.
+
+A point with the time, measurement and tags of an earlier one replaces it. So writing a message again changes nothing.
+For this, the time must be the same each time, and different for each message. Commit times have milliseconds, so the
+last six digits of the time in nanoseconds are those of the offset.
+"""
+
+import asyncio
+import re
+from base64 import b64encode
+from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import urlsplit
+
+from highway.config.sinks import SinkSection
+from highway.forwarding.policy import Failure
+
+from .progress import Change, Key
+from .rows import Row
+from .sink import RefusedError, TargetError
+
+TIMEOUT_S = 60.0
+# InfluxDB answers 400 both to bad points and to a bad URL. Only the text tells them apart.
+_ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)
+_ABOUT_REQUEST = re.compile(r"database|bucket|\borg|\bdb\b|precision|header|https|<html", re.IGNORECASE)
+_CORRECTABLE = re.compile("type conflict|schema conflict|invalid column type|limit exceeded|exceed limit")
+_MAX_ANSWER_BYTES = 4096
+_MAX_REASON = 200
+# InfluxDB quotes lines that it can't parse, and the broker logs no payloads.
+_QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
+
+
+class InfluxdbTarget:
+    """An HTTP connection to InfluxDB."""
+
+    def __init__(self, section: SinkSection) -> None:
+        assert section.influxdb is not None
+        self._section = section
+        self._influxdb = section.influxdb
+        self.address = section.influxdb.url
+        url = urlsplit(self.address)
+        # The times are in nanoseconds, which is the default. URLs that are copied from examples often say seconds.
+        parameters = [each for each in url.query.split("&") if not each.startswith("precision=")]
+        self._url = url._replace(query="&".join(parameters)).geturl()
+        self._scheme = "Bearer" if "/api/v3/" in url.path else "Token"
+        self._session: Any = None
+
+    async def connect(self) -> None:
+        """Read the token. InfluxDB is asked at the first write."""
+        import aiohttp  # noqa: PLC0415  takes memory that a broker without sinks doesn't need
+
+        token = self._influxdb.token
+        headers = {"Content-Type": "text/plain; charset=utf-8"}
+        if token is not None:
+            headers["Authorization"] = f"{self._scheme} {await asyncio.to_thread(token.read)}"
+        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=TIMEOUT_S))
+
+    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  it keeps none
+        return {}
+
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:  # noqa: ARG002  see above
+        import aiohttp  # noqa: PLC0415  see `connect`
+
+        if not rows:
+            return
+        data = await asyncio.to_thread(encode_lines, rows, self._section)
+        try:
+            async with self._session.post(self._url, data=data, allow_redirects=False) as answer:
+                # Any other success comes from a web page or a proxy, which has written nothing.
+                if answer.status == HTTPStatus.NO_CONTENT:
+                    return
+                body = b""
+                while part := await answer.content.read(_MAX_ANSWER_BYTES - len(body)):
+                    body += part
+        except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
+            raise TargetError(str(error) or "InfluxDB doesn't answer") from error
+        if answer.ok:
+            hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
+            raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
+        reason = _QUOTED.sub("'...'", body.decode(errors="replace").strip())
+        text = f"InfluxDB answers {answer.status}: {reason[:_MAX_REASON] or answer.reason}"
+        failure = failure_of(answer.status, reason)
+        raise TargetError(text) if failure is Failure.UNAVAILABLE else RefusedError(text, failure)
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+def failure_of(status: int, reason: str) -> Failure:
+    """Return what an error means for the points. One that concerns all points makes the database unavailable."""
+    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        return Failure.UNFIT
+    if status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY):
+        return Failure.UNAVAILABLE
+    if _CORRECTABLE.search(reason):
+        return Failure.CORRECTABLE
+    is_about_request = _ABOUT_REQUEST.search(reason) and not _ABOUT_POINTS.search(reason)
+    return Failure.UNAVAILABLE if is_about_request else Failure.UNFIT
+
+
+def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
+    """Return the rows as points: MEASUREMENT,TAG=VALUE,... FIELD=VALUE,... TIME."""
+    assert section.influxdb is not None
+    tags = {number for number, name in enumerate(section.columns) if name in section.influxdb.tags}
+    names = list(section.columns)
+    lines = []
+    for log, record, values, _ in rows:
+        offset, _, time_ms, topic, _, payload = record
+        series = [_measurement(section.influxdb.measurement or log), f"topic={_escape(topic.decode(errors='replace'))}"]
+        fields = []
+        for number, value in enumerate(values):
+            if number in tags:
+                if value not in (None, ""):
+                    series.append(f"{names[number]}={_escape(str(value))}")
+            elif value is not None:
+                fields.append(f"{names[number]}={_field(value)}")
+        if section.has_payload:
+            fields.append(_payload(payload))
+        lines.append(f"{','.join(series)} {','.join(fields)} {time_ms * 1_000_000 + offset % 1_000_000}\n")
+    return "".join(lines).encode(errors="replace")
+
+
+def _payload(payload: bytes) -> str:
+    """Return the field with the payload. The line protocol has no type for bytes."""
+    try:
+        return f"payload={_field(payload.decode())}"
+    except UnicodeDecodeError:
+        return f'payload_bytes="{b64encode(payload).decode()}"'
+
+
+def _measurement(name: str) -> str:
+    """Return a measurement. Unlike in a tag, '=' has no meaning there."""
+    return _escape(name).replace("\\=", "=")
+
+
+@lru_cache(65_536)
+def _escape(text: str) -> str:
+    r"""Return the value of a tag. A final backslash would escape what follows, so it becomes '/'."""
+    text = text[:-1] + "/" if text.endswith("\\") else text
+    return re.sub(r"([,= ])", r"\\\1", text.replace("\n", " ").replace("\r", " "))
+
+
+def _field(value: Any) -> str:
+    match value:
+        case bool():
+            return "true" if value else "false"
+        case int():
+            return f"{value}i"
+        case float():
+            return repr(value)
+    return '"' + str(value).replace("\\", "\\\\").replace('"', '\\"') + '"'

@@ -1,0 +1,251 @@
+"""Write Parquet files, one for each log and hour or day.
+
+The log is the buffer: a file is written when its period is over, or when MAX_RECORDS messages wait. No message is
+missing and none is in two files, also after a crash or a power cut, because of the order of these steps:
+
+1. Write `.LOG.partial`, sync it, and rename it to the final name with a dot in front.
+2. Store the position behind it, and wait until that is durable.
+3. Remove the dot.
+
+At the next start, a file with a dot is completed if the stored position is behind it, and deleted otherwise.
+
+After a restore of the broker, the directory may have files beyond the position. The footer of each file says which
+messages it covers: `highway` has the name of the sink, and the first and the last offset of each generation. The sink
+leaves these out. New messages may have the same offsets, and their file then gets a number behind its period.
+
+Owner: the event loop. One thread reads and writes the files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import itertools
+import json
+import re
+import time
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import quote
+
+from highway.broker import Broker
+from highway.broker.logs.feed import Feed
+from highway.callbacks import time_at
+from highway.config.sinks import SinkSection
+from highway.extras import install_command
+from highway.forwarding.forwarder import TICK_S
+from highway.forwarding.readers import RangeReader
+from highway.storage import DISK, Record
+
+from .rows import Row
+from .sink import Sink, TargetError
+
+if TYPE_CHECKING:
+    from highway.exporting.parquet import DurableFile
+
+_T = TypeVar("_T")
+
+MAX_RECORDS = 1_000_000  # of one file
+# To convert at once.
+CHUNK_RECORDS = 10_000
+CHUNK_BYTES = 1024 * 1024
+_FILE_NAME = re.compile(r"(?P<dot>\.?)(?P<prefix>.+)_[0-9T.-]+_[0-9]+-(?P<last>[0-9]+)\.parquet")
+_PERIODS = {"hour": (3_600_000, "%Y-%m-%dT%H"), "day": (86_400_000, "%Y-%m-%d")}
+_GRACE_MS = 2000  # messages become visible a moment after their commit time
+_MAX_NAME = 150  # characters of a log's name in the name of a file
+
+
+class ParquetSink(Sink):
+    """Writes the files of one sink."""
+
+    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str) -> None:
+        assert section.parquet is not None
+        super().__init__(broker, name, section, client_id, section.parquet.directory)
+        self._directory = Path(section.parquet.directory)
+        self._period_ms, self._time_format = _PERIODS[section.parquet.period]
+        self.max_lag_s += self._period_ms / 1000
+        # Always the same thread, because each one would keep the memory of a row group for itself.
+        self._thread = ThreadPoolExecutor(1, f"sink {name}")
+        self._covered: dict[tuple[str, str], list[range]] = {}  # offsets in existing files, by prefix and generation
+
+    async def close(self) -> None:
+        await super().close()
+        self._thread.shutdown(wait=False)
+
+    async def _serve(self) -> None:
+        try:
+            await self._in_thread(importlib.import_module, "highway.exporting.parquet")
+            await self.positions.look_for_logs()
+            logs = self.positions.logs
+            await self._in_thread(self._recover, {self._prefix(feed): logs[feed].ranges[0].position for feed in logs})
+            self.error = ""
+            while self._is_wanted():
+                self.state = "connected"
+                await self.positions.look_for_logs()
+                for feed in list(logs):
+                    while feed in logs and await self._write_next(feed, logs[feed].ranges[0]):
+                        pass
+                await self._sleep(TICK_S)
+        except ImportError as error:
+            install = install_command("parquet")
+            raise TargetError(f"Parquet needs pyarrow: {install} ({error})") from error
+        except OSError as error:
+            raise TargetError(f"can't write to {self._directory}: {error.strerror or error}") from error
+
+    @staticmethod
+    def _prefix(feed: Feed) -> str:
+        """Return how the names of a log's files begin. The logs of single topics may have long names."""
+        name = quote(feed.log.name, safe="")
+        if len(name) > _MAX_NAME:
+            name = f"{name[:_MAX_NAME]}+{sha256(name.encode()).hexdigest()[:8]}"
+        return name
+
+    def _recover(self, positions: dict[str, int]) -> None:
+        """Complete or delete the files that were being written at a kill, and note those beyond the positions."""
+        self._directory.mkdir(parents=True, exist_ok=True)
+        self._covered = defaultdict(list)
+        for prefix in positions:
+            (self._directory / f".{prefix}.partial").unlink(missing_ok=True)
+        for path in list(self._directory.iterdir()):
+            name = _FILE_NAME.fullmatch(path.name)
+            if name is None:
+                continue
+            # Retention may have emptied and removed the log since. Then the file is all that is left of it.
+            is_passed = name["prefix"] not in positions or int(name["last"]) < positions[name["prefix"]]
+            if name["dot"] and is_passed:
+                self._publish(path)
+            elif name["dot"]:
+                path.unlink()
+            elif not is_passed:
+                for generation, (first, last) in (self._offsets_in(path) or {}).items():
+                    self._covered[name["prefix"], generation].append(range(first, last + 1))
+
+    def _offsets_in(self, path: Path) -> dict[str, list[int]] | None:
+        """Return the first and the last offset of each generation in a file; None if it isn't a file of this sink."""
+        import pyarrow.parquet as pq  # noqa: PLC0415  optional, and slow to import
+
+        try:
+            footer = (pq.read_metadata(path).metadata or {}).get(b"highway")
+            if footer is None:
+                return {}  # an earlier release has written it
+            found = json.loads(footer)
+        except ValueError:  # this includes the error for a file that isn't Parquet
+            return None
+        return dict(found["offsets"]) if found["sink"] == self.client_id else None
+
+    def _publish(self, path: Path) -> None:
+        """Remove the dot at the beginning of a complete file's name."""
+        target = path.with_name(path.name[1:])
+        up_to_period, _, offsets = target.name.rpartition("_")
+        numbers = itertools.count(2)
+        while target.exists():
+            if self._offsets_in(target) is None:
+                raise TargetError(f"{target} already exists", "each sink needs its own directory")
+            target = path.with_name(f"{up_to_period}.{next(numbers)}_{offsets}")
+        path.rename(target)
+        DISK.sync_dir(self._directory)
+
+    async def _is_over(self, feed: Feed, end_ms: int) -> bool:
+        """Return whether all messages before a time of the wall clock are visible."""
+        times = self._broker.core.storage.time
+        if times.wall_ms(times.now_ms()) < end_ms + _GRACE_MS:
+            return False
+        delayed_ms = await time_at(feed.log, feed.visible) if feed.is_delayed else None
+        return delayed_ms is None or times.wall_ms(delayed_ms) >= end_ms
+
+    async def _write_next(self, feed: Feed, reader: RangeReader) -> bool:
+        """Write the next file of a log if it is due; return whether the position has moved."""
+        oldest_ms = await reader.track.oldest_ms()
+        if oldest_ms is None:
+            return False
+        begin_ms = self._broker.core.storage.time.wall_ms(oldest_ms) // self._period_ms * self._period_ms
+        end_ms = begin_ms + self._period_ms
+        if reader.lag < MAX_RECORDS and not await self._is_over(feed, end_ms):
+            return False
+        start, prefix = reader.position, self._prefix(feed)
+        reader.hold(self, start)
+        from highway.exporting.parquet import DurableFile  # noqa: PLC0415  optional, and slow to import
+
+        file = DurableFile(self._directory / f".{prefix}.partial")
+        try:
+            count = await self._fill(file, prefix, reader, end_ms)
+            period = time.strftime(self._time_format, time.gmtime(begin_ms / 1000))
+            path = self._directory / f".{prefix}_{period}_{start}-{reader.next_offset - 1}.parquet"
+            is_written = await self._in_thread(file.complete, path)
+        finally:
+            file.close()
+        reader.release(self)
+        await self.positions.store_durably([feed])
+        if is_written:
+            await self._in_thread(self._publish, path)
+            self.counters.acknowledged += count
+        return reader.position > start
+
+    async def _fill(self, file: DurableFile, prefix: str, reader: RangeReader, end_ms: int) -> int:
+        """Write the messages before `end_ms`, at most MAX_RECORDS. Return their number."""
+        limit = reader.next_offset + MAX_RECORDS
+        offsets: dict[str, list[int]] = {}
+        count = 0
+        while chunk := await self._read_chunk(reader, end_ms, limit):
+            records = await self._in_thread(self._uncovered, prefix, chunk, offsets)
+            rows, incomplete = await self._in_thread(self._rows.rows, {reader.track.source.name: records})
+            self._report_incomplete(incomplete, "skipped")  # a complete file can't take them later
+            self._report_unconverted()
+            if rows:
+                await self._in_thread(self._write, file, rows)
+                count += len(rows)
+        file.footer["highway"] = json.dumps({"sink": self.client_id, "offsets": offsets})
+        return count
+
+    async def _read_chunk(self, reader: RangeReader, end_ms: int, limit: int) -> list[Record]:
+        """Return the next messages before the time `end_ms` and the offset `limit`."""
+        wall_ms = self._broker.core.storage.time.wall_ms
+        chunk: list[Record] = []
+        size = 0
+        while len(chunk) < CHUNK_RECORDS and size < CHUNK_BYTES and (records := await reader.read()):
+            end = bisect_left(records, end_ms, key=lambda record: wall_ms(record[2]))
+            end = min(end, bisect_left(records, (limit,)))
+            chunk += records[:end]
+            size += sum(len(record[5]) for record in records)
+            if end < len(records):
+                reader.unread(records[end][0])
+                break
+        return chunk
+
+    def _uncovered(self, prefix: str, chunk: Sequence[Record], offsets: dict[str, list[int]]) -> list[Record]:
+        """Return the records that no file has yet, and extend the first and last `offsets` of their generations."""
+        uncovered = []
+        for generation, group in itertools.groupby(chunk, lambda record: self._generations.name_at(record[2])):
+            records = list(group)
+            for covered in self._covered.get((prefix, generation), ()):
+                del records[bisect_left(records, (covered.start,)) : bisect_left(records, (covered.stop,))]
+            if records:
+                first, _ = offsets.get(generation, (records[0][0], 0))
+                offsets[generation] = [first, records[-1][0]]
+                uncovered += records
+        return uncovered
+
+    def _write(self, file: DurableFile, rows: Sequence[Row]) -> None:
+        import pyarrow as pa  # noqa: PLC0415  optional, and slow to import
+
+        from highway.exporting.parquet import ARROW_TYPES, record_table  # noqa: PLC0415  see above
+
+        columns = {
+            name: pa.array([row.values[number] for row in rows], ARROW_TYPES[column.type])
+            for number, (name, column) in enumerate(self.section.columns.items())
+        }
+        file.write(record_table([row.record for row in rows], columns, payload=self.section.has_payload))
+
+    async def _in_thread(self, function: Callable[..., _T], *arguments: Any) -> _T:
+        """Run a function in the thread. If the caller is cancelled, wait for the end, so that nothing else uses its files."""
+        running = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
+        try:
+            return await asyncio.shield(running)
+        except asyncio.CancelledError:
+            await asyncio.gather(running, return_exceptions=True)
+            raise

@@ -1,0 +1,227 @@
+"""Write to PostgreSQL with COPY, each message exactly once.
+
+The rows and the positions behind them are in one transaction, so the database has both or none. The positions are in
+the table `highway_positions`, next to the table of the sink; `progress` describes its rows.
+
+After a lost connection, the old transaction may still be running, and may commit later. So a transaction moves only the
+positions that it began at, and fails otherwise.
+"""
+
+import asyncio
+import importlib
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any
+
+from highway.config.sinks import SinkSection
+from highway.extras import install_command
+from highway.forwarding.policy import Failure
+from highway.log_lines import rfc3339
+
+from .progress import Change, Key
+from .rows import Row
+from .sink import RefusedError, TargetError
+
+TIMEOUT_S = 60.0
+# Ends the session of a broker that is gone, so that its transaction doesn't keep the positions locked.
+_SESSION = "SET idle_in_transaction_session_timeout = '60s'; SET tcp_keepalives_idle = 60; SET synchronous_commit = on"
+# Classes of SQLSTATE that concern the data: data exceptions, integrity constraints, program limits, and triggers.
+_UNFIT = ("22", "23", "54", "P0")
+_NO_PRIVILEGE = "42501"
+
+_TYPES = {"float": "double precision", "integer": "bigint", "boolean": "boolean", "text": "text"}
+_INTEGERS = ("bigint", "integer", "smallint")
+# Types of existing columns that fit. Any type may be used for text, such as jsonb.
+_FITTING = {
+    "double precision": ("double precision", "real", "numeric"),
+    "bigint": (*_INTEGERS, "double precision", "real", "numeric"),
+    "boolean": ("boolean",),
+    "timestamp with time zone": ("timestamp with time zone",),
+}
+
+_COLUMNS_OF = """
+    SELECT attname, format_type(atttypid, NULL),
+        attnotnull AND NOT atthasdef AND attidentity = '' AS must_be_set
+    FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
+"""
+_CREATE_POSITIONS = """
+    CREATE TABLE {} (sink text, log text, next_offset bigint NOT NULL, PRIMARY KEY (sink, log))
+"""
+_ADD_POSITIONS = """
+    INSERT INTO {} SELECT sink, log, coalesce(before, 0)
+    FROM unnest($1::text[], $2::text[], $3::bigint[]) AS added (sink, log, before) ON CONFLICT DO NOTHING
+"""
+_READ_POSITIONS = "SELECT sink, log, next_offset FROM {} WHERE sink = ANY($1::text[]) AND log = ANY($2::text[])"
+_MOVE_POSITIONS = """
+    UPDATE {} AS stored SET next_offset = moved.next_offset
+    FROM unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[]) AS moved (sink, log, before, next_offset)
+    WHERE stored.sink = moved.sink AND stored.log = moved.log
+        AND stored.next_offset = coalesce(moved.before, stored.next_offset)
+"""
+
+
+class PostgresqlTarget:
+    """A connection to PostgreSQL."""
+
+    def __init__(self, section: SinkSection) -> None:
+        assert section.postgresql is not None
+        self._postgresql = section.postgresql
+        self.address = section.postgresql.url
+        schema, _, self._table = section.postgresql.table.rpartition(".")
+        self._schema = schema or None
+        self._positions_table = _quoted(schema, "highway_positions")
+        self._columns = {
+            "time": "timestamp with time zone",
+            "topic": "text",
+            "log": "text",
+            "log_offset": "bigint",
+            **{name: _TYPES[column.type] for name, column in section.columns.items()},
+        }
+        self._has_payload = section.has_payload
+        if self._has_payload:
+            self._columns |= {"payload": "text", "payload_bytes": "bytea"}
+        self._connection: Any = None
+
+    async def connect(self) -> None:
+        try:
+            asyncpg = await asyncio.to_thread(importlib.import_module, "asyncpg")
+        except ImportError as error:
+            install = install_command("postgresql")
+            raise TargetError(f"PostgreSQL needs asyncpg: {install} ({error})") from error
+        password = self._postgresql.password
+        with _translated():
+            self._connection = await asyncpg.connect(
+                self._postgresql.url,
+                password=None if password is None else await asyncio.to_thread(password.read),
+                timeout=TIMEOUT_S / 4,
+                command_timeout=TIMEOUT_S,
+                statement_cache_size=0,  # PgBouncer doesn't support prepared statements
+            )
+            await self._connection.execute(_SESSION)
+            await self._prepare_tables()
+
+    async def _prepare_tables(self) -> None:
+        """Create the tables if they don't exist, and check that the columns fit."""
+        if not await self._connection.fetch(_COLUMNS_OF, self._positions_table):
+            await self._connection.execute(_CREATE_POSITIONS.format(self._positions_table))
+        table = _quoted(self._schema, self._table)
+        found = {name: (kind, must) for name, kind, must in await self._connection.fetch(_COLUMNS_OF, table)}
+        if not found:
+            columns = ", ".join(f'"{name}" {kind}' for name, kind in self._columns.items())
+            await self._connection.execute(f"CREATE TABLE {table} ({columns})")
+            return
+        missing = [f'ADD COLUMN "{name}" {kind}' for name, kind in self._columns.items() if name not in found]
+        if missing:
+            hint = f"run: ALTER TABLE {table} {', '.join(missing)}"
+            raise TargetError(f"columns are missing in table {self._postgresql.table}", hint)
+        for name, (kind, must_be_set) in found.items():
+            wanted = self._columns.get(name)
+            if wanted is None and must_be_set:
+                raise TargetError(f"column {name} needs a value, and is not in `columns`", "give it a default value")
+            if wanted in _FITTING and kind not in _FITTING[wanted]:
+                raise TargetError(f"column {name} has the type {kind}, and {wanted} is needed")
+
+    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
+        with _translated():
+            found = await self._connection.fetch(_READ_POSITIONS.format(self._positions_table), list(sinks), list(logs))
+        return {(sink, log): offset for sink, log, offset in found}
+
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:
+        data = await asyncio.to_thread(encode_rows, rows, has_payload=self._has_payload)
+        with _translated():
+            async with asyncio.timeout(TIMEOUT_S), self._connection.transaction():
+                if rows:
+                    await self._connection.copy_to_table(
+                        self._table, schema_name=self._schema, columns=list(self._columns), source=data
+                    )
+                # This comes last, so that the positions are locked only for a moment.
+                if changes:
+                    await self._change(changes)
+
+    async def _change(self, changes: Mapping[Key, Change]) -> None:
+        sinks, logs, before, after = zip(*((*key, *change) for key, change in changes.items()), strict=True)
+        await self._connection.execute(_ADD_POSITIONS.format(self._positions_table), sinks, logs, before)
+        done = await self._connection.execute(_MOVE_POSITIONS.format(self._positions_table), sinks, logs, before, after)
+        if done != f"UPDATE {len(sinks)}":
+            raise TargetError("an earlier connection has moved the position")
+
+    async def close(self) -> None:
+        if self._connection is not None:
+            self._connection.terminate()
+
+
+def _quoted(schema: str | None, table: str) -> str:
+    return f'"{schema}"."{table}"' if schema else f'"{table}"'
+
+
+def _failure_of(error: Any) -> Failure:
+    """Return what an error of the server means for the rows. One that concerns all rows makes the table unavailable."""
+    sqlstate = error.sqlstate or ""
+    is_about_a_row = getattr(error, "context", None) is not None
+    lacks_partition = getattr(error, "server_source_function", None) == "ExecFindPartition"
+    if lacks_partition or (sqlstate == _NO_PRIVILEGE and is_about_a_row):
+        return Failure.CORRECTABLE
+    return Failure.UNFIT if sqlstate[:2] in _UNFIT else Failure.UNAVAILABLE
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    """Raise errors of asyncpg as TargetError, or as RefusedError if they concern the data."""
+    import asyncpg  # noqa: PLC0415  optional
+
+    try:
+        yield
+    except asyncpg.PostgresError as error:
+        failure = _failure_of(error)
+        if failure is Failure.UNAVAILABLE:
+            raise TargetError(f"PostgreSQL: {error.args[0]}") from error
+        text = str(error.args[0])
+        if error.sqlstate[:2] == "22":
+            # The broker logs no payloads, so leave out the value, which is in quotes. The context names the column.
+            column = (getattr(error, "context", None) or "").partition(", column ")[2].partition(":")[0]
+            text = re.sub(r' ?"[^"]*"', "", text).rstrip(": ") + f" (column {column})"
+        raise RefusedError(text, failure) from error
+    except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError, TimeoutError) as error:
+        raise TargetError(f"PostgreSQL: {str(error) or 'no answer'}") from error
+
+
+def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> memoryview:
+    """Return the rows in the text format of COPY."""
+    lines = []
+    for log, record, values, _ in rows:
+        offset, _, time_ms, topic, _, payload = record
+        cells = [_time(time_ms), _topic(topic), _topic(log.encode()), str(offset), *map(_cell, values)]
+        if has_payload:
+            cells += _payload(payload)
+        lines.append("\t".join(cells))
+    lines.append("")
+    return memoryview("\n".join(lines).encode())  # asyncpg takes bytes for the name of a file
+
+
+_time = lru_cache(4096)(rfc3339)  # many messages have the same
+
+
+@lru_cache(65_536)
+def _topic(topic: bytes) -> str:
+    return _cell(topic.decode(errors="replace"))
+
+
+def _cell(value: Any) -> str:
+    if value is None:
+        return r"\N"
+    if not isinstance(value, str):
+        return str(value)
+    text: str = value.replace("\\", "\\\\").replace("\t", "\\t").replace("\n", "\\n").replace("\r", "\\r")
+    return text.replace("\0", "\ufffd")  # PostgreSQL has no text with NUL
+
+
+def _payload(payload: bytes) -> tuple[str, str]:
+    """Return the columns `payload` and `payload_bytes`, one of which is empty."""
+    try:
+        if b"\0" not in payload:
+            return _cell(payload.decode()), r"\N"
+    except UnicodeDecodeError:
+        pass
+    return r"\N", rf"\\x{payload.hex()}"

@@ -1,0 +1,63 @@
+"""What all sinks have in common. Owner: the event loop."""
+
+import logging
+from collections.abc import Sequence
+
+from highway.broker import Broker
+from highway.config.sinks import SinkSection
+from highway.errors import HighwayError
+from highway.forwarding.forwarder import Forwarder
+from highway.forwarding.policy import Failure
+from highway.log_lines import about
+from highway.mqtt import matches
+
+from .rows import RowMaker
+
+logger = logging.getLogger("highway.bridge")
+
+INCOMPLETE = "a required value is missing"
+
+
+class TargetError(HighwayError):
+    """The database or the directory can't take any messages now, so all of them wait for the next connection."""
+
+
+class RefusedError(HighwayError):
+    """The database refused some of the rows, so it wrote none of them, or not all."""
+
+    def __init__(self, detail: str, failure: Failure) -> None:
+        super().__init__(detail)
+        self.failure = failure
+
+
+class Sink(Forwarder):
+    """Writes the messages of some topics somewhere else."""
+
+    kind = "sink"
+    section: SinkSection
+
+    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, address: str) -> None:
+        topic_filters = [topic_filter.encode() for topic_filter in section.topics]
+        super().__init__(broker, name, section, client_id, [address], topic_filters)
+        self._rows = RowMaker(section, broker.core.storage.time.dated, lambda: broker.core.settings.time_fields)
+        self._generations = broker.core.generations
+
+    def sends(self, topic_name: bytes) -> bool:
+        return any(matches(topic_filter, topic_name) for topic_filter in self.positions.topic_filters)
+
+    def _report_unconverted(self) -> None:
+        """Count and log the values that the last rows lack."""
+        names = ", ".join(sorted(self._rows.decoder.unconverted)) or "any column"
+        count, _ = self._rows.decoder.take_faults()
+        if count:
+            self.counters.unconverted += count
+            # Without the number, equal lines are joined.
+            logger.warning("sink %s: messages have no valid value for %s; check `field` and `type`", self.name, names)
+
+    def _report_incomplete(self, places: Sequence[tuple[str, int]], outcome: str) -> None:
+        """Count messages without a required value, and log the first one."""
+        if places:
+            self.counters.skipped += len(places)
+            log, offset = places[0]
+            more = f" (and {len(places) - 1} more)" if len(places) > 1 else ""
+            logger.warning("message %s: offset %d%s: %s", outcome, offset, more, INCOMPLETE, extra=about(log=log))

@@ -1,0 +1,135 @@
+"""Sinks to a real InfluxDB."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from highway.config.sinks import SinkSection
+from highway.forwarding.policy import Failure
+from highway.sinks.influxdb import InfluxdbTarget, failure_of
+from highway.sinks.rows import Row
+from highway.sinks.sink import TargetError
+from tests.bridge.campaign import publish_readings
+from tests.harness.databases import Influxdb
+from tests.sinks.conftest import Sinking
+
+COLUMNS = {
+    "speed": {"type": "float"},
+    "gear": {"type": "integer"},
+    "on": {"type": "boolean"},
+    "note": {"type": "text"},
+    "site": {"type": "text"},
+}
+
+
+@pytest.fixture(scope="module")
+def database() -> Iterator[Influxdb]:
+    with Influxdb() as database:
+        yield database
+
+
+@pytest.fixture
+def target(database: Influxdb) -> dict[str, Any]:
+    """Settings for a sink to an empty database."""
+    database.query("DROP DATABASE plant")
+    database.query("CREATE DATABASE plant")
+    return {"influxdb": {"url": database.url, "tags": ["site"]}, "columns": COLUMNS}
+
+
+def test_a_message_that_is_written_again_is_there_once(
+    new_sink: Callable[..., Sinking], database: Influxdb, target: dict[str, Any]
+):
+    """Many messages of a topic have the same commit time. Kill the database and the broker while they are written."""
+    count = 5000
+    sink = new_sink(**target)
+    load = (sink.process.port, count, 1, b'{"speed": %d}')
+    publisher = threading.Thread(target=publish_readings, args=load, daemon=True)
+    publisher.start()
+    chance = random.Random(0)
+    for process in (database, sink.process, database, sink.process):
+        time.sleep(chance.uniform(0, 0.5))
+        process.restart()
+    publisher.join(60)
+    assert not publisher.is_alive()
+    sink.wait_until_sent(timeout=60)
+    (found,) = database.query('SELECT count(speed), count(distinct(speed)) FROM "plant"')
+    assert found[1:] == [count, count]
+
+
+async def write(url, payload):
+    target = InfluxdbTarget(SinkSection(topics=["#"], influxdb={"url": url}))
+    await target.connect()
+    try:
+        await target.write([Row("plant", (0, 1, 1_790_000_000_000, b"a", b"", payload), [])], {})
+    finally:
+        await target.close()
+
+
+def test_a_binary_payload_is_kept_whatever_precision_the_url_names(database, target):
+    asyncio.run(write(database.url + "&precision=s", b"\x08\x96\xff"))
+    assert [row[1] for row in database.query('SELECT payload_bytes FROM "plant"')] == ["CJb/"]
+
+
+def test_a_url_without_a_database_sets_no_message_aside(database):
+    with pytest.raises(TargetError, match=r"400.*database is required"):
+        asyncio.run(write(database.url.partition("?")[0], b"1"))
+
+
+@pytest.mark.parametrize("status", [200, 202, 302, 307])
+def test_only_204_is_a_success(status):
+    async def answer(request):
+        return web.Response(status=204 if request.path == "/login" else status, headers={"Location": "/login"})
+
+    async def run():
+        async with RawTestServer(answer) as server:
+            await write(str(server.make_url("/write")), b"1")
+
+    with pytest.raises(TargetError, match=f"the answer is {status}"):
+        asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("status", "reason", "expected"),
+    [
+        (422, "failure writing points to database: partial write: points beyond retention policy", Failure.UNFIT),
+        (422, "failure writing points to database: partial write: field type conflict", Failure.CORRECTABLE),
+        (400, "Please provide either orgID or org", Failure.UNAVAILABLE),
+        (413, "", Failure.UNFIT),
+        *((status, "", Failure.UNAVAILABLE) for status in (401, 403, 404, 429, 503)),
+    ],
+)
+def test_an_error_is_about_the_points_or_about_the_request(status, reason, expected):
+    assert failure_of(status, reason) is expected
+
+
+def test_points_have_fields_and_tags(new_sink: Callable[..., Sinking], database: Influxdb, target: dict[str, Any]):
+    sink = new_sink(**target)
+    note = 'a "quoted", \\ text\nof two lines'
+    sink.publish("plant/a b,c=d", {"speed": 82.5, "gear": 4, "on": True, "note": note, "site": "no 7, east\\"})
+    sink.wait_until_sent()
+    (found,) = database.query('SELECT speed, gear, "on", note, site, topic FROM "plant"')
+    assert found[1:] == [82.5, 4, True, note, "no 7, east/", "plant/a b,c=d"]
+
+
+def test_messages_that_influxdb_can_not_store_are_skipped(
+    new_sink: Callable[..., Sinking], database: Influxdb, target: dict[str, Any]
+):
+    sink = new_sink(**target)
+    sink.publish("plant/a", {"gear": 1}, b"no JSON", {"site": "east"}, {"gear": 2})
+    assert sink.wait_until_sent()["skipped"] == 2
+    # The measurement has the field `gear` as an integer now, so it refuses floats.
+    sink.reload(columns={"gear": {"type": "float"}}, influxdb={"url": database.url})
+    sink.publish("plant/a", {"gear": 3})
+    assert "field type conflict" in sink.wait_for(lambda status: status["error"])["error"]
+    sink.reload(columns={"gear": {"type": "integer"}})
+    sink.wait_until_sent()
+    assert [row[1] for row in database.query('SELECT gear FROM "plant"')] == [1, 2, 3]
