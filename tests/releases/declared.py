@@ -4,15 +4,16 @@ This file also runs with the Python of an earlier release, so it imports nothing
 """
 
 import importlib
+import json
 import sys
 from types import ModuleType
 
 import click
+from click.testing import CliRunner
 
 from highway.cli.main import highway
-from highway.config.schema import json_schema
 
-PACKAGES = ("broker", "config", "errors", "metrics", "mqtt", "storage")
+PACKAGES = ("", ".broker", ".config", ".errors", ".jetstream", ".metrics", ".mqtt", ".storage")
 
 
 def flags(command, words, skipped=None):
@@ -52,14 +53,16 @@ def keys(schema, node, path):
 
 def exported_names():
     for package in PACKAGES:
-        module = importlib.import_module(f"highway.{package}")
-        for name in getattr(module, "__all__", vars(module)):
-            if not name.startswith("_") and not isinstance(getattr(module, name), ModuleType):
-                yield f"name highway.{package}.{name}"
+        module = importlib.import_module(f"highway{package}")
+        for name in getattr(module, "__all__", [name for name in vars(module) if not name.startswith("_")]):
+            if not isinstance(value := getattr(module, name), ModuleType):
+                yield f"name highway{package}.{name}"
+            if isinstance(value, type) and issubclass(value, Exception):
+                yield from (f"error highway{package}.{name} is a {base.__name__}" for base in value.__mro__[1:-3])
 
 
 def declared():
-    schema = json_schema()
+    schema = json.loads(CliRunner().invoke(highway, ["config", "schema"], catch_exceptions=False).stdout)
     return {*flags(highway, "highway"), *keys(schema, schema, ""), *exported_names()}
 
 

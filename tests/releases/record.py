@@ -1,7 +1,7 @@
 """Record what a release offers and stores: `python -m tests.releases.record TAG`.
 
 It installs a tag or commit of this repository in a temporary folder, and writes `tests/releases/TAG/`. Commit that
-folder, and never change it.
+folder, and never change it. The release must be 0.2.0 or later.
 """
 
 import subprocess
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.harness.broker_process import ROOT
 from tests.jetstream.server import NatsServer
-from tests.releases import stored
+from tests.releases import details, stored
 from tests.releases.served import served
 
 RELEASES = Path(__file__).parent
@@ -31,14 +31,41 @@ def install(release, folder):
     return [str(python), "-I"]
 
 
-def pack(folder, target):
+def pack(target, *folders):
     def clean(entry):
         entry.uid = entry.gid = entry.mtime = 0
         entry.uname = entry.gname = ""
         return None if entry.name.endswith(("/LOCK", "/RESERVE")) else entry
 
     with tarfile.open(target, "w:xz") as archive:
-        archive.add(folder, folder.name, filter=clean)
+        for folder in folders:
+            archive.add(folder, folder.name, filter=clean)
+
+
+def write_lines(path, lines):
+    path.write_text("".join(f"{line}\n" for line in sorted(lines)), encoding="utf-8")
+
+
+def write_details(directory, program, nats=None):
+    site = details.Site(directory, stored.Receivers(directory / "central"), nats)
+    site.broker.program = program
+    details.write(site)
+
+
+def record_data(write, program, target):
+    """Let `write` store its data with each engine, and pack the files."""
+    target.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as name:
+        write(Path(name), program)
+        pack(target / "embedded.tar.xz", Path(name) / "data")
+    nats = NatsServer()
+    try:
+        with tempfile.TemporaryDirectory() as name:
+            write(Path(name), program, nats)
+            nats.kill()
+            pack(target / "jetstream.tar.xz", nats.directory / "jetstream", Path(name) / "data")
+    finally:
+        nats.end()
 
 
 def main(release):
@@ -46,21 +73,14 @@ def main(release):
         folder, target = Path(name), RELEASES / release
         python = install(release, folder)
         program = [*python, "-m", "highway"]
-        for path in (target, folder / "served", folder / "embedded", folder / "node"):
+        for path in (target, folder / "served"):
             path.mkdir(exist_ok=True)
         listing = set(output(*python, RELEASES / "declared.py").decode().splitlines())
         listing |= served(folder / "served", program, lambda *words: output(*program, *words))
-        (target / "listing.txt").write_text("".join(f"{line}\n" for line in sorted(listing)), encoding="utf-8")
-        stored.write(folder / "embedded", release, program)
-        pack(folder / "embedded" / "data", target / "embedded.tar.xz")
-        if release != stored.FIRST_RELEASE:
-            nats = NatsServer()
-            try:
-                stored.write(folder / "node", release, program, nats)
-                nats.kill()
-                pack(nats.directory / "jetstream", target / "jetstream.tar.xz")
-            finally:
-                nats.end()
+        write_lines(target / "listing.txt", listing)
+        write_lines(target / "signatures.txt", output(*python, RELEASES / "signatures.py").decode().splitlines())
+        record_data(stored.write, program, target)
+        record_data(write_details, program, target / "details")
 
 
 if __name__ == "__main__":

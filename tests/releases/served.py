@@ -18,11 +18,25 @@ REQUESTS = {
     "logs/{log}/records/{offset}": "",
     "retention": "?log=a&before=2",
     "history": "?topic=a/t",
+    "series": "?topic=a/t&field=v",
+    "bans": "",
+    "devices": "",
+    "retained": "",
+    "bridges": "",
+    "bridges/{bridge}": "",
 }
 # Words in capitals stand for paths and addresses.
 WHILE_RUNNING = [
     "status DATA",
     "topics DATA",
+    "devices DATA",
+    "ban user thief --reason stolen DATA",
+    "ban list DATA",
+    "ban rm user thief DATA",
+    "retained list DATA",
+    "bridge list DATA",
+    "bridge show up DATA",
+    "bridge retry up DATA",
     "sessions list DATA",
     "sessions show away DATA",
     "sessions reset away --to 0 DATA",
@@ -77,7 +91,7 @@ def http_listing(port):
             yield from (f"route {method} {path} {one['name']}" for one in operation.get("parameters", ()))
     for path, query in REQUESTS.items():
         if f"/api/v1/{path}" in document["paths"]:
-            answer = request(port, "/api/v1/" + path.format(client="away", log="a", offset=0) + query)
+            answer = request(port, "/api/v1/" + path.format(bridge="up", client="away", log="a", offset=0) + query)
             assert answer.status == 200, answer
             yield from fields_of_lines(answer.body, f"GET {path}")
     metrics = request(port, "/metrics").body.decode()
@@ -102,7 +116,8 @@ def command_listing(broker, commands, run):
 def served(directory, program, run):
     """Return the listing of the broker `program`. `run(*words)` returns the output of one of its commands."""
     port = free_port()
-    broker = BrokerProcess(directory, topics=TOPICS, http={"bind": "127.0.0.1", "port": port})
+    bridges = {"up": {"addresses": [f"127.0.0.1:{free_port()}"], "topics": [{"from": "a/out", "to": "site/%t"}]}}
+    broker = BrokerProcess(directory, topics=TOPICS, http={"bind": "127.0.0.1", "port": port}, bridges=bridges)
     broker.program = program
     changed = json.loads(broker.config.read_text())
     changed["topics"][0]["retention_bytes"] = "64KiB"
@@ -114,6 +129,8 @@ def served(directory, program, run):
             publisher.publish("a/t", b'{"v": 1}')
             away.messages(2)  # they stay in flight
             publisher.publish("a/large", b"x" * 70_000)
-    with broker:
+    with broker, broker.client("probe") as probe:
+        probe.publish("a/state", b"on", retain=True)
+        run("ban", "client", "probe", "--data-dir", str(broker.data))  # this gives the device a refusal
         listing = {*http_listing(port), *command_listing(broker, WHILE_RUNNING, run)}
     return listing | set(command_listing(broker, WHEN_STOPPED, run))

@@ -36,7 +36,7 @@ class Receivers:
 
     def __init__(self, directory):
         directory.mkdir()
-        self.central = BrokerProcess(directory, topics=[{"topic": "#", "log": "all"}])
+        self.central = BrokerProcess(directory)
         self.sink_port = free_port()
         self.sunk = []
         route = {"from": "a/out", "to": "site/%t"}
@@ -48,14 +48,19 @@ class Receivers:
         }
 
     @contextmanager
-    def running(self):
+    def running(self, *, refusing=False):
+        """Run both. With `refusing`, they can never take a message of more than 4 KiB."""
         sunk = self.sunk
+        limits = {"max_packet": "4KiB"} if refusing else {}
+        self.central.write_config({"topics": [{"topic": "#", "log": "all"}], "limits": limits})
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self):
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-                sunk.extend(re.findall(rb"out-\w+", body))
-                self.send_response(204)
+                is_refused = refusing and len(body) > 4096
+                if not is_refused:
+                    sunk.extend(re.findall(rb"out-\w+", body))
+                self.send_response(413 if is_refused else 204)
                 self.end_headers()
 
         with self.central, ThreadingHTTPServer(("127.0.0.1", self.sink_port), Handler) as server:
@@ -66,12 +71,16 @@ class Receivers:
                 server.shutdown()
 
 
+def storage_of(nats):
+    if nats is None:
+        return {"journal_file_bytes": "1MiB", "checkpoint_interval": "10m"}
+    return {"engine": "jetstream", "servers": [nats.url], "monitors": [nats.monitor], "replicas": 1}
+
+
 def new_broker(directory, nats, **settings):
-    storage = {"journal_file_bytes": "1MiB", "checkpoint_interval": "10m"}
-    topics = TOPICS
+    storage, topics = storage_of(nats), TOPICS
     if nats is not None:
         topics = [{"topic": entry["topic"], "log": entry["log"], **KEPT} for entry in TOPICS]
-        storage = {"engine": "jetstream", "servers": [nats.url], "monitors": [nats.monitor], "replicas": 1}
     return BrokerProcess(directory, topics=topics, storage=storage, limits={"session_expiry": "unlimited"}, **settings)
 
 
@@ -81,10 +90,8 @@ def publish_numbered(broker, sequences):
             client.publish("a/numbered", sequence.encode(), user_property=[("producer", "p"), ("sequence", sequence)])
 
 
-def leave_session(broker, publisher, name, release):
+def leave_session(broker, publisher, name):
     topic_filter, qos, topic = SESSIONS[name]
-    if release == FIRST_RELEASE:
-        topic_filter = topic_filter.replace("/+/", "/")
     with broker.client(name, clean=False) as client:
         assert client.subscribe((topic_filter, qos)) == [qos]
         publisher.publish(topic, b"acknowledged")
@@ -95,11 +102,10 @@ def leave_session(broker, publisher, name, release):
         client.disconnect()
 
 
-def write(directory, release, program, nats=None):
+def write(directory, program, nats=None):
     """Store everything with the broker `program`. After its last start, it writes only to the journal and is killed."""
     port, receivers = free_port(), Receivers(directory / "central")
-    forwarding = {} if release == FIRST_RELEASE else receivers.settings
-    broker = new_broker(directory, nats, http={"bind": "127.0.0.1", "port": port}, **forwarding)
+    broker = new_broker(directory, nats, http={"bind": "127.0.0.1", "port": port}, **receivers.settings)
     broker.program = program
     with receivers.running(), broker, broker.client("publisher") as publisher:
         for topic, payload in BULK:
@@ -107,11 +113,10 @@ def write(directory, release, program, nats=None):
         publisher.publish("a/kept/early", b"in the snapshot", retain=True)
         publisher.publish("a/kept/deleted", b"soon gone", retain=True)
         for name in SESSIONS:
-            leave_session(broker, publisher, name, release)
+            leave_session(broker, publisher, name)
         publisher.publish("a/out", b"out-sent")
-        if forwarding:
-            wait_until(lambda: receivers.sunk, timeout=30)
-            wait_until(lambda: not any(row["lag_records"] for row in request(port, "/api/v1/bridges").json()))
+        wait_until(lambda: receivers.sunk, timeout=30)
+        wait_until(lambda: not any(row["lag_records"] for row in request(port, "/api/v1/bridges").json()))
     with ExitStack() as stack:
         stack.callback(broker.start().kill)
         publisher = stack.enter_context(broker.client("publisher", clean=False))

@@ -15,6 +15,7 @@ from tests.harness.broker_process import PROGRAM, wait_until
 from tests.harness.commands import highway
 from tests.harness.raw_client import PUBREC
 from tests.jetstream.server import NatsServer
+from tests.releases import details
 from tests.releases.declared import declared
 from tests.releases.record import RELEASES
 from tests.releases.served import served
@@ -91,19 +92,38 @@ def check_duplicates(broker, publisher):
     assert replayed(broker, "a/numbered", 4) == [b"1", b"3", b"2", b"4"]
 
 
-@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.name.partition('.')[0]}")
-def test_what_a_release_stored_opens_whole(archive, tmp_path):
-    release, receivers, nats = archive.parent.name, Receivers(tmp_path / "central"), None
+def open_archive(archive, folder, stack):
+    """Unpack a data directory into `folder`. Return a NATS server with the streams, if the archive has any."""
+    unpack(archive, folder)
+    if not archive.name.startswith("jetstream"):
+        return None
+    nats = NatsServer()
+    stack.callback(nats.end)
+    nats.kill()
+    shutil.rmtree(nats.directory / "jetstream")
+    shutil.move(folder / "jetstream", nats.directory)
+    nats.start()
+    return nats
+
+
+def name_of(archive):
+    return f"{archive.relative_to(RELEASES).parts[0]}-{archive.name.partition('.')[0]}"
+
+
+@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/details/*.tar.xz")), ids=name_of)
+def test_sessions_bans_devices_and_waiting_messages_of_a_release_open_whole(archive, tmp_path):
     with ExitStack() as stack:
-        if archive.name.startswith("jetstream"):
-            nats = NatsServer()
-            stack.callback(nats.end)
-            nats.kill()
-            shutil.rmtree(nats.directory / "jetstream")
-            unpack(archive, nats.directory)
-            nats.start()
-        else:
-            unpack(archive, tmp_path)
+        site = details.Site(tmp_path, Receivers(tmp_path / "central"), open_archive(archive, tmp_path, stack))
+        details.check(site)
+    if not site.is_cluster:
+        output_of("log", "verify", "--data-dir", site.broker.data)
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
+def test_what_a_release_stored_opens_whole(archive, tmp_path):
+    release, receivers = archive.parent.name, Receivers(tmp_path / "central")
+    with ExitStack() as stack:
+        nats = open_archive(archive, tmp_path, stack)
         forwarding = {} if release == FIRST_RELEASE else receivers.settings
         if forwarding:
             stack.enter_context(receivers.running())

@@ -1,0 +1,46 @@
+"""The exported functions and classes take the arguments that they took in each release."""
+
+import pytest
+
+from tests.releases.record import RELEASES
+from tests.releases.signatures import differences, parse, problems
+
+
+@pytest.mark.parametrize("path", sorted(RELEASES.glob("*/signatures.txt")), ids=lambda path: path.parent.name)
+def test_every_call_that_a_release_took_still_fits(path):
+    lines = path.read_text(encoding="utf-8").splitlines()
+    found = [f"{line}: {problem}" for line in lines for problem in problems(line)]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reasons"),
+    [
+        ("(a)", "(a=..., b=..., *more, c=..., **others)", []),
+        ("(a, /, *, b, c)", "(renamed, c, b)", []),
+        ("(a, b=...)", "(a)", ["b is missing"]),
+        ("(a, b)", "(b, a)", ["a is not argument 1", "b is not argument 2"]),
+        ("(a, b)", "(a, *, b)", ["b is not argument 2"]),
+        ("(a=...)", "(a=..., /)", ["a is missing"]),
+        ("(a=...)", "(a)", ["a has no default"]),
+        ("(a)", "(a, *, b)", ["b is new and has no default"]),
+        ("(*more)", "(a=..., *more)", ["a takes a value of *more"]),
+        ("(**others)", "()", ["**others is missing"]),
+    ],
+)
+def test_only_additions_to_the_arguments_are_allowed(old, new, reasons):
+    assert list(differences(parse(old), parse(new))) == reasons
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "highway.Gone()",
+        "highway.Broker(gone)",
+        "highway.Broker.gone",
+        "highway.Broker.port()",
+        "highway.Broker.start()",
+    ],
+)
+def test_a_line_that_no_longer_holds_is_reported(line):
+    assert problems(line)
