@@ -15,13 +15,17 @@ BIN := $(VENV)/bin
 ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: run test check lint types types-darwin dist generated bench crash fuzz model mutations clean
+.PHONY: run test speedups check lint types types-darwin dist generated bench crash fuzz model mutations clean
 
-run: $(VENV)/.installed ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
+run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
 
-test: $(VENV)/.installed-test ## Install and run all tests; ARGS="..." goes to pytest
+test: $(VENV)/.installed-test speedups ## Install and run all tests; ARGS="..." goes to pytest
 	$(BIN)/python -m pytest -n 3 $(ARGS)
+
+# The module is optional, so the broker starts even if this step fails.
+speedups: | $(BIN)/pip ## Compile the C module if it is missing or outdated, and if there is a compiler
+	-@$(BIN)/python -m highway.speedups.building
 
 check: lint types types-darwin ## Lint, format and types; -j2 checks the types for both platforms at once
 
@@ -44,26 +48,26 @@ generated: $(VENV)/.installed-test ## Write the files that are generated from th
 	$(BIN)/python -m tests.generated_files
 
 CYCLES ?= 100
-crash: $(VENV)/.installed-test ## Kill the broker under load, and as root also cut its power, CYCLES times each
+crash: $(VENV)/.installed-test speedups ## Kill the broker under load, and as root also cut its power, CYCLES times each
 	$(BIN)/python -m tests.crash.campaign both $(CYCLES) $(SEED)
 
 DURATION ?= 300
-fuzz: $(VENV)/.installed-test ## Send hostile packets to a running broker for DURATION seconds; SEED=... repeats a run
+fuzz: $(VENV)/.installed-test speedups ## Send hostile packets to a running broker for DURATION seconds; SEED=... repeats a run
 	$(BIN)/python -m tests.fuzz.live $(DURATION) $(SEED)
 
 RUNS ?= 2000
-model: $(VENV)/.installed-test ## Check delivery against a model in RUNS random runs; SEED=... RUNS=1 repeats one
+model: $(VENV)/.installed-test speedups ## Check delivery against a model in RUNS random runs; SEED=... RUNS=1 repeats one
 	HIGHWAY_MODEL_RUNS=$(RUNS) HIGHWAY_MODEL_SEED=$(or $(SEED),$$(date +%s)0000) \
 		$(BIN)/python -m pytest --exitfirst --show-capture=no tests/broker/model $(ARGS)
 
-mutations: $(VENV)/.installed-test ## Remove one safeguard of the storage engine at a time; a test must fail
+mutations: $(VENV)/.installed-test speedups ## Remove one safeguard of the storage engine at a time; a test must fail
 	$(BIN)/python tests/crash/mutations.py $(ARGS)
 
-bench: $(VENV)/.installed-test ## Compare Highway with other brokers, and write a report to bench-report/; ARGS="--only resume --rounds 1"
+bench: $(VENV)/.installed-test speedups ## Compare Highway with other brokers, and write a report to bench-report/; ARGS="--only resume --rounds 1"
 	$(BIN)/python -m tests.benchmarks.compare $(ARGS)
 
-clean: ## Remove the virtual environment and caches; data stays
-	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis
+clean: ## Remove the virtual environment, the C module and caches; data stays
+	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis highway/speedups/*.so
 
 # An environment without pip is incomplete, and is created again.
 $(BIN)/pip:

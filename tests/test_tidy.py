@@ -47,6 +47,7 @@ RANKS = {
     "extras": 1,
     "log_lines": 1,
     "process": 1,
+    "speedups": 1,
     "errors": 0,
 }
 

@@ -2,14 +2,15 @@
 # `docker build -f examples/docker/Dockerfile -t highway .`
 FROM python:3.13-slim-bookworm AS build
 
-# PyPI has no wheels of some packages for 32-bit ARM, so pip compiles them.
+# gcc compiles Highway's C module. PyPI has no wheels of some packages for 32-bit ARM, so pip compiles them too.
 # hadolint ignore=DL3008
-RUN if [ "$(dpkg --print-architecture)" = armhf ]; then \
-        apt-get update && apt-get install -y --no-install-recommends build-essential automake libtool libffi-dev \
-        && rm -rf /var/lib/apt/lists/*; \
-    fi
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
+    && if [ "$(dpkg --print-architecture)" = armhf ]; then \
+        apt-get install -y --no-install-recommends build-essential automake libtool libffi-dev; \
+    fi \
+    && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY config ./config
 COPY highway ./highway
 RUN python -m venv /opt/highway && /opt/highway/bin/pip install --no-cache-dir ".[jetstream]"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import click
 
-from highway import __version__
+from highway import __version__, speedups
 from highway.cli.exits import Exit, exit_code_of
 from highway.cli.manual import EXIT_CODES, add_epilogs
 from highway.errors import ConfigError, HighwayError
@@ -60,8 +60,23 @@ class _Commands(click.Group):
         return add_epilogs(getattr(module, name), f"highway {cmd_name}")
 
 
+def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:  # noqa: FBT001  click's signature
+    if is_given and not context.resilient_parsing:
+        click.echo(f"highway, version {__version__}")
+        # Scripts take the version from the standard output, so that has nothing else.
+        click.echo(f"C module: {speedups.describe(speedups.REASON)}", err=True)
+        context.exit()
+
+
 @click.group(cls=_Commands, context_settings={"show_default": True}, epilog=EXIT_CODES)
-@click.version_option(__version__, prog_name="highway")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and whether the C module is in use, and exit.",
+)
 def highway() -> None:
     """An MQTT broker that stores every message in a durable log."""
 

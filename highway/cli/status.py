@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from highway import speedups
 from highway.cli.admin import ask, broker_options
 from highway.cli.tables import age, json_option, number, print_object, print_objects, size, span
 from highway.log_lines import counted, printable
@@ -31,6 +32,8 @@ def status(data_dir: Path) -> None:
         ("retained", f"{number(found['retained'])}, including $SYS"),
         ("at risk", f"{size(found['unsynced_bytes'])} not synced, {size(found['backlog_bytes'])} not written yet"),
         ("configuration", _configuration(found["configuration"])),
+        # The running broker may be of an earlier release.
+        *([("C module", speedups.describe(found["speedups"]["reason"]))] if "speedups" in found else []),
         *(("attention", printable(item["text"])) for item in found["attention"]),
     ]
     print_object(found, [f"{label:<14} {text}" for label, text in lines])

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Self, TypeVar
+from functools import lru_cache
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from highway.errors import MalformedPacketError, MqttError, ProtocolError
 from highway.mqtt.reason_codes import V5, PacketType, ReasonCode
@@ -17,6 +18,8 @@ from highway.mqtt.wire import MAX_REMAINING_LENGTH, FieldReader, encode_binary, 
 
 # Limit for a packet from the network. Decoding a user property takes 4 us, and a packet of 1 MiB can hold 200,000.
 MAX_USER_PROPERTIES = 1000
+# Most clients repeat a few property blocks, so the results for short ones are kept. They take at most 4 MB.
+_MAX_KEPT_BLOCKS, _MAX_KEPT_BLOCK_BYTES = 1024, 256
 
 WILL = 0  # for the will properties of CONNECT, in place of a packet type; no packet type is 0
 
@@ -245,6 +248,37 @@ def _read_identifier(reader: FieldReader, packet: int, earlier: Properties) -> P
     if identifier in earlier and not identifier.may_repeat(packet):
         raise ProtocolError(f"property {name} is given twice")
     return identifier
+
+
+class MessageProperties(NamedTuple):
+    """What the decoder has to know about the valid properties of a PUBLISH from a client."""
+
+    alias: int  # 0 if there is none
+    without_alias: bytes  # the raw block
+    user_names: tuple[bytes, ...]  # of the user properties
+    response_topic: bytes  # empty if there is none
+
+
+def check_message_properties(raw: bytes) -> MessageProperties:
+    """Check the raw property block of a PUBLISH from a client. Raises MqttError, with a position in the block."""
+    return _check_short_block(raw) if len(raw) <= _MAX_KEPT_BLOCK_BYTES else _check_block(raw)
+
+
+def _check_block(raw: bytes) -> MessageProperties:
+    properties = decode_properties(raw, PacketType.PUBLISH, MAX_USER_PROPERTIES)
+    if properties.subscription_identifiers:
+        raise ProtocolError(
+            "a client must not send a subscription identifier in PUBLISH", rule="5.0 [MQTT-3.3.4-6]", position=0
+        )
+    alias = properties.topic_alias or 0
+    if alias:
+        value_at = find_property(raw, PropertyId.TOPIC_ALIAS)
+        raw = raw[: value_at - 1] + raw[value_at + 2 :]
+    user_names = tuple(name.encode() for name, _ in properties.user_properties)
+    return MessageProperties(alias, raw, user_names, properties.response_topic or b"")
+
+
+_check_short_block = lru_cache(_MAX_KEPT_BLOCKS)(_check_block)
 
 
 def find_property(raw: bytes, identifier: PropertyId) -> int:

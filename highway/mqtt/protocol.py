@@ -11,6 +11,7 @@ from highway.mqtt.first_byte import allowed_types, first_byte_error
 from highway.mqtt.packets import DECODERS, Packet
 from highway.mqtt.publish import PublishColumns, PublishDecoder
 from highway.mqtt.reason_codes import CONNECT_RETURN_CODES, REASON_CODES, V5, PacketType, ReasonCode
+from highway.mqtt.usual import USUAL_DECODERS
 from highway.mqtt.wire import MAX_REMAINING_LENGTH, FieldReader, NeedMoreData
 
 # The largest CONNECT. One with a long password (a JWT) and a will of some kilobytes fits, and a thousand unknown
@@ -104,7 +105,7 @@ class ServerProtocol:
 
     def read_publishes(self, columns: PublishColumns, packet_ids: list[bytes]) -> int:
         """Append the next plain messages to `columns`. See `PublishDecoder.read_plain`."""
-        if self.publishes is not None and not self.publishes.has_unknown_topic(self._data, self._position):
+        if self.publishes is not None:
             self._position = self.publishes.read_plain(self._data, self._position, columns, packet_ids)
         return self._position
 
@@ -184,8 +185,10 @@ class ServerProtocol:
                 packet_ids, end = read_ack_run(data, position)
                 event = _ACKS[first](packet_ids)
             else:
-                event = self._decode(FieldReader(data[position:end], body - position, end - position), first)
-                if isinstance(event, DisconnectPacket):
+                event = self._decode(data, position, body, end)
+                if isinstance(event, ConnectPacket):
+                    self._accept(event)
+                elif isinstance(event, DisconnectPacket):
                     self._close()
                     return event
         except NeedMoreData as missing:
@@ -208,9 +211,14 @@ class ServerProtocol:
             # 3.1.1 does not require the shortest form, and some devices always write four bytes.
             return reader.varint(allow_long=self.version != V5), position + reader.position
 
-    def _decode(self, reader: FieldReader, first: int) -> Packet:
-        """Decode the body of a packet of any type except PUBLISH."""
-        with reader:
+    def _decode(self, data: bytes, start: int, body: int, end: int) -> Packet:
+        """Decode the packet at `start`, whose body is data[body:end]. It has any type except PUBLISH."""
+        first = data[start]
+        if first in USUAL_DECODERS and end <= len(data):
+            usual = USUAL_DECODERS[first](data[body:end], self.version)
+            if usual is not None:
+                return usual
+        with FieldReader(data[start:end], body - start, end - start) as reader:
             if not self.version:
                 return self._decode_connect(reader, first)
             packet = DECODERS[first >> 4](reader, self.version)
@@ -227,10 +235,12 @@ class ServerProtocol:
         name, level = read_protocol_name(reader, first & 0x0F), reader.u8()
         # Set before the rest is decoded, because `error_reply` needs it. Clients of later versions know 5.0.
         self._connect_version = min(level & 0x7F, V5)
-        packet = ConnectPacket.decode(reader, name, level)
-        self.version = packet.protocol_version
+        return ConnectPacket.decode(reader, name, level)
+
+    def _accept(self, packet: ConnectPacket) -> None:
+        """Prepare for the packets that follow a valid CONNECT."""
+        self.version = self._connect_version = packet.protocol_version
         self._limit = self._max_packet_bytes
         self._session_expires_at_once = not packet.session_expiry_interval
         self.publishes = PublishDecoder(self.version, self._limit, self._topic_alias_maximum)
         self._allowed_types = allowed_types(self.version)
-        return packet

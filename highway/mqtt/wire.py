@@ -12,6 +12,7 @@ from highway.errors import MalformedPacketError, MqttError, ProtocolError
 from highway.mqtt.reason_codes import FIXED_FLAGS, PacketType
 
 MAX_REMAINING_LENGTH = 268_435_455  # the largest variable byte integer: four bytes of seven bits
+MAX_BINARY_BYTES = 0xFFFF  # also of a string
 
 RULE_UTF8 = "3.1.1 [MQTT-1.5.3-1], 5.0 [MQTT-1.5.4-1]"
 RULE_NUL = "3.1.1 [MQTT-1.5.3-2], 5.0 [MQTT-1.5.4-2]"
@@ -202,7 +203,7 @@ def encode_varint(value: int) -> bytes:
 
 def encode_binary(data: bytes) -> bytes:
     """Return `data` preceded by its two-byte length. Raises ValueError if it has more than 65,535 bytes."""
-    if len(data) > 0xFFFF:
+    if len(data) > MAX_BINARY_BYTES:
         raise ValueError(f"{len(data)} bytes are too many for one field; the limit is 65535")
     return len(data).to_bytes(2, "big") + data
 

@@ -10,7 +10,7 @@ import sys
 import click
 import pytest
 
-from highway import __version__
+from highway import __version__, speedups
 from highway.cli import main
 from highway.cli.exits import CommandError, Exit, exit_code_of
 from highway.errors import (
@@ -75,7 +75,8 @@ def test_completion_scripts_are_printed_for_each_shell(shell, highway):
 
 
 def test_the_version_is_printed(highway):
-    assert highway("--version") == (0, f"highway, version {__version__}\n", "")
+    c_module = "in use" if speedups.IN_USE else f"not in use, because {speedups.REASON}"
+    assert highway("--version") == (0, f"highway, version {__version__}\n", f"C module: {c_module}\n")
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,8 @@ from hypothesis import given, strategies as st
 
 from highway.errors import ProtocolError
 from highway.mqtt import ConnectPacket, PublishPacket, ServerProtocol, encode_publish, publish, publish_first_byte
+from highway.mqtt.encoding import Varints
+from highway.mqtt.properties import _check_short_block
 from tests.mqtt.strategies import message_blocks, topic_names
 from tests.mqtt.streams import received
 
@@ -135,16 +137,20 @@ def test_topic_aliases_are_resolved():
     assert protocol.error is not None
 
 
-def test_the_cache_of_topics_and_properties_is_bounded(monkeypatch):
-    monkeypatch.setattr(publish, "_MAX_REMEMBERED", 10)
-    for number in range(50):
-        name = b"bounded/%d" % number
-        raw = b"\x26\0\2%02d\0\1v" % number
-        events, _ = events_of(encode_publish(5, name, b"", properties=raw), 5)
-        assert (events[0].topic_name, events[0].properties) == (name, raw)
-        assert len(publish._known_properties) <= 11
-    events_of(encode_publish(5, b"t" * 1000, b"", properties=b"\x26\3\xe8" + b"k" * 1000 + b"\0\1v"), 5)
-    assert all(len(raw) <= 256 for raw in publish._known_properties)
+def test_only_short_property_blocks_are_kept():
+    _check_short_block.cache_clear()
+    for length, kept in ((251, 0), (250, 1)):
+        raw = b"\x26\0%c" % length + b"k" * length + b"\0\1v"
+        events, _ = events_of(encode_publish(5, b"t", b"", properties=raw), 5)
+        assert events[0].properties == raw
+        assert _check_short_block.cache_info().currsize == kept
+
+
+def test_an_alias_that_gets_a_long_topic_no_longer_stands_for_its_short_one():
+    alias, short, long = b"\x23\0\1", b"t", b"t" * 257
+    data = b"".join(encode_publish(5, topic, b"", properties=alias) for topic in (short, b"", long, b""))
+    events, _ = events_of(data, 5, (short, long), topic_alias_maximum=1)
+    assert [event.topic_name for event in events] == [short, short, long, long]
 
 
 @pytest.mark.parametrize(("length", "plain"), [(256, 3), (257, 0)])
@@ -168,33 +174,8 @@ def test_messages_of_one_topic_may_differ_in_qos():
     assert [(event.qos, event.payload) for event in events] == sent
 
 
-@pytest.mark.parametrize("of_one_topic", [False, True])
-def test_the_cache_of_headers_is_bounded(of_one_topic, monkeypatch):
-    monkeypatch.setattr(publish, "_MAX_HEADERS", 10)
-    monkeypatch.setattr(publish, "_MAX_TOPIC_HEADERS", 10)
-    headers = publish._Headers(has_properties=False, max_remaining=1000)
-    if of_one_topic:
-        headers = headers.of_topic(0x30, b"t")
-    for size in range(500):
-        packet = encode_publish(4, b"t", bytes(size))
-        assert headers[packet[: headers.key_bytes]][0] == len(packet)
-        assert len(headers) <= 10
-
-
-@pytest.mark.parametrize("version", [4, 5])
-def test_unknown_topics_between_known_ones_take_little_time(version, monkeypatch):
-    """After a message that isn't plain, the messages after it are decoded again, so these must be few."""
-    data = b"".join(encode_publish(version, topic, b"x") for topic in (b"t", b"u") * 10_000)
-    unpacked = []
-    add = publish.PublishDecoder._add
-    monkeypatch.setattr(publish.PublishDecoder, "_add", lambda *given: unpacked.append(len(given[1])) or add(*given))
-    events, _ = events_of(data, version, (b"t",))
-    assert len(events) == 20_000
-    assert sum(unpacked) < 40 * len(events) + 4 * publish._MOST_BYTES
-
-
 def test_the_cache_of_lengths_is_bounded():
-    headers = publish.Varints(b"\x30")
+    headers = Varints(b"\x30")
     for length in (3, 200, 20_000, 3_000_000):
         payload = bytes(length - 3)
         assert headers[length] + b"\0\1t" + payload == encode_publish(4, b"t", payload)

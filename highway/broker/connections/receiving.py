@@ -1,6 +1,6 @@
 """Handle the packets of one network connection.
 
-There are two ways for a PUBLISH. Plain messages (`mqtt/publish.py` defines them) are decoded together and need no
+There are two ways for a PUBLISH. Plain messages (`mqtt/plain.py` defines them) are decoded together and need no
 checks. `take_plain` handles those at the start of a read, and `handle_received` those that follow another packet, or
 whose client has a rate limit. `on_publish` checks any other PUBLISH. Both ways add messages and their acknowledgements
 to the buffer of the current turn (`publishing/append_buffer.py`). Every other packet has a handler.
@@ -121,8 +121,6 @@ def take_plain(client: Client, data: bytes) -> int:
     assert publishes is not None
     single = publishes.read_single(data)
     if single is None:
-        if publishes.has_unknown_topic(data, 0):
-            return 0
         return _take_plain(client, partial(publishes.read_plain, data, 0))
     _take_single(client, *single)
     return len(data)

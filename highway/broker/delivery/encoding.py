@@ -20,7 +20,7 @@ from highway.mqtt import V5, PropertyId, encode_publish
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.storage import FLAG_RETAIN, Columns, Record, RecordBatch
 
-from .packets import Packets, pack, topic_fields
+from .packets import Packets, pack, with_prefix
 
 # Records in one slice. A batch may have 65,536 records, and encoding all of them would take too long for one turn.
 SLICE_RECORDS = 2048
@@ -132,11 +132,11 @@ def make_slice(reader: SessionReader, columns: Columns) -> Slice | None:
         columns = columns.select([index for index, name in enumerate(columns.topics) if found[name].qos >= 0])
     if not wanted:
         return Slice((), None, (), denied)
-    fields = topic_fields(reader.topic_prefix, columns.topics)
-    if fields is None:
+    topic_names = with_prefix(reader.topic_prefix, columns.topics)
+    if topic_names is None:
         return None
     if len(wanted) > 1:
         wanted = [found[name] for name in columns.topics]
     is_mqtt_5 = reader.session.version == V5
-    packets = pack(columns.flags, fields, columns.properties, columns.payloads, wanted, is_mqtt_5=is_mqtt_5)
+    packets = pack(columns.flags, topic_names, columns.properties, columns.payloads, wanted, is_mqtt_5=is_mqtt_5)
     return Slice(columns.offsets, packets, range(len(packets)), denied)

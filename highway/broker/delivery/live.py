@@ -20,7 +20,7 @@ from highway.storage import pick
 
 from .encoding import MIN_RECORDS, Slice, depends_on_publisher, make_slice
 from .outlet import Outlet, send_whole
-from .packets import Packets, pack, topic_fields
+from .packets import Packets, pack, with_prefix
 
 # Time after which the readers of a batch that need a packet of their own for many messages continue in later turns.
 EXAMINING_S = 0.02
@@ -182,9 +182,7 @@ class _Delivery:
 
 def _pack(kind: _Kind, batch: Batch) -> Packets | None:
     """Return the packets of a batch; None if a topic name is too long."""
-    fields: Sequence[bytes] | None = [route.field for route in batch.routes]
-    if kind.prefix:
-        fields = topic_fields(kind.prefix, [route.topic_name for route in batch.routes])
-    if fields is None:
+    topic_names = with_prefix(kind.prefix, [route.topic_name for route in batch.routes])
+    if topic_names is None:
         return None
-    return pack(batch.flags, fields, batch.properties, batch.payloads, [kind.plan], is_mqtt_5=kind.is_mqtt_5)
+    return pack(batch.flags, topic_names, batch.properties, batch.payloads, [kind.plan], is_mqtt_5=kind.is_mqtt_5)

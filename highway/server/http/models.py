@@ -50,6 +50,13 @@ class ConfigurationState(TypedDict):
     needs_restart: list[str]
 
 
+class Speedups(TypedDict):
+    """Whether this broker uses its optional C module, and otherwise why not."""
+
+    in_use: bool
+    reason: str | None
+
+
 class Status(TypedDict):
     """The broker as a whole."""
 
@@ -70,6 +77,7 @@ class Status(TypedDict):
     backlog_bytes: int
     nodes: NotRequired[int]  # of a cluster, as far as they answer
     configuration: ConfigurationState
+    speedups: Speedups
     attention: list[Attention]
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
+from highway import speedups
 from highway.broker.extensions.replay_requests import parse_from
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.starting import Starts, find_starts
@@ -53,7 +54,11 @@ async def readyz(api: Api, request: web.Request) -> web.Response:
 @operation("get", "/api/v1/status", json_of("Status"))
 async def status(api: Api, _: web.Request) -> web.Response:
     """Describe the broker as a whole."""
-    found = {"configuration": _configuration(api), "attention": api.sampler.attention()}
+    found = {
+        "configuration": _configuration(api),
+        "speedups": {"in_use": speedups.IN_USE, "reason": speedups.REASON or None},
+        "attention": api.sampler.attention(),
+    }
     return web.json_response(await api.sampler.of_all_nodes(administration.status(api.broker) | found))
 
 

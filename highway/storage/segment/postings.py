@@ -23,6 +23,7 @@ from crc32c import crc32c
 
 from highway.errors import CorruptionError
 from highway.matching import SEPARATOR, FilterSet, join_names, split_names
+from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian, to_big_endian
 
@@ -235,13 +236,17 @@ def _blocks_for(filters: FilterSet, first_names: Sequence[bytes]) -> dict[int, l
     return blocks
 
 
+@prefer_c
+def encode_entries(entries: array[int], /) -> bytes:
+    """Return the stored form of the ascending entries of one name: a width in bytes, and their distances."""
+    distances = [entries[0], *map(sub, entries[1:], entries)]
+    largest = max(distances)
+    width = 1 if largest < 1 << 8 else 2 if largest < 1 << 16 else 4
+    return bytes((width,)) + to_big_endian(array(_WIDTHS[width], distances))
+
+
 def _encode_lists(lists: Iterable[array[int]]) -> bytes:
-    encoded = []
-    for entries in lists:
-        distances = [entries[0], *map(sub, entries[1:], entries)]
-        largest = max(distances)
-        width = 1 if largest < 1 << 8 else 2 if largest < 1 << 16 else 4
-        encoded.append(bytes((width,)) + to_big_endian(array(_WIDTHS[width], distances)))
+    encoded = list(map(encode_entries, lists))
     ends = array("I", accumulate(map(len, encoded)))
     return to_big_endian(ends) + b"".join(encoded)
 

@@ -9,24 +9,22 @@
 `length` counts the bytes after itself. The commit time is the frame's min timestamp plus `delta`. A record doesn't
 store its offset: the frame stores the offset of its first record, and the others are consecutive. See FORMAT.md.
 
-Every message is encoded and decoded here, so neither makes a Python call for each record: messages are encoded as
-columns, and decoded into columns.
+Every message is encoded and decoded here. Messages are encoded from columns and decoded into columns, so that the C
+module can do it for a whole batch in one call.
 """
 
 from __future__ import annotations
 
-import re
 import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
-from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, chain, islice, pairwise
-from operator import add
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from highway.errors import CorruptionError
+from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian
 
@@ -41,9 +39,6 @@ MAX_DELTA_MS = 0xFFFF_FFFF  # 49 days: the longest time between the first and th
 T = TypeVar("T")
 
 _VERSION = 3
-_STRIDE_RECORDS = 32
-_MAX_STRIDE_LENGTH = 256  # this limits the number of patterns
-_MAX_SEARCHES = 200  # for a topic in the bytes of a batch; with more, decoding all records is as fast
 _HEAD = struct.Struct(
     ">"
     "I"  # length of the record after this field
@@ -54,7 +49,6 @@ _HEAD = struct.Struct(
     "H"  # properties length
 )
 _LENGTH = struct.Struct(">I")
-_AFTER_LENGTH = struct.Struct(">BBIHH")
 _V2_TIME = struct.Struct(">q")
 
 RECORD_HEAD_BYTES = _HEAD.size
@@ -64,89 +58,40 @@ _FIXED_BYTES = RECORD_HEAD_BYTES - _LENGTH_BYTES  # of the head, after the lengt
 # (offset, flags, commit time in ms, topic, properties, payload). A plain tuple, because a NamedTuple takes twice the
 # time.
 Record: TypeAlias = tuple[int, int, int, bytes, bytes, bytes]
+# `Columns` without the offsets.
+_Fields: TypeAlias = tuple[list[int], list[int], list[bytes], list[bytes], list[bytes]]
 
 
 def encode_record(topic: bytes, flags: int, delta_ms: int, properties: bytes, payload: bytes) -> bytes:
     """Return one encoded record; raises ValueError if a length, the flags or the time is out of range."""
-    if properties:
-        flags |= FLAG_PROPERTIES
-    try:
-        head = _AFTER_LENGTH.pack(_VERSION, flags, delta_ms, len(topic), len(properties))
-    except struct.error as error:
-        raise ValueError(
-            f"a record's topic ({len(topic)} B), properties ({len(properties)} B), flags ({flags}) "
-            f"or delta ({delta_ms} ms) is out of range"
-        ) from error
-    tail = head + topic + properties + payload
-    return len(tail).to_bytes(4, "big") + tail
+    return encode_columns((topic,), (flags,), (properties,), (payload,), delta_ms)
 
 
-class _Integers(dict[int, bytes]):
-    """Maps an integer to the bytes of its sum with `added`. `map` over `__getitem__` then loops in C."""
-
-    __slots__ = ("_added", "_width")
-
-    def __init__(self, width: int, added: int = 0) -> None:
-        super().__init__()
-        self._width = width
-        self._added = added
-
-    def __missing__(self, number: int) -> bytes:
-        encoded = (number + self._added).to_bytes(self._width, "big")
-        if number < _MAX_KEPT_LENGTH:
-            self[number] = encoded
-        return encoded
-
-
-class _TopicFields(dict[bytes, bytes]):
-    """Maps a topic to the bytes of a record without properties from the topic length up to the payload."""
-
-    __slots__ = ()
-
-    def __missing__(self, topic: bytes) -> bytes:
-        field = len(topic).to_bytes(2, "big") + b"\0\0" + topic
-        if len(topic) <= _MAX_KEPT_TOPIC_BYTES:
-            if len(self) >= _MAX_KEPT_TOPICS:
-                self.clear()
-            self[topic] = field
-        return field
-
-
-_MAX_KEPT_LENGTH = 1 << 16
-_MAX_KEPT_TOPICS = 1 << 17  # 35 MB at most
-_MAX_KEPT_TOPIC_BYTES = 256
-_deltas = _Integers(4)
-_shorts = _Integers(2)
-_lengths = _Integers(4, _FIXED_BYTES - 4)  # size of a record from the topic length on -> its length field
-_topic_fields = _TopicFields()
-
-
+@prefer_c
 def encode_columns(
-    topics: Sequence[bytes], flags: Sequence[int], properties: Sequence[bytes], payloads: Sequence[bytes], delta_ms: int
+    topics: Sequence[bytes],
+    flags: Sequence[int],
+    properties: Sequence[bytes],
+    payloads: Sequence[bytes],
+    delta_ms: int,
+    /,
 ) -> bytes:
     """Return the joined records of messages that are given as columns; all of them get the same delta.
 
-    Usually all messages have the same flags, and all or none have properties. Then no Python code runs per message.
+    Raises ValueError if a length, the flags or the time is out of range.
     """
-    count = len(payloads)
-    if count == 1:
-        return encode_record(topics[0], flags[0], delta_ms, properties[0], payloads[0])
-    without_properties = properties.count(b"")
-    if flags.count(flags[0]) < count or 0 < without_properties < count:
-        return b"".join(
-            [
-                encode_record(topic, flag, delta_ms, block, payload)
-                for topic, flag, block, payload in zip(topics, flags, properties, payloads, strict=True)
-            ]
-        )
-    head = bytes((_VERSION, flags[0] if without_properties else flags[0] | FLAG_PROPERTIES)) + _deltas[delta_ms]
-    if without_properties:
-        fields = list(map(_topic_fields.__getitem__, topics))
-    else:
-        topic_lengths, properties_lengths = (map(_shorts.__getitem__, map(len, part)) for part in (topics, properties))
-        fields = list(map(b"".join, zip(topic_lengths, properties_lengths, topics, properties, strict=True)))
-    sizes = map(add, map(len, fields), map(len, payloads))
-    return join_columns([list(map(_lengths.__getitem__, sizes)), [head] * count, fields, payloads])
+    parts: list[bytes] = []
+    pack_head = _HEAD.pack
+    try:
+        for topic, flag, block, payload in zip(topics, flags, properties, payloads, strict=True):
+            topic_length, block_length = len(topic), len(block)
+            length = _FIXED_BYTES + topic_length + block_length + len(payload)
+            stored_flags = flag | FLAG_PROPERTIES if block else flag
+            head = pack_head(length, _VERSION, stored_flags, delta_ms, topic_length, block_length)
+            parts += head, topic, block, payload
+    except struct.error as error:
+        raise ValueError(f"a field of a record is out of range: {error}") from error
+    return b"".join(parts)
 
 
 def join_columns(columns: Sequence[Sequence[bytes]]) -> bytes:
@@ -186,6 +131,20 @@ class Columns(NamedTuple):
 
 def decode_columns(data: bytes, count: int, base_offset: int, base_ms: int, where: str = "records") -> Columns:
     """Return the `count` records in `data`; raises CorruptionError, with `where`, if `data` isn't exactly that many."""
+    fields = split_records(data, base_ms)
+    if fields is not None and len(fields[0]) == count:
+        return Columns(range(base_offset, base_offset + count), *fields)
+    return _decode_checked(data, count, base_offset, base_ms, where)
+
+
+@prefer_c
+def split_records(_data: bytes, _base_ms: int, /) -> _Fields | None:
+    """Return the fields of intact records of version 3, or None for any other data. Only the C version finds them."""
+    return None
+
+
+def _decode_checked(data: bytes, count: int, base_offset: int, base_ms: int, where: str) -> Columns:
+    """Decode records of both versions like `decode_columns`, and name any damage."""
     flags: list[int] = []
     times: list[int] = []
     topics: list[bytes] = []
@@ -266,27 +225,22 @@ def record_lengths(data: bytes) -> Iterator[int]:
         position += length
 
 
-def _heads_before(data: bytes, topic: bytes) -> list[int] | None:
-    """Return the positions in `data` at which a record of `topic` seems to begin; None if there are many."""
-    heads: list[int] = []
-    length_field = len(topic).to_bytes(2, "big")
-    found = data.find(topic, RECORD_HEAD_BYTES)
-    for _ in range(_MAX_SEARCHES):
-        if found < 0:
-            return heads
-        if data[found - 4 : found - 2] == length_field:
-            heads.append(found - RECORD_HEAD_BYTES)
-        found = data.find(topic, found + 1)
-    return None
-
-
-@lru_cache(64)
-def _stride(length: int) -> re.Pattern[bytes]:
-    """Return a pattern for _STRIDE_RECORDS records of about this length. It passes them faster than a loop does."""
-    lengths = sorted(range(max(0, length - 16), length + 17), key=lambda other: abs(other - length))
-    # Only one length can match, so the repetitions are possessive: preparing to go back takes a third of the time.
-    record = b"|".join(re.escape(_LENGTH.pack(other)) + b".{%d}+" % other for other in lengths)
-    return re.compile(b"(?:%b){%d}+" % (record, _STRIDE_RECORDS), re.DOTALL)
+@prefer_c
+def find_records(data: bytes, topic: bytes, /) -> list[tuple[int, bytes]] | None:
+    """Return the index and the bytes of each record of a topic; None if a record is damaged or of an older version."""
+    found = []
+    position = index = 0
+    size, unpack_head = len(data), _HEAD.unpack_from
+    while position + RECORD_HEAD_BYTES <= size:
+        length, version, _, _, topic_length, properties_length = unpack_head(data, position)
+        if version != _VERSION or length < _FIXED_BYTES + topic_length + properties_length:
+            return None
+        end = position + _LENGTH_BYTES + length
+        if topic_length == len(topic) and data.startswith(topic, position + RECORD_HEAD_BYTES):
+            found.append((index, data[position:end]))
+        position = end
+        index += 1
+    return found if position == size else None
 
 
 class RecordBatch:
@@ -367,33 +321,20 @@ class RecordBatch:
         return not self.data or part in self.data
 
     def of_topic(self, topic: bytes) -> Columns:
-        """Return the records of one topic. If they are few, the other records aren't decoded."""
+        """Return the records of one topic. The other records usually aren't decoded."""
         columns = self.narrowed(topic).columns()
         indexes = [index for index, name in enumerate(columns.topics) if name == topic]
         return columns if len(indexes) == len(columns.topics) else columns.select(indexes)
 
     def narrowed(self, topic: bytes) -> RecordBatch:
         """Return a batch of the same range with only the records of one topic; this one if that needs decoding."""
-        data = self.data
-        is_searchable = self._columns is None and type(self) is RecordBatch and data[4:5] == bytes([_VERSION])
-        heads = _heads_before(data, topic) if is_searchable else None
-        if heads is None:
+        is_searchable = self._columns is None and type(self) is RecordBatch
+        found = find_records(self.data, topic) if is_searchable else None
+        if found is None:
             return self
-        offsets, records = [self.base_offset], []
-        position, offset, length_at = 0, self.base_offset, _LENGTH.unpack_from
-        stride = _stride(min(length_at(data)[0], _MAX_STRIDE_LENGTH) // 4 * 4)
-        for head in heads:
-            # Follow the lengths of the records before it, because a payload can look like a record.
-            while passed := stride.match(data, position, head):
-                position = passed.end()
-                offset += _STRIDE_RECORDS
-            while position < head:
-                position += length_at(data, position)[0] + _LENGTH_BYTES
-                offset += 1
-            if position == head:
-                offsets.append(offset)
-                records.append(data[head : head + _LENGTH_BYTES + length_at(data, head)[0]])
-        distances = [_LENGTH.pack(later - earlier) for earlier, later in pairwise(offsets)]
+        indexes = [index for index, _ in found]
+        records = [record for _, record in found]
+        distances = [_LENGTH.pack(later - earlier) for earlier, later in pairwise([0, *indexes])]
         sparse = b"".join(distances + records)
         return SparseBatch(self.base_offset, self.end_offset, len(records), self.base_ms, self.last_ms, sparse)
 

@@ -1,0 +1,65 @@
+"""Compile the C module. `make speedups` runs this file, and hatch_build.py calls it for a wheel.
+
+The module is optional, so a machine that can't compile it gets a note and no error.
+"""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from highway.speedups import FOLDER, file_name, load, obstacle
+
+_FLAGS = ("-std=c11", "-O2", "-Wall", "-Wextra", "-fPIC", "-fvisibility=hidden")
+# The functions of Python are not linked. The interpreter provides them when it loads the module.
+_LINKING = ("-bundle", "-undefined", "dynamic_lookup") if sys.platform == "darwin" else ("-shared",)
+
+
+class BuildError(Exception):
+    """The module can't be compiled on this machine."""
+
+
+def compile_module(target: Path, more_flags: Sequence[str] = ()) -> None:
+    """Compile the module into the file `target`, with `CC` and `CFLAGS` of the environment. Raises BuildError."""
+    compiler = shlex.split(os.environ.get("CC") or "cc")
+    if shutil.which(compiler[0]) is None:
+        raise BuildError(f"the C compiler '{compiler[0]}' is missing (Debian and Ubuntu: apt install gcc python3-dev)")
+    headers = Path(sysconfig.get_path("include"))
+    if not (headers / "Python.h").exists():
+        raise BuildError(f"{headers}/Python.h is missing (Debian and Ubuntu: apt install python3-dev)")
+    flags = [*_FLAGS, *_LINKING, f"-I{headers}", *shlex.split(os.environ.get("CFLAGS", "")), *more_flags]
+    command = [*compiler, *flags, *map(str, sorted(FOLDER.glob("*.c"))), "-o", str(target)]
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)  # noqa: S603  the user's compiler
+    if done.returncode != 0:
+        raise BuildError(f"{compiler[0]} has failed:\n{done.stderr}")
+
+
+def build(folder: Path) -> Path | None:
+    """Return the compiled module in `folder`, which is built if necessary. Return None if that isn't possible."""
+    if obstacle():
+        return None
+    target = folder / file_name()
+    if target.exists():
+        return target
+    try:
+        # A broker that starts meanwhile must not find half a file.
+        with tempfile.TemporaryDirectory(dir=folder) as temporary:
+            built = Path(temporary, target.name)
+            compile_module(built)
+            load(built)  # a cross compiler makes a module for another machine
+            for outdated in folder.glob("compiled-*.so"):
+                outdated.unlink(missing_ok=True)
+            built.replace(target)
+    except (BuildError, ImportError, OSError) as error:
+        sys.stderr.write(f"Highway will run without its C module, which is slower: {error}\n")
+        return None
+    return target
+
+
+if __name__ == "__main__":
+    build(FOLDER)

@@ -1,0 +1,33 @@
+/* The table of functions. The module has no state, so any number of brokers and threads can share it. */
+#include "speedups.h"
+
+#define FUNCTION(name) {#name, name, METH_VARARGS, NULL}
+
+static PyMethodDef functions[] = {
+    /* plain.c */
+    FUNCTION(read_plain),
+    /* usual.c */
+    FUNCTION(split_connect),
+    FUNCTION(split_subscribe),
+    /* encoding.c */
+    FUNCTION(publish_bytes),
+    FUNCTION(join_publishes),
+    /* records.c */
+    FUNCTION(encode_columns),
+    FUNCTION(split_records),
+    FUNCTION(find_records),
+    /* postings.c */
+    FUNCTION(encode_entries),
+    {NULL, NULL, 0, NULL},
+};
+
+static PyModuleDef definition = {
+    .m_base = PyModuleDef_HEAD_INIT,
+    .m_name = "highway.speedups.compiled",
+    .m_doc = "Highway's loops over bytes.",
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit_compiled(void) {
+    return PyModuleDef_Init(&definition);
+}

@@ -1,0 +1,39 @@
+/* Encode the entries of one topic, like storage/segment/postings.py. */
+#include "speedups.h"
+
+/* Take an item of an `array("I")`, which has the byte order of the processor. */
+static bool take_entry(Span *entries, long long *entry) {
+    unsigned int item;
+    Span bytes;
+    if (!take(entries, sizeof item, &bytes)) {
+        return false;
+    }
+    memcpy(&item, bytes.start, sizeof item);
+    *entry = item;
+    return true;
+}
+
+/* Return the number of bytes that the largest distance between two entries needs. */
+static int width_of(Span entries) {
+    long long previous = 0, entry, largest = 0;
+    for (; take_entry(&entries, &entry); previous = entry) {
+        largest = Py_MAX(largest, entry - previous);
+    }
+    return largest <= UINT8_MAX ? 1 : largest <= UINT16_MAX ? 2 : 4;
+}
+
+PyObject *encode_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer array;
+    if (!PyArg_ParseTuple(arguments, "y*:encode_entries", &array)) {
+        return NULL;
+    }
+    Span entries = {array.buf, array.len};
+    int width = width_of(entries);
+    Writer writer = {0};
+    put_number(&writer, 1, width, "the width of a distance");
+    for (long long previous = 0, entry; take_entry(&entries, &entry); previous = entry) {
+        put_number(&writer, width, entry - previous, "the distance between two entries");
+    }
+    PyBuffer_Release(&array);
+    return finish(&writer);
+}

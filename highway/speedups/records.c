@@ -1,0 +1,183 @@
+/* Encode, decode and search records of version 3, for storage/segment/records.py, which shows their layout.
+ *
+ * Data with an older or a damaged record gives None. Python then decodes it, and names the damage if there is any.
+ */
+#include "speedups.h"
+
+enum { VERSION = 3, FLAG_PROPERTIES = 0x08 };
+enum { FIXED_BYTES = 10 }; /* of the head, after the length */
+
+typedef struct {
+    long long flags, delta_ms;
+    Span topic, properties, payload;
+} Record;
+
+/* Tuples for encoding, and lists for decoding. Only decoding has `times`. */
+typedef struct {
+    PyObject *flags, *times, *topics, *properties, *payloads;
+} Columns;
+
+static void release(Columns *columns) {
+    Py_CLEAR(columns->flags);
+    Py_CLEAR(columns->times);
+    Py_CLEAR(columns->topics);
+    Py_CLEAR(columns->properties);
+    Py_CLEAR(columns->payloads);
+}
+
+/* Encoding */
+
+static void put_record(Writer *writer, const Record *record) {
+    long long length = (long long)FIXED_BYTES + record->topic.size + record->properties.size + record->payload.size;
+    long long flags = record->flags | (record->properties.size > 0 ? FLAG_PROPERTIES : 0);
+    put_number(writer, 4, length, "the length of a record");
+    put_number(writer, 1, VERSION, "the version of a record");
+    put_number(writer, 1, flags, "the byte of flags of a record");
+    put_number(writer, 4, record->delta_ms, "the delta of a record");
+    put_number(writer, 2, record->topic.size, "the length of a record's topic");
+    put_number(writer, 2, record->properties.size, "the length of a record's properties");
+    put(writer, record->topic);
+    put(writer, record->properties);
+    put(writer, record->payload);
+}
+
+/* Get all fields of a record but its delta. */
+static bool record_at(const Columns *columns, Py_ssize_t index, Record *record) {
+    return number_at(columns->flags, index, &record->flags)
+        && span_at(columns->topics, index, &record->topic)
+        && span_at(columns->properties, index, &record->properties)
+        && span_at(columns->payloads, index, &record->payload);
+}
+
+PyObject *encode_columns(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Columns columns = {0};
+    Record record;
+    if (!PyArg_ParseTuple(
+            arguments, "O&O&O&O&L:encode_columns",
+            as_tuple, &columns.topics, as_tuple, &columns.flags, as_tuple, &columns.properties,
+            as_tuple, &columns.payloads, &record.delta_ms)) {
+        return NULL;
+    }
+    Writer writer = {0};
+    Py_ssize_t count = PyTuple_Size(columns.payloads);
+    if (PyTuple_Size(columns.topics) != count || PyTuple_Size(columns.flags) != count
+        || PyTuple_Size(columns.properties) != count) {
+        PyErr_SetString(PyExc_ValueError, "the columns of the records differ in length");
+        writer.has_failed = true;
+    }
+    for (Py_ssize_t index = 0; index < count && !writer.has_failed; index++) {
+        if (record_at(&columns, index, &record)) {
+            put_record(&writer, &record);
+        } else {
+            writer.has_failed = true;
+        }
+    }
+    release(&columns);
+    return finish(&writer);
+}
+
+/* Decoding */
+
+static bool take_record(Span *rest, Record *record) {
+    Span body;
+    uint32_t version, flags, delta_ms, topic_length, properties_length;
+    bool is_intact = take_field(rest, 4, &body)
+        && take_number(&body, 1, &version) && version == VERSION
+        && take_number(&body, 1, &flags)
+        && take_number(&body, 4, &delta_ms)
+        && take_number(&body, 2, &topic_length)
+        && take_number(&body, 2, &properties_length)
+        && take(&body, (Py_ssize_t)topic_length, &record->topic)
+        && take(&body, (Py_ssize_t)properties_length, &record->properties);
+    if (is_intact) {
+        record->flags = flags;
+        record->delta_ms = delta_ms;
+        record->payload = body;
+    }
+    return is_intact;
+}
+
+static bool create_lists(Columns *columns) {
+    return (columns->flags = PyList_New(0)) != NULL
+        && (columns->times = PyList_New(0)) != NULL
+        && (columns->topics = PyList_New(0)) != NULL
+        && (columns->properties = PyList_New(0)) != NULL
+        && (columns->payloads = PyList_New(0)) != NULL;
+}
+
+/* Python adds the two numbers, because the base time of a damaged frame may be large enough to overflow. */
+static PyObject *new_time(PyObject *base_ms, long long delta_ms) {
+    PyObject *delta = PyLong_FromLongLong(delta_ms);
+    PyObject *time_ms = delta == NULL ? NULL : PyNumber_Add(base_ms, delta);
+    Py_XDECREF(delta);
+    return time_ms;
+}
+
+static bool append_record(const Columns *columns, const Record *record, PyObject *time_ms) {
+    return append_new(columns->flags, PyLong_FromLongLong(record->flags))
+        && PyList_Append(columns->times, time_ms) == 0
+        && append_new(columns->topics, new_bytes(record->topic))
+        && append_new(columns->properties, new_bytes(record->properties))
+        && append_new(columns->payloads, new_bytes(record->payload));
+}
+
+/* Append all records in `rest`. Return false at one that can't be decoded here, and also after an exception. */
+static bool append_records(const Columns *columns, Span rest, PyObject *base_ms) {
+    /* The records of one append have the same time, and share one object for it. */
+    PyObject *time_ms = NULL;
+    long long last_delta_ms = -1;
+    bool is_appended = true;
+    while (is_appended && rest.size > 0) {
+        Record record;
+        is_appended = take_record(&rest, &record);
+        if (is_appended && record.delta_ms != last_delta_ms) {
+            Py_XDECREF(time_ms);
+            time_ms = new_time(base_ms, record.delta_ms);
+            last_delta_ms = record.delta_ms;
+        }
+        is_appended = is_appended && time_ms != NULL && append_record(columns, &record, time_ms);
+    }
+    Py_XDECREF(time_ms);
+    return is_appended;
+}
+
+PyObject *split_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Span data;
+    PyObject *base_ms;
+    if (!PyArg_ParseTuple(arguments, "y#O!:split_records", &data.start, &data.size, &PyLong_Type, &base_ms)) {
+        return NULL;
+    }
+    Columns columns = {0};
+    PyObject *result = NULL;
+    if (create_lists(&columns) && append_records(&columns, data, base_ms)) {
+        result = PyTuple_Pack(5, columns.flags, columns.times, columns.topics, columns.properties, columns.payloads);
+    } else if (!PyErr_Occurred()) {
+        result = Py_NewRef(Py_None);
+    }
+    release(&columns);
+    return result;
+}
+
+/* Searching */
+
+PyObject *find_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Span rest, topic;
+    if (!PyArg_ParseTuple(arguments, "y#y#:find_records", &rest.start, &rest.size, &topic.start, &topic.size)) {
+        return NULL;
+    }
+    PyObject *found = PyList_New(0);
+    for (Py_ssize_t index = 0; found != NULL && rest.size > 0; index++) {
+        Span encoded = rest;
+        Record record;
+        if (!take_record(&rest, &record)) {
+            Py_DECREF(found);
+            Py_RETURN_NONE;
+        }
+        encoded.size -= rest.size;
+        bool is_wanted = are_equal(record.topic, topic);
+        if (is_wanted && !append_new(found, Py_BuildValue("ny#", index, encoded.start, encoded.size))) {
+            Py_CLEAR(found);
+        }
+    }
+    return found;
+}
