@@ -22,7 +22,8 @@ from typing import NamedTuple
 from tests.benchmarks.bytecode_loads import LOADS, Load
 from tests.benchmarks.curves import allow_descriptors
 from tests.benchmarks.fleet_clients import Clients
-from tests.benchmarks.peers import Peer, Running, highway
+from tests.benchmarks.peers import Peer, highway
+from tests.benchmarks.running import Running
 
 __all__ = ["Cost", "measure"]
 

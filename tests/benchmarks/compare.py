@@ -1,8 +1,8 @@
 """Compare Highway with mosquitto, FlashMQ, nats-server, RabbitMQ and amqtt, as far as they are installed: `make bench`.
 
-Each version of mosquitto and FlashMQ in PATH gets a column. This writes REPORT.md with charts, again after each row.
-Everything runs on loopback, in temporary directories. The full run takes hours; `--only`, `--brokers`, `--rounds` and
-`--scale` make it shorter.
+Each version of mosquitto and FlashMQ in PATH gets a column, and so does mosquitto with its SQLite plugin. This writes
+REPORT.md with charts, again after each row. Everything runs on loopback, in temporary directories. The full run takes
+hours; `--only`, `--brokers`, `--rounds` and `--scale` make it shorter.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from highway.cli.disk import measure_disk
 from highway.cli.load import LoadError
 from tests.benchmarks.curves import allow_descriptors
 from tests.benchmarks.pages import PAGES, update_pages
-from tests.benchmarks.peers import Peer, Running, all_peers
+from tests.benchmarks.peers import Peer, all_peers
 from tests.benchmarks.report import Results, machine, write_report
-from tests.benchmarks.rows import FLEET, ROWS, TRAFFIC, Row
+from tests.benchmarks.rows import FLEET, ROWS, STORED, TRAFFIC, Row
+from tests.benchmarks.running import Running
 from tests.harness.broker_process import ROOT
 
 __all__ = ["run"]
@@ -52,8 +53,8 @@ def run(
     rows = [row for row in ROWS if any(_chosen(f"{row.group}: {name}", only) for name in row.names)]
     for name, reason in missing.items():
         say(f"{name}: {reason}")
-    if docs and (scale != 1 or any(row not in rows for row in ROWS if row.group in (FLEET, TRAFFIC))):
-        raise SelectionError(f'--update-docs needs the full scale, and at least --only "{FLEET};{TRAFFIC}"')
+    if docs and (scale != 1 or not _fills_tables(rows)):
+        raise SelectionError(f'--update-docs needs the full scale, and --only "{FLEET};{TRAFFIC}", "{STORED}" or both')
     if docs and not any(peer.is_highway for peer in peers):
         raise SelectionError("--update-docs needs Highway: add BALANCED to --brokers")
     results = Results()
@@ -73,6 +74,12 @@ def run(
     return path
 
 
+def _fills_tables(rows: list[Row]) -> bool:
+    """Return whether the rows fill a part of the documentation, and leave no part half filled."""
+    parts = [[row in rows for row in ROWS if row.group in groups] for groups in ((FLEET, TRAFFIC), (STORED,))]
+    return any(map(all, parts)) and all(all(part) for part in parts if any(part))
+
+
 def _chosen(text: str, words: str) -> bool:
     return not words or any(word.strip() in text for word in words.split(";"))
 
@@ -87,7 +94,7 @@ def _method(rounds: int, scale: float) -> list[str]:
 def _measure(row: Row, peer: Peer, results: Results, scale: float, folder: Path) -> None:
     """Measure one round with a new broker, so that its memory and its data are those of this load alone."""
     try:
-        with tempfile.TemporaryDirectory(dir=folder) as own, Running(peer, Path(own)) as running:
+        with tempfile.TemporaryDirectory(dir=folder) as own, Running(peer, Path(own), tls=row.tls) as running:
             running.start()
             time.sleep(STARTED_S * min(scale, 1))
             found = row.measure(running, scale)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 
 from highway.cli.load import LoadError, readings
 from tests.benchmarks.fleet_clients import AT_ONCE, Client, Clients
-from tests.benchmarks.peers import Running
+from tests.benchmarks.running import Running
 from tests.benchmarks.samples import Meter, Sample
 
 __all__ = ["Deliveries", "broadcast", "pairs", "returning", "shared", "wake"]
@@ -22,7 +22,7 @@ SENSORS = 1000
 COUNT = 20  # messages of each publisher, or wakes of each sensor
 RETURNING_SENSORS = 10_000
 MISSED_COMMANDS = 5
-NOISE = 1_000_000  # readings among the missed commands
+NOISE = 100  # readings among the missed commands, for each sensor
 GROUP_MEMBERS = 5
 BROADCAST_TOPIC = "fleet/all/cmd/set"
 SETTLE_S = 0.5
@@ -85,11 +85,11 @@ def _begin(clients: Clients, running: Running, scale: float, settle_s: float = S
     return Meter(running)
 
 
-def returning(running: Running, scale: float) -> Sample:
+def returning(running: Running, scale: float, *, sensors: int = RETURNING_SENSORS) -> Sample:
     """Let offline sensors reconnect, and get the commands that they have missed and then a live one."""
-    names, deliveries, chance = _sensor_names(RETURNING_SENSORS, scale), Deliveries(), random.Random(2)
+    names, deliveries, chance = _sensor_names(sensors, scale), Deliveries(), random.Random(2)
     # The other brokers drop a reading without subscribers, so the noise would only make their preparation longer.
-    noise = int(NOISE * scale) // MISSED_COMMANDS if running.peer.is_highway else 0
+    noise = NOISE * len(names) // MISSED_COMMANDS if running.peer.is_highway else 0
     topics = [f"fleet/{name}/telemetry" for name in names]
 
     def commands(sequence: int) -> list[tuple[str, bytes]]:
@@ -117,8 +117,11 @@ def returning(running: Running, scale: float) -> Sample:
         return meter.sample(len(names), deliveries.delays_ms[:missed])
 
 
-def wake(running: Running, scale: float) -> Sample:
-    """Let each sensor connect to its session, subscribe again, publish a reading and leave, COUNT times."""
+def wake(running: Running, scale: float, *, sensors: int = SENSORS, count: int = COUNT, stored: bool = False) -> Sample:
+    """Let each sensor connect to its session, subscribe again, publish a reading and leave, `count` times.
+
+    With `stored`, an offline session wants the readings, so that no broker may drop them.
+    """
     delays_ms: list[float] = []
 
     def publish(sensor: Client) -> None:
@@ -128,10 +131,14 @@ def wake(running: Running, scale: float) -> Sample:
         delays_ms.append((time.perf_counter() - sensor.opened_at) * 1000)
         sensor.disconnect()
 
-    with Clients(running.port) as clients:
+    with Clients(running.port, running.tls) as clients:
+        if stored:
+            user = running.peer.service_user
+            archive = clients.connect("archive", topic_filter="fleet/+/telemetry", clean=False, user=user)
+            archive.on_ready = Client.disconnect
         meter = _begin(clients, running, scale)
-        for _ in range(COUNT):
-            for name in _sensor_names(SENSORS, scale):
+        for _ in range(count):
+            for name in _sensor_names(sensors, scale):
                 clients.serve_until(lambda: clients.open < AT_ONCE)
                 sensor = Client(clients, name, topic_filter=_commands_of(name), clean=False)
                 sensor.on_ready, sensor.on_ack = publish, leave
@@ -140,13 +147,21 @@ def wake(running: Running, scale: float) -> Sample:
 
 
 def pairs(
-    running: Running, scale: float, *, sensors: int = SENSORS, count: int = COUNT, rate: int = 0, churn: int = 0
+    running: Running,
+    scale: float,
+    *,
+    sensors: int = SENSORS,
+    count: int = COUNT,
+    rate: int = 0,
+    churn: int = 0,
+    clean: bool = True,
 ) -> Sample:
     """Give each sensor a publisher of its own. Without a `rate` for all, each has one message in flight."""
     names, deliveries = _sensor_names(sensors, scale), Deliveries()
     with Clients(running.port) as clients:
         for number, name in enumerate(names):
-            clients.connect(name, topic_filter=_commands_of(name)).on_message = deliveries.in_order_from(number)
+            sensor = clients.connect(name, topic_filter=_commands_of(name), clean=clean)
+            sensor.on_message = deliveries.in_order_from(number)
         user = running.peer.service_user
         topics = {clients.connect(f"to-{name}", user=user): f"fleet/{name}/cmd/set" for name in names}
         meter = _begin(clients, running, scale)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import itertools
 import selectors
 import socket
+import ssl
 import time
 from collections.abc import Callable, Sequence
 from typing import Self
@@ -47,6 +49,8 @@ class Client:
         self._filter = topic_filter
         self._splitter = packets.PacketSplitter()
         self.socket = socket.socket()
+        if clients.tls:
+            self.socket = clients.tls.wrap_socket(self.socket, do_handshake_on_connect=False)
         clients.selector.register(self.socket, selectors.EVENT_READ, self)
         clients.connecting += 1
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -56,7 +60,16 @@ class Client:
         self.socket.connect(("127.0.0.1", clients.port))
         # With a timeout, Python polls before each call, which would slow the generator down.
         self.socket.setblocking(False)
-        self.socket.sendall(packets.connect(name, clean=clean, keep_alive=600, username=user))
+        self._unsent_connect = packets.connect(name, clean=clean, keep_alive=600, username=user)
+        self._send_connect()
+
+    def _send_connect(self) -> None:
+        """Send the CONNECT. With TLS, each call continues the handshake, and the last one sends it."""
+        try:
+            self.socket.sendall(self._unsent_connect)
+        except ssl.SSLWantReadError:
+            return
+        self._unsent_connect = b""
 
     def publish(self, topic: str, payload: bytes) -> None:
         self.socket.sendall(self._encode(topic, payload))
@@ -74,7 +87,13 @@ class Client:
 
     def read(self) -> None:
         """Handle the packets that have arrived."""
-        data = self.socket.recv(1 << 16)
+        if self._unsent_connect:
+            self._send_connect()
+            return
+        try:
+            data = self.socket.recv(1 << 16)
+        except ssl.SSLWantReadError:  # only a session ticket has arrived, or a part of a record
+            return
         if not data:
             raise LoadError(f"{self.name}: the broker closed the connection")
         acks = []
@@ -105,14 +124,18 @@ class Client:
     def disconnect(self) -> None:
         self.socket.sendall(packets.DISCONNECT)
         self._clients.selector.unregister(self.socket)
+        if isinstance(self.socket, ssl.SSLSocket):
+            with contextlib.suppress(OSError):  # this sends close_notify, and doesn't wait for the answer
+                self.socket.unwrap()
         self.socket.close()
 
 
 class Clients:
     """The open connections to one broker. Waiting raises LoadError when the time of a phase is over."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
         self.port = port
+        self.tls = tls
         self.selector = selectors.DefaultSelector()
         self.connecting = 0  # clients that are not ready
         self.begin("the preparation")

@@ -7,8 +7,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.benchmarks.fleet_clients import Client, Clients
-from tests.benchmarks.peers import Running, mosquitto, program
+from tests.benchmarks.peers import mosquitto, program
 from tests.benchmarks.rows import varied_readings
+from tests.benchmarks.running import Running
 from tests.bridge.conftest import Bridged
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import BrokerProcess

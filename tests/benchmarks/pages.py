@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.benchmarks.peers import Peer
 from tests.benchmarks.report import Results, group_tables, markdown_table
-from tests.benchmarks.rows import FLEET, GATEWAYS, PACED, RETURN, TRAFFIC, WAKE
+from tests.benchmarks.rows import FLEET, GATEWAYS, PACED, RETURN, STORED, TRAFFIC, WAKE
 
 __all__ = ["PAGES", "update_pages"]
 
@@ -29,17 +29,16 @@ _BLOCK = re.compile(r"<!-- bench: ([^>]+) -->\n.*?<!-- end -->", re.DOTALL)
 
 
 def update_pages(root: Path, results: Results, peers: Sequence[Peer], about: Sequence[str]) -> None:
-    """Replace the tables of the pages below `root`. `results` must have the groups FLEET and TRAFFIC."""
-    headlines = [
-        [label, *(results.shown(group, row, peer.name, quantity) for peer in peers)]
-        for label, group, row, quantity in HEADLINES
-    ]
-    blocks = {
-        "machine": about,
-        "headlines": markdown_table(["", *(peer.title for peer in peers)], headlines),
-        FLEET: group_tables(results, FLEET, peers),
-        TRAFFIC: group_tables(results, TRAFFIC, peers),
-    }
+    """Replace the tables of the pages below `root` for which `results` has figures. FLEET needs TRAFFIC too."""
+    measured = results.groups()
+    blocks = {group: group_tables(results, group, peers) for group in (FLEET, TRAFFIC, STORED) if group in measured}
+    if FLEET in measured:
+        headlines = [
+            [label, *(results.shown(group, row, peer.name, quantity) for peer in peers)]
+            for label, group, row, quantity in HEADLINES
+        ]
+        blocks["headlines"] = markdown_table(["", *(peer.title for peer in peers)], headlines)
+        blocks["machine"] = list(about)
     for name in PAGES:
         path = root / name
         path.write_text(_with_blocks(path.read_text("utf-8"), blocks), "utf-8")
@@ -47,6 +46,8 @@ def update_pages(root: Path, results: Results, peers: Sequence[Peer], about: Seq
 
 def _with_blocks(page: str, blocks: Mapping[str, Sequence[str]]) -> str:
     def block(found: re.Match[str]) -> str:
+        if found[1] not in blocks:
+            return found[0]
         text = "\n".join(blocks[found[1]]).strip()
         return f"<!-- bench: {found[1]} -->\n\n{text}\n\n<!-- end -->"
 

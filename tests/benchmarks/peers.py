@@ -7,32 +7,23 @@ message.
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
-import psutil
+from tests.harness.broker_process import ROOT, free_port
 
-from highway.cli.client import Connection
-from highway.cli.load import LoadClient, LoadError
-from tests.harness.broker_process import ROOT, free_port, wait_until
+__all__ = ["Peer", "all_peers"]
 
-__all__ = ["Peer", "Running", "all_peers"]
-
-START_S = 60.0
-STOP_S = 30.0
 SBIN = "/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin:/usr/lib/rabbitmq/bin"
 
 
@@ -76,7 +67,8 @@ class Peer:
     executable: str
     command: Callable[[Path, int], list[str]]
     version: Callable[[], str]
-    settings: Callable[[Path, int], dict[str, str]]  # files to write, by name
+    # It returns the files to write, by name. For TLS, the last argument is a file with the certificate and its key.
+    settings: Callable[[Path, int, Path | None], dict[str, str]]
     environment: Callable[[Path, int], dict[str, str]] = lambda _folder, _port: {}
     share: float = 1.0
     stores_only_for_sessions: bool = False
@@ -85,6 +77,9 @@ class Peer:
     finish: Callable[[], None] = lambda: None  # called after the process has ended
     rules: str = "its own topics for each sensor"
     service_user: str | None = SERVICE  # None if all clients have the same rights
+    plugin: str = ""  # a file that it needs besides the executable
+    writes_messages: bool = False  # each message that a persistent session wants goes to a file at once
+    has_tls_settings: bool = True
     has_shared_subscriptions: bool = True
     has_long_queues: bool = True  # an offline session can keep hundreds of thousands of messages
 
@@ -97,129 +92,13 @@ class Peer:
 
     def missing(self) -> str:
         """Return why the broker can't be measured, or "" if it can."""
-        return "" if program(self.executable) else f"{self.executable} is not installed"
+        if not program(self.executable):
+            return f"{self.executable} is not installed"
+        return "" if not self.plugin or Path(self.plugin).is_absolute() else f"{self.plugin} is not installed"
 
 
-class Running:
-    """A broker in its directory. `start` starts it again with the same directory and port."""
-
-    def __init__(self, peer: Peer, folder: Path) -> None:
-        self.peer = peer
-        self.folder = folder
-        self.port = free_port()
-        self.process: subprocess.Popen[bytes] | None = None
-        folder.mkdir(parents=True, exist_ok=True)
-        for name, text in peer.settings(folder, self.port).items():
-            (folder / name).write_text(text)
-
-    @property
-    def where(self) -> Connection:
-        """The address of the broker."""
-        return Connection("127.0.0.1", self.port, None, None, None)
-
-    def start(self, *, prepare: bool = True) -> Self:
-        """Start the broker and wait until it accepts a client."""
-        with (self.folder / "output.txt").open("ab") as output:
-            self.process = subprocess.Popen(
-                self.peer.command(self.folder, self.port),
-                cwd=ROOT if self.peer.is_highway else self.folder,
-                env={**os.environ, **self.peer.environment(self.folder, self.port)},
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
-        wait_until(self._accepts, timeout=START_S, what=f"{self.peer.name} (see {self.folder}/output.txt)")
-        if prepare and self.peer.stores_only_for_sessions:
-            keeper = LoadClient(self.where, "bench-keeper", clean=False)
-            keeper.subscribe("highway/+/telemetry", 1)
-            keeper.close()
-        return self
-
-    def _accepts(self) -> bool:
-        assert self.process is not None
-        assert self.process.poll() is None, (
-            f"{self.peer.name} ended: {(self.folder / 'output.txt').read_text()[-2000:]}"
-        )
-        try:
-            LoadClient(self.where, "bench-knock").close()
-        except (OSError, LoadError):
-            return False
-        return True
-
-    def _processes(self) -> list[psutil.Process]:
-        assert self.process is not None
-        try:
-            root = psutil.Process(self.process.pid)
-            return [root, *root.children(recursive=True)]
-        except psutil.NoSuchProcess:
-            return []
-
-    def rss_bytes(self) -> int:
-        """Return the memory of all its processes."""
-        total = 0
-        for process in self._processes():
-            with contextlib.suppress(psutil.NoSuchProcess):
-                total += process.memory_info().rss
-        return total
-
-    def peak_bytes(self) -> int:
-        """Return the sum of the most memory that each of its processes has had."""
-        total = 0
-        for process in self._processes():
-            with contextlib.suppress(OSError):
-                status = Path(f"/proc/{process.pid}/status").read_text()
-                total += sum(int(kib) * 1024 for kib in re.findall(r"VmHWM:\s*(\d+)", status))
-        return total
-
-    def cpu_seconds(self) -> float:
-        """Return the processor time of all its processes and threads."""
-        total = 0.0
-        for process in self._processes():
-            # This is what clock_getcpuclockid() returns on Linux. /proc has steps of 10 ms, a tenth of some loads.
-            clock_id = ~process.pid << 3 | 2
-            with contextlib.suppress(OSError):
-                total += time.clock_gettime(clock_id)
-        return total
-
-    def disk_bytes(self) -> int:
-        """Return the size of its directory on the disk."""
-        ignored = {"output.txt", *self.peer.not_counted}
-        total = 0
-        for path in self.folder.rglob("*"):
-            with contextlib.suppress(OSError):
-                if path.is_file() and not ignored & set(path.parts):
-                    total += path.stat().st_blocks * 512
-        return total
-
-    def stop(self) -> None:
-        """Stop the broker like a service manager, and kill it if that takes too long."""
-        if self.process is not None and self.process.poll() is None:
-            self.process.terminate()
-            try:
-                self.process.wait(STOP_S)
-            except subprocess.TimeoutExpired:
-                self.kill()
-        self._end_the_rest(signal.SIGTERM)
-
-    def kill(self) -> None:
-        """Kill the broker with SIGKILL."""
-        assert self.process is not None
-        self._end_the_rest(signal.SIGKILL)
-        self.process.wait(STOP_S)
-
-    def _end_the_rest(self, number: int) -> None:
-        assert self.process is not None
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, number)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self.process is not None:
-            self.kill()  # its data is not needed any more
-            self.peer.finish()
+def _for_tls(template: str, certificate: Path | None) -> str:
+    return template.format(certificate=certificate) if certificate else ""
 
 
 # Highway.
@@ -231,10 +110,11 @@ def highway(mode: str) -> Peer:
         {"topic": "fleet/#", "log": "fleet", "durability": mode},
     ]
 
-    def settings(folder: Path, port: int) -> dict[str, str]:
+    def settings(folder: Path, port: int, certificate: Path | None) -> dict[str, str]:
+        tls = {"tls": {"certfile": str(certificate), "keyfile": str(certificate)}} if certificate else {}
         whole: dict[str, Any] = {
             "data_dir": str(folder / "data"),
-            "listeners": {"local": {"bind": "127.0.0.1", "port": port}},
+            "listeners": {"local": {"bind": "127.0.0.1", "port": port, **tls}},
             "topics": topics,
             "auth": {"anonymous": True, "acl": HIGHWAY_ACL},
             # All clients connect from one address here.
@@ -257,6 +137,7 @@ def highway(mode: str) -> Peer:
         settings,
         lambda _folder, _port: {"PYTHONPATH": str(ROOT)},
         is_highway=True,
+        writes_messages=mode != "FAST",
         not_counted=("journal", "RESERVE"),
     )
 
@@ -275,12 +156,16 @@ def _version(*words: str) -> str:
     return found[0] if found else "unknown"
 
 
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in re.findall(r"\d+", version)]
+
+
 def _each_version(name: str, make: Callable[[str], Peer]) -> list[Peer]:
     """Return a peer for each installed version of a program. All but the oldest have their version in their name."""
     by_version = {peer.version(): peer for peer in map(make, reversed(programs(name)))}
     if not by_version:
         return [make(name)]  # the report lists it as missing
-    oldest, *newer = sorted(by_version, key=lambda version: [int(part) for part in re.findall(r"\d+", version)])
+    oldest, *newer = sorted(by_version, key=_numbers)
     return [by_version[oldest], *(replace(by_version[each], name=by_version[each].title) for each in newer)]
 
 
@@ -289,9 +174,8 @@ def _each_version(name: str, make: Callable[[str], Peer]) -> list[Peer]:
 MOSQUITTO_CONF = """\
 user {user}
 listener {port} 127.0.0.1
-allow_anonymous true
+{tls}allow_anonymous true
 acl_file {folder}/acl
-persistence true
 persistence_location {folder}/
 set_tcp_nodelay true
 max_inflight_messages 1000
@@ -299,20 +183,45 @@ max_queued_messages 10000000
 queue_qos0_messages true
 log_type error
 connection_messages false
+{persistence}
 """
+MOSQUITTO_TLS = "certfile {certificate}\nkeyfile {certificate}\n"
+SQLITE_PLUGIN = "mosquitto_persist_sqlite.so"
 
 
-def mosquitto(path: str) -> Peer:
+def mosquitto(path: str, persistence: str = "persistence true") -> Peer:
+    def settings(folder: Path, port: int, certificate: Path | None) -> dict[str, str]:
+        tls = _for_tls(MOSQUITTO_TLS, certificate)
+        text = MOSQUITTO_CONF.format(user=getpass.getuser(), folder=folder, port=port, tls=tls, persistence=persistence)
+        return {"mosquitto.conf": text, "acl": MOSQUITTO_ACL}
+
     return Peer(
         "mosquitto",
         "in memory",
         path,
         lambda folder, _: [path, "-c", str(folder / "mosquitto.conf")],
         lambda: _version(path, "-h"),
-        lambda folder, port: {
-            "mosquitto.conf": MOSQUITTO_CONF.format(user=getpass.getuser(), folder=folder, port=port),
-            "acl": MOSQUITTO_ACL,
-        },
+        settings,
+    )
+
+
+def mosquitto_with_sqlite() -> Peer:
+    """Return the first mosquitto that has the SQLite plugin of version 2.1 among the libraries of its installation."""
+    installed = (
+        (path, str(plugin))
+        for path in programs("mosquitto")
+        if _numbers(_version(path, "-h")) >= [2, 1]
+        for folder in ("lib*", "lib/*")
+        for plugin in Path(path).resolve().parents[1].glob(f"{folder}/{SQLITE_PLUGIN}")
+    )
+    path, plugin = next(installed, ("mosquitto", SQLITE_PLUGIN))
+    return replace(
+        mosquitto(path, f"global_plugin {plugin}\nplugin_opt_flush_period 0"),
+        name="mosquitto SQLite",
+        promise="in memory; it is written, without a sync, after that turn of the event loop",
+        plugin=plugin,
+        writes_messages=True,
+        stores_only_for_sessions=True,
     )
 
 
@@ -332,8 +241,9 @@ listen {{
   inet4_bind_address 127.0.0.1
   port {port}
   tcp_nodelay true
-}}
+{tls}}}
 """
+FLASHMQ_TLS = "  fullchain {certificate}\n  privkey {certificate}\n"
 
 
 def flashmq(path: str) -> Peer:
@@ -343,35 +253,48 @@ def flashmq(path: str) -> Peer:
         path,
         lambda folder, _: [path, "-c", str(folder / "flashmq.conf")],
         lambda: _version(path, "--version"),
-        lambda folder, port: {"flashmq.conf": FLASHMQ_CONF.format(folder=folder, port=port), "acl": MOSQUITTO_ACL},
+        lambda folder, port, certificate: {
+            "flashmq.conf": FLASHMQ_CONF.format(folder=folder, port=port, tls=_for_tls(FLASHMQ_TLS, certificate)),
+            "acl": MOSQUITTO_ACL,
+        },
         has_long_queues=False,  # at most 65,535 messages, and none with QoS 0
     )
 
 
-# nats-server.
+# nats-server. Since version 2.15, a stream has at most 1,000 consumers by default, and a filter with `#` needs two.
 
 NATS_CONF = """\
 server_name: bench
 listen: 127.0.0.1:{other}
-jetstream {{ store_dir: "{folder}/store"{sync} }}
-mqtt {{ listen: 127.0.0.1:{port}, max_ack_pending: 20000 }}
+jetstream {{ store_dir: "{folder}/store"{limits}{sync} }}
+mqtt {{ listen: 127.0.0.1:{port}, max_ack_pending: 20000{tls} }}
 SUBJECTS = ["fleet.>", "highway.>", "$MQTT.sub.>"]
 authorization {{ users: [{{ user: device, permissions: {{ publish: $SUBJECTS, subscribe: $SUBJECTS }} }}] }}
 no_auth_user: device
 """
+NATS_LIMITS = ", limits { default_max_consumers: -1 }"
+NATS_TLS = ', tls {{ cert_file: "{certificate}", key_file: "{certificate}" }}'
 
 
 def nats(name: str, promise: str, sync: str, share: float) -> Peer:
+    def version() -> str:
+        return _version(program("nats-server") or "", "--version")
+
+    def settings(folder: Path, port: int, certificate: Path | None) -> dict[str, str]:
+        limits = NATS_LIMITS if _numbers(version()) >= [2, 15] else ""
+        tls = _for_tls(NATS_TLS, certificate)
+        text = NATS_CONF.format(folder=folder, port=port, other=free_port(), limits=limits, sync=sync, tls=tls)
+        return {"nats.conf": text}
+
     return Peer(
         name,
         promise,
         "nats-server",
         lambda folder, _: [program("nats-server") or "", "-c", str(folder / "nats.conf")],
-        lambda: _version(program("nats-server") or "", "--version"),
-        lambda folder, port: {
-            "nats.conf": NATS_CONF.format(folder=folder, port=port, other=free_port(), sync=sync),
-        },
+        version,
+        settings,
         share=share,
+        writes_messages=True,
         rules=COMMON_RULES,
         service_user=None,
         has_shared_subscriptions=False,
@@ -425,12 +348,14 @@ RABBITMQ = Peer(
     "rabbitmq-server",
     lambda _folder, _port: ["/usr/lib/rabbitmq/bin/rabbitmq-server"],
     lambda: _version("dpkg-query", "-W", "-f", "${Version}", "rabbitmq-server"),
-    lambda _folder, port: {
+    lambda _folder, port, _certificate: {
         "rabbitmq.conf": RABBIT_CONF.format(port=port, other=free_port()),
         "enabled_plugins": "[rabbitmq_mqtt].\n",
     },
     _rabbit_environment,
     share=0.2,
+    writes_messages=True,
+    has_tls_settings=False,
     rules="only the permissions of its default user",
     service_user=None,
     has_shared_subscriptions=False,
@@ -446,13 +371,14 @@ listeners:
     type: tcp
     bind: 127.0.0.1:{port}
     max_connections: 0
-plugins:
+{tls}plugins:
   amqtt.plugins.authentication.AnonymousAuthPlugin:
     allow_anonymous: true
   amqtt.plugins.topic_checking.TopicAccessControlListPlugin:
     publish_acl: {{anonymous: ["fleet/#", "highway/#"]}}
     acl: {{anonymous: ["fleet/#", "highway/#"]}}
 """
+AMQTT_TLS = "    ssl: true\n    certfile: {certificate}\n    keyfile: {certificate}\n"
 
 AMQTT = Peer(
     "amqtt",
@@ -460,7 +386,9 @@ AMQTT = Peer(
     "amqtt",
     lambda folder, _: [program("amqtt") or "", "-c", str(folder / "amqtt.yaml")],
     lambda: _version(sys.executable, "-c", "import amqtt; print(amqtt.__version__)"),
-    lambda _folder, port: {"amqtt.yaml": AMQTT_CONF.format(port=port)},
+    lambda _folder, port, certificate: {
+        "amqtt.yaml": AMQTT_CONF.format(port=port, tls=_for_tls(AMQTT_TLS, certificate))
+    },
     share=0.1,
     rules=COMMON_RULES,
     service_user=None,
@@ -473,6 +401,7 @@ def all_peers() -> list[Peer]:
     return [
         *map(highway, ("BALANCED", "FAST", "SAFE")),
         *_each_version("mosquitto", mosquitto),
+        mosquitto_with_sqlite(),
         *_each_version("flashmq", flashmq),
         nats("nats", "written, synced every two minutes", "", 1.0),
         nats("nats always", "synced", ", sync_interval: always", 0.1),

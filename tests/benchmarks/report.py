@@ -25,6 +25,7 @@ __all__ = ["Results", "group_tables", "machine", "markdown_table", "write_report
 CHARTS = {
     "fleet": "fleet.svg",
     "real traffic": "traffic.svg",
+    "stored messages": "stored.svg",
     "one topic a connection": "ingest.svg",
     "fan-out of two topics": "fanout.svg",
     "catching up": "catching-up.svg",
@@ -48,6 +49,11 @@ class Cell:
 
     def values(self, quantity: str) -> list[float]:
         return [value for sample in self.samples if (value := getattr(sample, quantity)) is not None]
+
+
+def _with_unit(figure: float, unit: str) -> str:
+    rounded = float(f"{figure:.3g}")
+    return f"{rounded:,.10g}{' ' if unit.isalpha() else ''}{unit}"
 
 
 class Results:
@@ -81,10 +87,10 @@ class Results:
         """Return the text of a table cell, with three digits."""
         median = self.medians(group, row, quantity).get(peer)
         if median is None:
-            return "failed" if self.failed(group, row, peer) else "not supported"
+            return "failed" if self.failed(group, row, peer) else "not measured"
         unit = COSTS[quantity][1] if quantity in COSTS else self.units[group, row]
-        rounded = float(f"{median:.3g}")
-        return f"{rounded:,.10g}{' ' if unit.isalpha() else ''}{unit}"
+        loop = self.medians(group, row, "loop_cpu_us").get(peer) if quantity == "cpu_us" else None
+        return _with_unit(median, unit) + ("" if loop is None else f" (event loop: {_with_unit(loop, unit)})")
 
     def groups(self) -> dict[str, list[str]]:
         """Return {group: rows} in order."""
@@ -103,7 +109,7 @@ class Results:
                     "broker": peer,
                     "figures": cell.values("figure"),
                     "failure": cell.failure,
-                    **{quantity: cell.values(quantity) for quantity in COSTS},
+                    **{quantity: cell.values(quantity) for quantity in (*COSTS, "loop_cpu_us")},
                 }
                 for (group, row), cells in self.cells.items()
                 for peer, cell in cells.items()
@@ -190,7 +196,9 @@ def group_tables(results: Results, group: str, peers: Sequence[Peer]) -> list[st
 def _targets(results: Results) -> list[str]:
     rows = []
     for target in TARGETS:
-        found = ratio(results.medians(target.group, target.row, target.quantity), target.mode, target.peer)
+        ours = results.medians(target.group, target.row, target.quantity)
+        theirs = results.medians(target.group, target.row, target.peer_quantity or target.quantity)
+        found = ratio(theirs | ours, target.mode, target.peer)
         if found is None:
             continue
         sign = "at most" if target.at_most else "at least"
@@ -206,13 +214,13 @@ def _brokers(peers: Sequence[Peer], missing: dict[str, str]) -> list[str]:
         "## Brokers and their settings",
         "",
         *markdown_table(headings, rows, "---"),
-        "Load: the part of the messages that a slow broker gets, except in the fleet loads. nats-server and RabbitMQ store",
-        "a message only while a session wants it, so an offline session subscribes to `highway/+/telemetry` there. Disk:",
-        "without files of constant size, the journal of Highway and its reserve.",
+        "Load: the part of the messages that a slow broker gets, except in the fleet loads. nats-server, RabbitMQ and",
+        "mosquitto SQLite store a message only while a session wants it, so an offline session subscribes to",
+        "`highway/+/telemetry` there. Disk: without files of constant size, the journal of Highway and its reserve.",
     ]
     for name, reason in missing.items():
         lines += ["", f"{name} was not measured: {reason}."]
     for peer in peers:
-        for name, text in peer.settings(Path("FOLDER"), 1883).items():
+        for name, text in peer.settings(Path("FOLDER"), 1883, None).items():
             lines += ["", f"{peer.name}, `{name}`:", "", "```", text.strip(), "```"]
     return lines

@@ -16,7 +16,8 @@ from functools import partial
 
 from highway.cli.load import Ingest, LoadClient, LoadError, all_connected, fanout, ingest, quantile, replay
 from tests.benchmarks import fleet
-from tests.benchmarks.peers import Peer, Running
+from tests.benchmarks.peers import Peer
+from tests.benchmarks.running import Running
 from tests.benchmarks.samples import Meter, Sample
 from tests.harness import packets
 
@@ -42,6 +43,7 @@ class Row:
     measure: Callable[[Running, float], dict[str, Sample]]
     unit: str
     only: Callable[[Peer], bool] = lambda _: True
+    tls: bool = False
 
 
 def amount(running: Running, scale: float, full: int, *, least: int = 1) -> int:
@@ -54,23 +56,46 @@ def amount(running: Running, scale: float, full: int, *, least: int = 1) -> int:
 FLEET = "fleet"
 RETURN = "return: 10,000 sensors"
 WAKE = "wake"
+TLS_WAKE = "wake with TLS"
 PACED = "pairs at 1,000 a second"
 CHURN = "5,000 pairs at 5,000 a second, with churn"
 
 
-def _fleet_rows() -> list[Row]:
-    def row(name: str, load: Callable[[Running, float], Sample]) -> Row:
-        return Row(FLEET, (name,), lambda running, scale: {name: load(running, scale)}, "/s")
+def _load_row(group: str, name: str, load: Callable[[Running, float], Sample]) -> Row:
+    return Row(group, (name,), lambda running, scale: {name: load(running, scale)}, "/s")
 
+
+def _fleet_rows() -> list[Row]:
+    row = partial(_load_row, FLEET)
     return [
         row(RETURN, fleet.returning),
         row(WAKE, fleet.wake),
+        replace(row(TLS_WAKE, partial(fleet.wake, count=5)), tls=True, only=lambda peer: peer.has_tls_settings),
         row(PACED, partial(fleet.pairs, rate=1000, count=5)),
         row(CHURN, partial(fleet.pairs, sensors=5000, rate=5000, count=5, churn=20)),
         row("pairs", fleet.pairs),
         replace(row("shared", fleet.shared), only=lambda peer: peer.has_shared_subscriptions),
         row("broadcast", fleet.broadcast),
     ]
+
+
+# The brokers that write each message, with loads in which persistent sessions want every message that is counted.
+
+STORED = "stored messages"
+FEW_SENSORS = 400  # nats-server gets slower with each one, and can fail with 1,000
+
+
+def _stored_rows() -> list[Row]:
+    loads = {
+        "return": fleet.returning,
+        "wake": partial(fleet.wake, stored=True),
+        "persistent pairs": partial(fleet.pairs, clean=False),
+    }
+    rows = (
+        _load_row(STORED, f"{name}: {FEW_SENSORS} sensors", partial(load, sensors=FEW_SENSORS))
+        for name, load in loads.items()
+    )
+    return [replace(row, only=lambda peer: peer.writes_messages) for row in rows]
 
 
 # Traffic like that of real devices, with many topics, sizes and versions.
@@ -336,6 +361,7 @@ def _stored(running: Running, scale: float) -> dict[str, Sample]:
 ROWS: list[Row] = [
     *_fleet_rows(),
     *_traffic_rows(),
+    *_stored_rows(),
     *_ingest_rows(),
     *(_fanout(subscribers, qos) for qos in (0, 1) for subscribers in (1, 10, 100, 1000)),
     Row("latency, one in flight", _LATENCY, _latency, "ms"),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from highway.cli.load import quantile
-from tests.benchmarks.peers import Running
+from tests.benchmarks.running import Running
 
 __all__ = ["Meter", "Sample"]
 
@@ -19,14 +19,16 @@ class Sample(NamedTuple):
     cpu_us: float | None = None
     p99_ms: float | None = None
     memory_mib: float | None = None
+    loop_cpu_us: float | None = None  # the part of `cpu_us` that Highway's event loop needs
 
 
 class Meter:
-    """Measures a broker from now on."""
+    """Measures a broker from now on. With TLS, it also measures Highway's event loop alone."""
 
     def __init__(self, running: Running) -> None:
         self._running = running
         self._cpu_before = running.cpu_seconds()
+        self._loop_before = running.main_thread_seconds() if running.tls and running.peer.is_highway else None
         self.started = time.perf_counter()
 
     def sample(self, count: int, delays_ms: Sequence[float] = (), seconds: float | None = None) -> Sample:
@@ -34,4 +36,7 @@ class Meter:
         rate = count / (seconds or time.perf_counter() - self.started)
         cpu_us = (self._running.cpu_seconds() - self._cpu_before) * 1e6 / count
         p99_ms = quantile(sorted(delays_ms), 0.99) if delays_ms else None
-        return Sample(rate, cpu_us, p99_ms, self._running.peak_bytes() / 2**20)
+        loop_cpu_us = None
+        if self._loop_before is not None:
+            loop_cpu_us = (self._running.main_thread_seconds() - self._loop_before) * 1e6 / count
+        return Sample(rate, cpu_us, p99_ms, self._running.peak_bytes() / 2**20, loop_cpu_us)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from tests.benchmarks.rows import CHURN, FLEET, GATEWAYS, PACED, RETURN, WAKE
+from tests.benchmarks.rows import CHURN, FLEET, GATEWAYS, PACED, RETURN, TLS_WAKE, WAKE
 
 __all__ = ["TARGETS", "Target", "ratio"]
 
@@ -22,6 +22,7 @@ class Target(NamedTuple):
     wanted: float
     at_most: bool = False
     quantity: str = "figure"  # a field of Sample
+    peer_quantity: str = ""  # if it is not the same
 
     def __str__(self) -> str:
         against = f" / {self.peer}" if self.peer else ""
@@ -31,12 +32,22 @@ class Target(NamedTuple):
 
 _BASE = "QoS 1, 8 x window 100"
 # mosquitto's processor time divided by Highway's.
-_ECONOMY = {RETURN: 0.5, WAKE: 0.3, PACED: 0.4, CHURN: 0.4, "pairs": 0.7, "shared": 0.7, "broadcast": 0.7}
+_ECONOMY = {
+    RETURN: 0.5,
+    WAKE: 0.3,
+    TLS_WAKE: 0.7,
+    PACED: 0.4,
+    CHURN: 0.4,
+    "pairs": 0.7,
+    "shared": 0.7,
+    "broadcast": 0.7,
+}
 TARGETS = [
     *(
         Target(FLEET, row, "BALANCED", "mosquitto", 1 / economy, at_most=True, quantity="cpu_us")
         for row, economy in _ECONOMY.items()
     ),
+    Target(FLEET, TLS_WAKE, "BALANCED", "mosquitto", 1, at_most=True, quantity="loop_cpu_us", peer_quantity="cpu_us"),
     Target(FLEET, CHURN, "BALANCED", "", 10, at_most=True, quantity="p99_ms"),
     Target("real traffic", GATEWAYS, "FAST", "mosquitto", 3),
     Target("real traffic", GATEWAYS, "SAFE", "mosquitto", 2),

@@ -7,11 +7,10 @@ import socket
 import subprocess
 import sys
 
-import pytest
-
 from tests.benchmarks import bytecodes
 from tests.benchmarks.bytecode_loads import LOADS
 from tests.benchmarks.bytecodes import Cost
+from tests.benchmarks.fleet_clients import Clients
 
 # It takes the place of Highway. Its thread runs from the start, and calls `step` as often as each line of input says.
 PROGRAM = """
@@ -30,21 +29,22 @@ threading.Thread(target=work).start()
 """
 
 
-def test_a_running_thread_is_counted_only_after_the_request(tmp_path):
+def test_a_running_thread_is_counted_only_after_the_request(tmp_path, monkeypatch):
     def run_steps(count):
         print(count, file=program.stdin, flush=True)
         program.stdout.readline()
 
+    monkeypatch.chdir(tmp_path)  # the path of a Unix socket must be short
     (tmp_path / "highway.py").write_text(PROGRAM)
     command = [sys.executable, "-P", bytecodes.COUNTER, "socket"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with (
-        subprocess.Popen(command, cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, **pipes) as program,
+        subprocess.Popen(command, env={"PYTHONPATH": str(tmp_path)}, **pipes) as program,
         socket.socket(socket.AF_UNIX) as counter,
         counter.makefile() as answers,
     ):
         run_steps(7)
-        counter.connect(str(tmp_path / "socket"))
+        counter.connect("socket")
         answers.readline()
         run_steps(100)
         counter.shutdown(socket.SHUT_WR)
@@ -54,9 +54,13 @@ def test_a_running_thread_is_counted_only_after_the_request(tmp_path):
     assert counts["work"][1] == 0
 
 
-@pytest.mark.parametrize("name", LOADS)
-def test_each_load_is_counted_in_the_files_of_the_broker(name):
-    costs = bytecodes.measure(LOADS[name], 5, settle_s=0)
+def test_the_loads_are_counted_in_the_files_of_the_broker():
+    def run_all(port, count):  # with one broker, because its start takes most of the time
+        for load in LOADS.values():
+            with Clients(port) as clients:
+                load(clients, count)()
+
+    costs = bytecodes.measure(lambda clients, count: lambda: run_all(clients.port, count), 5, settle_s=0)
     own = [cost for cost in costs if cost.file.startswith("highway/")]
     assert sum(cost.bytecodes for cost in own) > sum(cost.calls for cost in own) > 0
 

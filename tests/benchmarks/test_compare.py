@@ -15,16 +15,18 @@ from highway.cli.load import LoadError
 from tests.benchmarks import compare, peers
 from tests.benchmarks.charts import bar_chart
 from tests.benchmarks.fleet import Deliveries
+from tests.benchmarks.fleet_clients import Client, Clients
 from tests.benchmarks.pages import PAGES, update_pages
 from tests.benchmarks.report import Results, write_report
-from tests.benchmarks.rows import FLEET, ROWS, TRAFFIC
+from tests.benchmarks.rows import FLEET, ROWS, STORED, TLS_WAKE, TRAFFIC
+from tests.benchmarks.running import Running
 from tests.benchmarks.samples import Sample
 from tests.benchmarks.targets import TARGETS
 from tests.harness.broker_process import ROOT
 from tests.harness.raw_client5 import RawClient5
 
 # One row of each kind.
-SHORT = "return;wake;churn;shared;broadcast;MQTT 5;QoS 2;QoS 0, 8;2 to 10, QoS 0;latency;missed, QoS 1;replay;storm;idle;restart"
+SHORT = "fleet: return;fleet: wake;messages: wake;churn;shared;broadcast;MQTT 5;QoS 2;QoS 0, 8;2 to 10, QoS 0;latency;missed, QoS 1;replay;storm;idle;restart"
 
 
 @pytest.fixture(autouse=True)
@@ -47,9 +49,12 @@ def test_a_short_run_gives_a_figure_for_every_row(tmp_path: Path) -> None:
     }
     assert all(figure >= 0 for cell in figures for figure in cell["figures"])
     for cell in figures:
-        if cell["group"] in (FLEET, TRAFFIC):
+        if cell["group"] in (FLEET, TRAFFIC, STORED):
             assert min(cell["cpu_us"][0], cell["p99_ms"][0], cell["memory_mib"][0]) > 0
+    (tls,) = [cell for cell in figures if cell["loop_cpu_us"]]
+    assert tls["row"] == TLS_WAKE
     report = path.read_text()
+    assert re.search(rf"\| {TLS_WAKE} \| [\d,.]+ us \(event loop: [\d,.]+ us\) \|", report)
     assert re.findall("^## (.+)", report, re.MULTILINE)[:2] == ["Fleet", "Real traffic"]
     assert not re.search(r"\| +\|", report), "a cell is empty"
     assert "0.005 of the full load" in report
@@ -99,17 +104,55 @@ def test_each_installed_version_of_mosquitto_is_one_peer(tmp_path, monkeypatch):
         program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}/a:{tmp_path}/b")
     monkeypatch.setattr(peers, "SBIN", f"{tmp_path}/c")
-    found = [(peer.name, peer.title, peer.executable) for peer in peers.all_peers() if "mosquitto" in peer.name]
+    found = [
+        (peer.name, peer.title, peer.executable)
+        for peer in peers.all_peers()
+        if "mosquitto" in peer.name and not peer.plugin
+    ]
     assert found == [
         ("mosquitto", "mosquitto 2.9.1", f"{tmp_path}/b/mosquitto"),
         ("mosquitto 2.10.0", "mosquitto 2.10.0", f"{tmp_path}/a/mosquitto"),
     ]
 
 
+def test_the_sqlite_plugin_is_found_beside_a_mosquitto_that_can_load_it(tmp_path, monkeypatch):
+    for version in ("2.0.11", "2.1.2"):
+        for folder in ("sbin", "lib"):
+            (tmp_path / version / folder).mkdir(parents=True)
+        (tmp_path / version / "sbin/mosquitto").write_text(f"#!/bin/sh\necho mosquitto version {version}\n")
+        (tmp_path / version / "sbin/mosquitto").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/2.0.11/sbin")
+    monkeypatch.setattr(peers, "SBIN", f"{tmp_path}/2.1.2/sbin")
+    (tmp_path / "2.0.11/lib" / peers.SQLITE_PLUGIN).touch()
+    assert peers.mosquitto_with_sqlite().missing() == "mosquitto_persist_sqlite.so is not installed"
+    (tmp_path / "2.1.2/lib" / peers.SQLITE_PLUGIN).touch()
+    found = peers.mosquitto_with_sqlite()
+    assert (found.missing(), found.title) == ("", "mosquitto SQLite 2.1.2")
+
+
+def test_mosquitto_with_sqlite_has_a_message_after_a_kill(tmp_path):
+    peer = peers.mosquitto_with_sqlite()
+    if peer.missing():
+        pytest.skip(peer.missing())
+    with Running(peer, tmp_path) as running:
+        with Clients(running.start().port) as clients:
+            clients.connect("s1", topic_filter="fleet/s1/#", clean=False).on_ready = Client.disconnect
+            clients.serve_until(lambda: not clients.open)
+            clients.connect("service", user=peer.service_user).publish_all([("fleet/s1/cmd", b"kept")])
+            clients.connect("later")  # mosquitto answers it in a later turn of its event loop
+            clients.serve_until_ready()
+        running.kill()
+        with Clients(running.start().port) as clients:
+            payloads = []
+            clients.connect("s1", clean=False).on_message = lambda _, payload: payloads.append(payload)
+            clients.serve_until(lambda: bool(payloads))
+    assert payloads == [b"kept"]
+
+
 def test_the_access_rules_keep_a_sensor_from_the_topics_of_another(tmp_path):
     others = [peer for peer in peers.all_peers() if peer.service_user and not peer.is_highway and not peer.missing()]
     for number, peer in enumerate([peers.highway("BALANCED"), *others]):
-        with peers.Running(peer, tmp_path / str(number)) as running:
+        with Running(peer, tmp_path / str(number)) as running:
             service = RawClient5.connected(running.start().port, "service", username=peer.service_user)
             service.subscribe(("fleet/#", 1))
             sensor = RawClient5.connected(running.port, "s1")
@@ -148,7 +191,22 @@ def test_a_run_replaces_the_tables_of_the_documentation_and_nothing_else(tmp_pat
         assert set(last_cells) == {"Highway SAFE", "1,230,000/s", "45.7 us", "0.5 ms", "80 MiB"}
 
 
-@pytest.mark.parametrize("options", [{"scale": 0.5}, {"only": "fleet"}, {"brokers": "mosquitto"}])
+def test_a_run_of_the_stored_messages_leaves_the_other_tables(tmp_path):
+    (tmp_path / "docs").mkdir()
+    others = "".join(f"<!-- bench: {name} -->\nold\n<!-- end -->\n" for name in ("machine", "headlines", FLEET))
+    for page in PAGES:
+        (tmp_path / page).write_text(f"{others}<!-- bench: {STORED} -->\nold\n<!-- end -->\n")
+    results = Results()
+    results.add(STORED, "wake", "/s", "Highway SAFE", Sample(5))
+    update_pages(tmp_path, results, [peers.highway("SAFE")], ["- a machine"])
+    text = (tmp_path / PAGES[1]).read_text()
+    assert text.startswith(others)
+    assert "| wake | 5/s |" in text
+
+
+@pytest.mark.parametrize(
+    "options", [{"scale": 0.5}, {"only": "fleet"}, {"only": "stored messages;wake"}, {"brokers": "mosquitto"}]
+)
 def test_a_partial_run_does_not_go_into_the_documentation(tmp_path, options):
     with pytest.raises(compare.SelectionError, match="--update-docs needs"):
         compare.run(**{"rounds": 1, "scale": 1, **options}, output=tmp_path, docs=tmp_path)
