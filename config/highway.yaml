@@ -148,6 +148,9 @@ limits:
   # slow client takes at most four times this. It also limits the unacknowledged messages of a session that are in no
   # log: retained messages, replies to `$fetch`, `$...` topics.
   write_buffer: 256KiB
+  # How long received packets may wait while many clients are active, so that the broker handles them together and
+  # needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits.
+  max_read_delay: 2ms
   # Subscriptions of one session. The same number of requests to the log (`$replay/-100/...`, `$fetch`, `$range`) may
   # wait for their answer.
   max_subscriptions: 10000

@@ -74,6 +74,7 @@ class BrokerSettings:
     max_retained_bytes: int = 128 * 1024 * 1024
     sys_interval_s: float = 10.0  # interval of the $SYS messages, the same as mosquitto's default
     plain_replays: bool = False  # new replays have the form of the first release: see `plain_replays`
+    max_read_delay_ms: int = 2  # how long a busy broker may gather packets before it reads them; 0: not at all
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
     _rules: RuleIndex = field(init=False, compare=False, repr=False)
     # By (user, client id, listener), while a session has them: a sensor that wakes up needs no rule filled in again.

@@ -305,6 +305,9 @@ class LimitsSection(Section):
     """Unsent bytes for one subscriber. Beyond it, further messages are read from the log when the client is ready. A
     slow client takes at most four times this. It also limits the unacknowledged messages of a session that are in no
     log: retained messages, replies to `$fetch`, `$...` topics."""
+    max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
+    """How long received packets may wait while many clients are active, so that the broker handles them together and
+    needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits."""
     max_subscriptions: int = Field(_BROKER.max_subscriptions, ge=1, le=1_000_000)
     """Subscriptions of one session. The same number of requests to the log (`$replay/-100/...`,
     `$fetch`, `$range`) may wait for their answer."""

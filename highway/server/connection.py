@@ -2,7 +2,7 @@
 
 The broker handles the MQTT packets. A `Connection` passes it the received bytes and implements `Link`, through which the
 broker sends. TCP, TLS and WebSocket all keep the bytes complete and in order, as 3.1.1 [MQTT-7.1.1-1]
-and 5.0 [MQTT-4.2.0-1] require. `Connection` is a callback protocol, because a task, a future or an await for each
+and 5.0 [MQTT-4.2.0-1] require. `Connection` has only callbacks, because a task, a future or an await for each
 message would cost more than all other work on it.
 
 Owner: the event loop.
@@ -23,12 +23,12 @@ from highway.errors import MqttError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
 
+from .deadlines import Deadlines
 from .limits import ClientRateLimits, ConnectionSlot, ConnectionSlots
+from .transport import Transport
 
 logger = logging.getLogger("highway.server")
 
-# A closed connection has this long to send what is in its write buffer; then the rest is discarded.
-CLOSE_TIMEOUT_S = 5.0
 # When a write buffer is full, messages can wait in the log, but answers can't. If a client doesn't read its answers and
 # the buffer grows to this many times its limit, the broker stops reading from it. Blocking clients that send for a
 # while before they read stay far below that.
@@ -36,33 +36,41 @@ UNREAD_FACTOR = 4
 # After the process was suspended (by a debugger, or in a paused virtual machine), timers are due while received bytes
 # are still unread. The keep alive waits this long for them.
 KEEP_ALIVE_GRACE_S = 0.1
-# When more than this was received in one iteration of the event loop, it is handled at once. So much data is a batch by
-# itself, and its clients may have to be paused before the next read.
+# When more than this was received in one turn, it is handled at once. So much data is a batch by itself, and the
+# reads of all clients together could fill the memory.
 MAX_QUEUED_BYTES = 64 * 1024
 
 # Reasons not to read from the client, as bits of `_paused`: the broker asked for it; the client doesn't read its
-# answers; earlier packets are still being handled; it exceeds a rate limit; it is the turn of the others.
-_BY_BROKER, _UNREAD, _BUSY, _THROTTLED, _HAD_TURN = 1, 2, 4, 8, 16
+# answers; earlier packets are still being handled; it exceeds a rate limit.
+_BY_BROKER, _UNREAD, _BUSY, _THROTTLED = 1, 2, 4, 8
 
 
 class Connections:
-    """What all connections of the process share, and the data that they received in this iteration of the event loop.
+    """What all connections of the process share, and the data that they received in this turn of the `Poller`.
 
-    The loop first reads from every client that has sent something. All of that data is handled together at the end of
-    the iteration. So a thousand devices that send one message each cause one append to the log and not a thousand.
+    A turn first reads from every client that has sent something. All of that data is handled together at its end. So a
+    thousand devices that send one message each cause one append to the log and not a thousand.
     """
 
     def __init__(self, broker: Broker, loop: asyncio.AbstractEventLoop) -> None:
         self.broker = broker
+        self.core = core = broker.core
+        self.router = broker.router
+        self.buffer = broker.dispatcher.buffer
         self.loop = loop
-        self.slots = ConnectionSlots(broker)
-        self.rate_limits = ClientRateLimits(broker)
+        self.deadlines = Deadlines(loop)
+        self.slots = ConnectionSlots(core)
+        self.rate_limits = ClientRateLimits(core)
         self.open: set[Connection] = set()
         self.reads: list[tuple[Connection, bytes]] = []
         self.queued_bytes = 0
         # Clients with packets that have not been handled yet. They take turns.
-        self.busy = Deliveries(loop, broker.core.clock, self._handle_more)
-        broker.core.peers.watch(self.abort_all)
+        self.busy = Deliveries(loop, core.clock, self._handle_more)
+        core.peers.watch(self.abort_all)
+
+    def max_read_delay_ms(self) -> int:
+        """Return the setting of that name, which a reload may change."""
+        return self.core.settings.max_read_delay_ms
 
     def abort_all(self) -> None:
         """Close all connections at once, and drop their unhandled packets."""
@@ -80,16 +88,16 @@ class Connections:
 
     def handle_reads(self) -> None:
         """Handle all queued data, in the order in which it was received. A nested call does nothing."""
-        self.broker.core.peers.before_reads()
+        core = self.core
+        core.peers.before_reads()
         reads = self.reads
         if not reads:
             return
         now = self.loop.time()
-        self.broker.core.counters.bytes_received += self.queued_bytes
+        core.counters.bytes_received += self.queued_bytes
         self.reads, self.queued_bytes = [], 0
-        broker = self.broker
-        may_take_plain = broker.core.storage.fault is None and not broker.core.settings.is_metered
-        broker.dispatcher.buffer.begin()
+        may_take_plain = core.storage.fault is None and not core.settings.is_metered
+        self.buffer.begin()
         try:
             for connection, data in reads:
                 connection.last_received_at = now
@@ -106,17 +114,19 @@ class Connections:
                     logger.exception("internal error: closing %s", connection.peer)
                     connection.abort()
         finally:
-            broker.dispatcher.buffer.end()
-        if broker.core.storage.is_behind:
-            broker.pause_publishers(connection.client for connection, _ in reads)
+            self.buffer.end()
+        if core.storage.is_behind:
+            self.broker.pause_publishers(connection.client for connection, _ in reads)
 
 
-class Connection(asyncio.Protocol):
-    """The asyncio side of one network connection, and the broker's `Link` to it."""
+class Connection:
+    """One network connection: the `Receiver` of its transport, and the broker's `Link` to it."""
 
     __slots__ = (
         "_accepted_at",
+        "_core",
         "_counters",
+        "_deadlines",
         "_is_half_open",
         "_is_overdue",
         "_keep_alive_s",
@@ -125,7 +135,6 @@ class Connection(asyncio.Protocol):
         "_shared",
         "_slot",
         "_throttle_timer",
-        "_timer",
         "_transport",
         "_unread_bytes",
         "can_take_plain",
@@ -142,12 +151,13 @@ class Connection(asyncio.Protocol):
         self._is_half_open = True  # until the client has logged in
         self._login_bytes = 0  # received before the login
         self._throttle_timer: asyncio.TimerHandle | None = None  # ends _THROTTLED
-        self._counters = shared.broker.core.counters
+        self._core = shared.core
+        self._counters = shared.core.counters
+        self._deadlines = shared.deadlines  # has the end of the login timeout, or the next check of the keep alive
         self._accepted_at = accepted_at
         self.client = shared.broker.connect(self, anonymous_at(listener))
         self.peer = slot.peer
-        self._transport: asyncio.Transport | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._transport: Transport | None = None
         self.last_received_at = 0.0
         self._keep_alive_s = 0.0
         self._is_overdue = False  # the keep alive had passed at the last check
@@ -165,31 +175,26 @@ class Connection(asyncio.Protocol):
     def listener(self, name: str) -> None:
         self.client.identity = replace(self.client.identity, listener=name)
 
-    # Called by asyncio.
+    # Called by the transport.
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        shared, settings = self._shared, self._shared.broker.core.settings
-        self._transport = cast("asyncio.Transport", transport)
+    def connection_made(self, transport: Transport) -> None:
+        shared = self._shared
+        self._transport = transport
         self._slot.evict = self.abort
         shared.open.add(self)
         self._counters.connections += 1
         self._counters.connections_open = len(shared.open)
-        self._transport.set_write_buffer_limits(high=settings.write_buffer_bytes)
+        transport.set_write_buffer_limits(high=self._core.settings.write_buffer_bytes)
         due = self._accepted_at + shared.slots.login_timeout_s(self._slot)
-        self._timer = shared.loop.call_at(due, self._login_timed_out)
+        self._deadlines.set(self, due, self._login_timed_out)
 
     def data_received(self, data: bytes) -> None:
         if not self._is_half_open:
-            # Queue the data until the end of this iteration of the event loop.
+            # Queue the data until the end of this turn.
             shared = self._shared
-            if not shared.reads:
-                shared.loop.call_soon(shared.handle_reads)
             shared.reads.append((self, data))
             shared.queued_bytes += len(data)
             if shared.queued_bytes > MAX_QUEUED_BYTES:
-                # uvloop would read up to 32 times in a row from a client that sends without a break.
-                self._pause(_HAD_TURN)
-                shared.loop.call_soon(self._resume, _HAD_TURN)
                 shared.handle_reads()
             return
         self.last_received_at = self._shared.loop.time()
@@ -225,17 +230,17 @@ class Connection(asyncio.Protocol):
             self._login_bytes += len(data)
             self.set_buffered_bytes(protocol.undecoded_bytes if not client.is_logging_in else self._login_bytes)
         if self.congested:
-            self._shared.broker.dispatcher.buffer.flush()  # sends the answers that are due
+            self._shared.buffer.flush()  # sends the answers that are due
             self.pause_if_unread()
 
     def _receive(self, data: bytes) -> None:
         """Handle the packets in `data`. If the client then exceeds a rate limit, stop reading for some time."""
         shared, counters = self._shared, self._counters
-        router, before = shared.broker.router, counters.publish_received
+        router, before = shared.router, counters.publish_received
         topics_before = router.new_topics
         receive(self.client, data)
         messages, topics = counters.publish_received - before, router.new_topics - topics_before
-        if self._is_half_open or not (topics or shared.broker.core.settings.is_metered):
+        if self._is_half_open or not (topics or self._core.settings.is_metered):
             return
         client_id, now = self.client.client_id, shared.loop.time()
         wait_s, limit = shared.rate_limits.charge(client_id, messages, len(data), topics, now)
@@ -263,15 +268,14 @@ class Connection(asyncio.Protocol):
     def pause_if_unread(self) -> None:
         """Stop reading requests from a client that doesn't read the answers to earlier ones."""
         transport = self._transport
-        limit = UNREAD_FACTOR * self._shared.broker.core.settings.write_buffer_bytes
+        limit = UNREAD_FACTOR * self._core.settings.write_buffer_bytes
         if transport is not None and not transport.is_closing() and transport.get_write_buffer_size() > limit:
             self._unread_bytes = transport.get_write_buffer_size()
             self._pause(_UNREAD)
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002  asyncio's signature
+    def connection_lost(self, _error: OSError | None) -> None:
         self._shared.handle_reads()
-        if self._timer is not None:
-            self._timer.cancel()
+        self._deadlines.cancel(self)
         self._shared.open.discard(self)
         self._counters.connections_open = len(self._shared.open)
         if self._throttle_timer is not None:
@@ -279,7 +283,7 @@ class Connection(asyncio.Protocol):
         self._shared.slots.release(self._slot)
         self._transport = None
         self.can_take_plain = False
-        self._timer = self._throttle_timer = None
+        self._throttle_timer = None
         self._finish()
 
     def _finish(self) -> None:
@@ -354,14 +358,14 @@ class Connection(asyncio.Protocol):
 
     def established(self, keep_alive_s: int) -> None:
         """Replace the login timeout by the keep alive, because the client has logged in."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         self._is_half_open = False
+        self.last_received_at = self._shared.loop.time()  # the keep alive doesn't count the time of the login
         self._shared.slots.logged_in(self._slot)
         self._keep_alive_s = keep_alive_s * 1.5
-        if keep_alive_s and self._transport is not None:
-            self._timer = self._shared.loop.call_later(self._keep_alive_s, self._check_keep_alive)
+        # The deadline of the login serves as the first check of a longer keep alive. Most wakes end before it.
+        is_short = 0 < self._keep_alive_s * 1000 < self._core.settings.connect_timeout_ms
+        if is_short and self._transport is not None:
+            self._deadlines.set_in(self, self._keep_alive_s, self._check_keep_alive)
 
     def write(self, data: bytes) -> None:
         transport = self._transport
@@ -372,7 +376,7 @@ class Connection(asyncio.Protocol):
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()
-        self._shared.broker.dispatcher.buffer.flush()  # sends the answers that are due
+        self._shared.buffer.flush()  # sends the answers that are due
         self.can_take_plain = False
         transport = self._transport
         if transport is None:
@@ -380,9 +384,6 @@ class Connection(asyncio.Protocol):
         if last:
             self.write(last)
         transport.close()
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._shared.loop.call_later(CLOSE_TIMEOUT_S, transport.abort)
 
     def pause_reading(self) -> None:
         self._pause(_BY_BROKER)
@@ -409,18 +410,23 @@ class Connection(asyncio.Protocol):
         return about(client=self.client.client_id or None, peer=self.peer)
 
     def _login_timed_out(self, *, was_queued: bool = False) -> None:
+        if self.is_closing:
+            return
+        if not self._is_half_open:
+            self._check_keep_alive()
+            return
         login = self.client.login
         is_queued = login is not None and login.is_queued
+        timeout_s = self._core.settings.connect_timeout_ms / 1000
         if is_queued or was_queued:
             # The client waits for the broker, and would lose its place in the queue. After the check of its password
             # it has one more period for the rest of the login.
-            timeout_s = self._shared.broker.core.settings.connect_timeout_ms / 1000
-            self._timer = self._shared.loop.call_later(timeout_s, partial(self._login_timed_out, was_queued=is_queued))
+            self._deadlines.set_in(self, timeout_s, partial(self._login_timed_out, was_queued=is_queued))
             return
-        due = self._accepted_at + self._shared.broker.core.settings.connect_timeout_ms / 1000
+        due = self._accepted_at + timeout_s
         if self.connect_received and self._shared.loop.time() < due:
             # The short timeout of a crowded address is only for the CONNECT. This client waits for the broker.
-            self._timer = self._shared.loop.call_at(due, self._login_timed_out)
+            self._deadlines.set(self, due, self._login_timed_out)
             return
         self._counters.limited["connect_timeout"] += 1
         what = "not logged in" if self.connect_received else "no CONNECT"
@@ -429,14 +435,16 @@ class Connection(asyncio.Protocol):
         self.client.connection_lost()
 
     def _check_keep_alive(self) -> None:
-        # The timer is started anew only when it fires, so that it costs nothing per packet.
+        # The deadline is set anew only when it is reached, so that it costs nothing per packet.
         self._shared.handle_reads()  # data of this client may be queued
+        if self.is_closing or not self._keep_alive_s:
+            return
         left = self.last_received_at + self._keep_alive_s - self._shared.loop.time()
         was_overdue, self._is_overdue = self._is_overdue, left <= 0
         if self._is_overdue:
             left = self._keep_alive_s if self._is_excused() else 0 if was_overdue else KEEP_ALIVE_GRACE_S
         if left > 0:
-            self._timer = self._shared.loop.call_later(left, self._check_keep_alive)
+            self._deadlines.set_in(self, left, self._check_keep_alive)
             return
         # Nothing received for one and a half times the keep alive: 3.1.1 [MQTT-3.1.2-24], 5.0 [MQTT-3.1.2-22].
         logger.info("closed: nothing received for %g s", self._keep_alive_s, extra=self._about())

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from highway.broker import Broker
 from highway.broker.access.token_bucket import TokenBuckets
+from highway.broker.core import Core
 from highway.config.units import format_address
 from highway.log_lines import about
 from highway.process import open_file_limit
@@ -65,8 +65,8 @@ class _Host:
 class ConnectionSlots:
     """The connection slots of the process."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+    def __init__(self, core: Core) -> None:
+        self._core = core
         self._max_open = max_mqtt_connections()
         self._open: set[ConnectionSlot] = set()
         self._half_open: dict[ConnectionSlot, None] = {}  # oldest first
@@ -81,7 +81,7 @@ class ConnectionSlots:
         When a limit is reached, this closes the oldest half-open connection to free its slot. The caller has to set
         `evict` of the slot at once.
         """
-        settings = self._broker.core.settings
+        settings = self._core.settings
         slot = ConnectionSlot(host_of(address), format_address(*address[:2]), is_proxy=is_proxy)
         if not is_proxy and not self._has_room_at_host(slot):
             return None
@@ -105,7 +105,7 @@ class ConnectionSlots:
 
     def _has_room_at_host(self, slot: ConnectionSlot) -> bool:
         host = self._hosts.get(slot.host)
-        if host is None or host.count < self._broker.core.settings.max_connections_per_address:
+        if host is None or host.count < self._core.settings.max_connections_per_address:
             return True
         return self._free_slot("max_connections_per_address", slot, host.half_open)
 
@@ -116,14 +116,14 @@ class ConnectionSlots:
             host.half_open[slot] = None
 
     def _free_slot(self, limit: str, new: ConnectionSlot, candidates: dict[ConnectionSlot, None]) -> bool:
-        self._broker.core.counters.limited[limit] += 1
+        self._core.counters.limited[limit] += 1
         if not candidates:
             if len(self._open) >= self._max_open:
                 why = "the limit of open files allows no more connections; raise it (ulimit -n, LimitNOFILE=)"
             else:
                 why = f"limits.{limit} is reached"
             logger.warning("refused: %s", why, extra=about(peer=new.peer))
-            self._broker.core.note_refusal("", new.peer, f"connection refused: {why}")
+            self._core.note_refusal("", new.peer, f"connection refused: {why}")
             return False
         self._evict(next(iter(candidates)), f"limits.{limit} is reached")
         return True
@@ -138,20 +138,20 @@ class ConnectionSlots:
         """Return how long to delay a new connection whose address exceeds `connect_rate_per_address`."""
         if slot.is_proxy:
             return 0.0
-        settings = self._broker.core.settings
+        settings = self._core.settings
         timeout_s = settings.connect_timeout_ms / 1000
         delay_s = self._connect_rates.take(slot.host, settings.connect_rate_per_address, 1, now, timeout_s)
         if delay_s:
-            self._broker.core.counters.limited["connect_rate_per_address"] += 1
+            self._core.counters.limited["connect_rate_per_address"] += 1
             logger.info("connection delayed: limits.connect_rate_per_address is reached", extra=about(peer=slot.peer))
         return delay_s
 
     def login_timeout_s(self, slot: ConnectionSlot) -> float:
         """Return how long the connection may stay half-open."""
-        settings = self._broker.core.settings
+        settings = self._core.settings
         if slot.is_proxy or len(self._hosts[slot.host].half_open) <= settings.max_half_open_per_address:
             return settings.connect_timeout_ms / 1000
-        self._broker.core.counters.limited["max_half_open_per_address"] += 1
+        self._core.counters.limited["max_half_open_per_address"] += 1
         return min(SHORT_LOGIN_TIMEOUT_S, settings.connect_timeout_ms / 1000)
 
     def set_buffered_bytes(self, slot: ConnectionSlot, size: int) -> None:
@@ -163,7 +163,7 @@ class ConnectionSlots:
         if size:
             self._buffered[slot] = size
         while self.buffered_bytes > MAX_HALF_OPEN_BYTES:
-            self._broker.core.counters.limited["max_connect_packet"] += 1
+            self._core.counters.limited["max_connect_packet"] += 1
             self._evict(next(iter(self._buffered)), "incomplete packets take too much memory")
 
     def logged_in(self, slot: ConnectionSlot) -> None:
@@ -197,13 +197,13 @@ class ClientRateLimits:
     escape its limits by reconnecting.
     """
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+    def __init__(self, core: Core) -> None:
+        self._core = core
         self._buckets = {limit: TokenBuckets() for limit in ("publish_rate", "publish_bytes", "new_topics")}
 
     def charge(self, client_id: str, messages: int, size: int, topics: int, now: float) -> tuple[float, str]:
         """Count one read. Return how many seconds to stop reading from the client, and the limit that it exceeds."""
-        settings = self._broker.core.settings
+        settings = self._core.settings
         rates = (settings.publish_rate, settings.publish_bytes, settings.new_topics)
         wait_s, exceeded = 0.0, ""
         for (limit, buckets), rate, amount in zip(self._buckets.items(), rates, (messages, size, topics), strict=True):

@@ -1,8 +1,7 @@
 """The listeners of the process, their certificates, and the connections that they accept.
 
 This module accepts connections itself, because asyncio's servers accept more at a time than there may be file
-descriptors, and don't report TLS handshakes that fail. An operator who gives certificates to many devices has to see
-these in the log.
+descriptors, need a task for each connection, and don't report TLS handshakes that fail.
 
 Owner: the event loop.
 """
@@ -15,6 +14,7 @@ import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -25,9 +25,12 @@ from highway.errors import HighwayError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
 
-from .connection import CLOSE_TIMEOUT_S, Connection, Connections
+from .arrival import Arrival
+from .connection import Connection, Connections
+from .handshakes import HandshakeThreads
 from .limits import ConnectionSlot
-from .proxies import ProxyHeaderError, read_header
+from .poller import READABLE, Poller
+from .transport import Sockets
 from .unix_sockets import SOCKET_MODES, listen_unix
 from .websocket import WebSocketTransport
 
@@ -35,9 +38,8 @@ logger = logging.getLogger("highway.server")
 
 # Connections that wait in the kernel to be accepted. A fleet reconnects all at once.
 BACKLOG = 4096
-# Connections accepted in one iteration of the event loop. An RSA handshake may take a millisecond, and all other
-# clients wait for it.
-ACCEPT_BATCH = 16
+# Connections accepted in one turn. Their CONNECTs arrive together, and all other clients wait for these logins.
+ACCEPT_BATCH = 32
 # Delay before the next attempt when no file descriptors or memory are left; asyncio uses the same.
 ACCEPT_RETRY_S = 1.0
 
@@ -56,10 +58,15 @@ def load_tls(listeners: Mapping[str, ListenerSection]) -> dict[str, Tls]:
 class OpenListener:
     """One listener and its sockets. A host name with several addresses has a socket for each."""
 
-    def __init__(self, connections: Connections) -> None:
-        self._connections = connections
+    def __init__(self, connections: Connections, shared: Sockets, handshakes: HandshakeThreads) -> None:
+        self.connections = connections
+        self.handshakes = handshakes
+        self.arrivals: set[Arrival] = set()
+        self._shared = shared
+        self._poller = shared.poller
+        self._loop = connections.loop
+        self._slots = connections.slots
         self._sockets: list[socket.socket] = []
-        self._task: asyncio.Task[None] | None = None
 
     def configure(self, name: str, settings: ListenerSection, tls: Tls | None, *, anonymous: bool = True) -> None:
         """Use other settings for new connections. After `open`, the address must stay the same.
@@ -112,7 +119,7 @@ class OpenListener:
             raise HighwayError(f"can't listen on {where}: {_reason(error)}", hint) from error
 
     async def _open_tcp(self) -> None:
-        settings, loop = self.settings, self._connections.loop
+        settings, loop = self.settings, self._loop
         found = await loop.getaddrinfo(settings.bind, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for family, (host, port, *rest) in dict.fromkeys((item[0], item[4]) for item in found):
             # With port 0 the system chooses one, and all addresses of the name have to share it.
@@ -120,121 +127,90 @@ class OpenListener:
             # This sets SO_REUSEADDR, and IPV6_V6ONLY so that `::` leaves the IPv4 port free.
             opened = socket.create_server(address, family=family, backlog=BACKLOG)
             opened.setblocking(False)
+            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
             self._sockets.append(opened)
 
     def start(self) -> None:
         """Accept connections. Since `open`, they have waited in the kernel."""
-        self._task = self._connections.loop.create_task(self._serve(), name=f"listener {self.name}")
+        for opened in self._sockets:
+            self._watch(opened)
 
     def close(self) -> None:
-        """Stop listening. Established connections stay open."""
-        if self._task is not None:
-            self._task.cancel()
+        """Stop listening, and close the sockets that have no connection yet. Established connections stay open."""
+        for arrival in self.arrivals:
+            arrival.abort()
         for opened in self._sockets:
             if opened.fileno() >= 0:
-                self._connections.loop.remove_reader(opened)
+                self._poller.forget(opened.fileno())
                 opened.close()
                 if self.settings.socket is not None:
                     with contextlib.suppress(OSError):  # the next start replaces it
                         Path(self.settings.socket).unlink()
 
-    async def _serve(self) -> None:
-        loop = self._connections.loop
-        async with asyncio.TaskGroup() as group:
-            for opened in self._sockets:
-                loop.add_reader(opened, self._accept, opened, group)
-            await loop.create_future()  # until `close` cancels the task, and with it the TLS handshakes
+    def _watch(self, listening: socket.socket) -> None:
+        self._poller.watch(listening.fileno(), READABLE, partial(self._ready, listening))
 
-    def _accept(self, listening: socket.socket, group: asyncio.TaskGroup) -> None:
-        connections = self._connections
+    def _ready(self, listening: socket.socket, _events: int) -> None:
+        if self.tls is not None and self.handshakes.is_behind:
+            self._poller.forget(listening.fileno())
+            self.handshakes.after_waiting_steps(partial(self._accept_again, listening))
+        else:
+            self._accept(listening)
+
+    def _accept_again(self, listening: socket.socket) -> None:
+        """Accept one batch even if the handshakes are behind again, so that clients can't keep all new ones out."""
+        if listening.fileno() >= 0:
+            self._watch(listening)
+            self._accept(listening)
+
+    def _accept(self, listening: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH):
             try:
-                accepted, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                # `accept` calls this too, and then takes longer than the system call to make a socket object.
+                fd, address = listening._accept()  # type: ignore[attr-defined]  # noqa: SLF001
+            except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
-                logger.error("listener %s can't accept connections: %s", self.name, _reason(error))
-                connections.loop.remove_reader(listening)
-                connections.loop.call_later(ACCEPT_RETRY_S, self._accept_again, listening, group)
+                if listening.fileno() >= 0:  # otherwise the listener was closed during this batch
+                    logger.error("listener %s can't accept connections: %s", self.name, _reason(error))
+                    self._poller.forget(listening.fileno())
+                    self._loop.call_later(ACCEPT_RETRY_S, self._accept_again, listening)
                 return
-            slot = self._slot_for(address if self.settings.socket is None else (UNIX_PEER, 0))
-            if slot is None:
-                accepted.close()
-                continue
-            accepted.setblocking(False)
-            task = group.create_task(self._connect(accepted, slot), name=f"connect {slot.peer}")
-            slot.evict = task.cancel
+            self._receive(fd, address if self.settings.socket is None else (UNIX_PEER, 0))
 
-    def _slot_for(self, address: tuple[Any, ...]) -> ConnectionSlot | None:
-        """Return the slot for a new connection, or None to refuse it."""
+    def _receive(self, fd: int, address: tuple[Any, ...]) -> None:
+        """Start an accepted socket on its way to a connection, or close it."""
         proxy = self.settings.proxy
         if proxy is not None and not proxy.trusts(address[0]):
             extra = about(peer=format_address(*address[:2]))
             logger.warning("refused: the peer is not in listeners.%s.proxy.trusted", self.name, extra=extra)
-            return None
-        return self._connections.slots.acquire(address, is_proxy=proxy is not None)
-
-    async def _find_client(self, accepted: socket.socket, slot: ConnectionSlot) -> bool:
-        """Read the PROXY header, and move the slot to the address of the client. Return whether to go on."""
-        slots = self._connections.slots
+            os.close(fd)
+            return
+        slot = self._slots.acquire(address, is_proxy=proxy is not None)
+        if slot is None:
+            os.close(fd)
+            return
+        arrival = None
         try:
-            async with asyncio.timeout(slots.login_timeout_s(slot)):
-                client = await read_header(accepted)
-        except (ProxyHeaderError, TimeoutError) as error:
-            logger.warning("closed: %s", str(error) or "no PROXY header in time", extra=about(peer=slot.peer))
-            return False
-        except (OSError, EOFError):
-            return False  # a health check, which must not fill the log
-        return client is None or slots.move(slot, client)
-
-    def _accept_again(self, listening: socket.socket, group: asyncio.TaskGroup) -> None:
-        if listening.fileno() >= 0:
-            self._connections.loop.add_reader(listening, self._accept, listening, group)
-
-    async def _connect(self, accepted: socket.socket, slot: ConnectionSlot) -> None:
-        """Start the connection, after the TLS handshake if there is one; log why if that fails, and close the socket."""
-        connections, settings = self._connections, self.settings
-        accepted_at = connections.loop.time()
-        connection: Connection | None = None
-        is_connected = False
-
-        def protocol() -> asyncio.Protocol:
-            nonlocal connection
-            connection = Connection(connections, slot, accepted_at, self.name)
-            if self.settings.websocket is None:
-                return connection
-            return WebSocketTransport(connection, connections, settings, anonymous=self.anonymous)
-
-        try:
-            has_header = slot.is_proxy and settings.proxy is not None and settings.proxy.header == "proxy-protocol"
-            if has_header and not await self._find_client(accepted, slot):
-                return
-            if delay_s := connections.slots.connect_delay_s(slot, accepted_at):
-                await asyncio.sleep(delay_s)
-            tls: dict[str, Any] = {}
-            if self.tls is not None:
-                tls = {"ssl": self.tls[0], "ssl_handshake_timeout": connections.slots.login_timeout_s(slot)}
-                tls["ssl_shutdown_timeout"] = CLOSE_TIMEOUT_S
-            await connections.loop.connect_accepted_socket(protocol, accepted, **tls)
-            is_connected = True
-        except asyncio.CancelledError:
-            if connection is not None and not connection.is_closing:
-                connection.connection_lost(None)  # uvloop has closed the transport without this call
-            raise
-        except (OSError, EOFError) as error:
-            logger.info(
-                "TLS handshake failed at listener %s: %s", self.name, _reason(error), extra=about(peer=slot.peer)
-            )
-            connections.broker.core.note_refusal("", slot.peer, f"TLS handshake failed: {_reason(error)}")
+            arrival = Arrival(self, self._shared, fd, slot, self._loop.time())
+            if proxy is not None and proxy.header == "proxy-protocol":
+                arrival.expect_header()
+            else:
+                arrival.admit()
         except Exception:
-            # An unexpected error must not end the task group, and with it the listener.
             logger.exception("can't connect a client at listener %s", self.name, extra=about(peer=slot.peer))
-            accepted.close()
-        finally:
-            if not is_connected:
-                connections.slots.release(slot)
-            if connection is None:  # otherwise the socket belongs to a transport
-                accepted.close()
+            if arrival is None:
+                self._slots.release(slot)
+                os.close(fd)
+            else:
+                arrival.abort()
+
+    def new_connection(self, slot: ConnectionSlot, accepted_at: float) -> Connection | WebSocketTransport:
+        """Return the layer that gets the bytes of a client, after TLS."""
+        connection = Connection(self.connections, slot, accepted_at, self.name)
+        if self.settings.websocket is None:
+            return connection
+        return WebSocketTransport(connection, self.connections, self.settings, anonymous=self.anonymous)
 
 
 class Listeners:
@@ -244,6 +220,9 @@ class Listeners:
         """`report` gets a line for each listener that opens."""
         self._connections = connections
         self._report = report
+        self._poller = Poller(connections.loop, connections.handle_reads, connections.max_read_delay_ms)
+        self._sockets = Sockets(self._poller, connections.deadlines)
+        self._handshakes = HandshakeThreads(connections.loop)
         self._open: dict[str, OpenListener] = {}
 
     def __iter__(self) -> Iterator[OpenListener]:
@@ -285,7 +264,7 @@ class Listeners:
         new = [name for name in added if name not in renamed]
         try:
             for name in new:
-                self._open[name] = listener = OpenListener(self._connections)
+                self._open[name] = listener = OpenListener(self._connections, self._sockets, self._handshakes)
                 listener.configure(name, wanted[name], tls.get(name))
                 await listener.open()
                 self._report(f"{listener} ({name})")
@@ -319,6 +298,13 @@ class Listeners:
         for listener in self._open.values():
             listener.close()
 
+    def shut_down(self) -> None:
+        """Close all listeners and connections at once, and end the threads. Nothing may be opened afterwards."""
+        self.close()
+        self._connections.abort_all()
+        self._handshakes.close()
+        self._poller.close()
+
 
 def listen_error(where: str, error: OSError, *, if_in_use: str = "is another broker running there?") -> HighwayError:
     """Return the error to raise when an address can't be used; `if_in_use` is the hint when another process uses it."""
@@ -333,23 +319,8 @@ _HINTS = {
     socket.EAI_NONAME: "no such host name",
 }
 
-# OpenSSL's reason -> what the client did.
-_TLS_REASONS = {
-    "HTTP_REQUEST": "the client sent an HTTP request without TLS",
-    "WRONG_VERSION_NUMBER": "the client doesn't speak TLS",
-    "UNSUPPORTED_PROTOCOL": "the client supports only TLS 1.1 or older",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client sent no certificate",
-    "TLSV1_ALERT_UNKNOWN_CA": "the client doesn't trust the broker's certificate",
-    "NO_SHARED_CIPHER": "the client supports none of the broker's ciphers",
-}
 
-
-def _reason(error: OSError | EOFError) -> str:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the client's certificate is invalid: {error.verify_message}"
-    if isinstance(error, ssl.SSLError) and error.reason:
-        return _TLS_REASONS.get(error.reason, error.reason.lower().replace("_", " "))
-    if isinstance(error, OSError) and error.errno and error.errno > 0:
+def _reason(error: OSError) -> str:
+    if error.errno and error.errno > 0:  # those of `getaddrinfo` are negative
         return os.strerror(error.errno)
-    strerror = error.strerror if isinstance(error, OSError) else None
-    return strerror or str(error) or "the client closed the connection"
+    return error.strerror or str(error)

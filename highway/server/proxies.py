@@ -7,9 +7,7 @@ A PROXY header (doc/proxy-protocol.txt of HAProxy) comes before all other bytes,
                 source, destination, source port u16, destination port u16, further fields that are skipped
 """
 
-import asyncio
 import re
-import socket
 import struct
 from collections.abc import Callable, Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -101,37 +99,6 @@ def _plain(address: IPv4Address | IPv6Address) -> str:
     """Return an address as text. A proxy with one socket for both families writes 192.0.2.1 as ::ffff:192.0.2.1."""
     mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
     return str(mapped or address).partition("%")[0]
-
-
-async def read_header(accepted: socket.socket) -> Address | None:
-    """Read exactly the PROXY header from a non-blocking socket, and return its `client`.
-
-    Raises ProxyHeaderError, OSError, or EOFError if the proxy closes the connection.
-    """
-    received = b""
-    while True:
-        try:
-            # What follows the header must stay in the socket for the transport.
-            available = accepted.recv(MAX_HEADER_BYTES, socket.MSG_PEEK)
-        except BlockingIOError:
-            await _readable(accepted)
-            continue
-        if not available:
-            raise EOFError
-        header = parse_header(received + available)
-        if header is not None:
-            accepted.recv(header.length - len(received))
-            return header.client
-        received += accepted.recv(len(available))
-
-
-async def _readable(accepted: socket.socket) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(accepted, ready.set)
-    try:
-        await ready.wait()
-    finally:
-        loop.remove_reader(accepted)
 
 
 def forwarded_client(values: Iterable[str], is_trusted: Callable[[str], bool]) -> Address | None:

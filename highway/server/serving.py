@@ -129,5 +129,5 @@ async def serving(
         if is_expelled:
             connections.abort_all()  # also those that wait for their CONNACK
         await asyncio.to_thread(reloader.authenticator.close)
-        connections.abort_all()  # the process may live on
+        listeners.shut_down()  # the process may live on
         await close_storage(storage)

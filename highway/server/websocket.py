@@ -1,6 +1,6 @@
 """MQTT over WebSocket: a layer between the TCP or TLS transport and the `Connection`.
 
-To the transport it is an asyncio protocol; to the `Connection` it is a transport that carries only MQTT bytes. The
+To the transport it is a `Receiver`; to the `Connection` it is a `Transport` that carries only MQTT bytes. The
 payload of all frames in one read goes to the `Connection` as one read. Each control packet that the `Connection` writes
 gets a frame of its own: some clients (Paho C, ohmqtt) read one packet from a frame and then wait for the next frame.
 
@@ -10,10 +10,8 @@ WebSocket support of web frameworks needs a task for each connection and an awai
 Owner: the event loop.
 """
 
-import asyncio
 import logging
 from http import HTTPStatus
-from typing import Any, cast
 
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request
@@ -26,6 +24,7 @@ from highway.config.units import is_loopback
 
 from .connection import Connection, Connections
 from .proxies import ProxyHeaderError, forwarded_client
+from .transport import Transport
 
 logger = logging.getLogger("highway.server")
 
@@ -38,8 +37,8 @@ EXTRA_MESSAGE_BYTES = 1024 * 1024
 HANDSHAKE_BYTES = 64 * 1024
 
 
-class WebSocketTransport(asyncio.Protocol):
-    """One WebSocket connection: the protocol of the TCP or TLS transport, and the transport of `connection`."""
+class WebSocketTransport:
+    """One WebSocket connection: the `Receiver` of the TCP or TLS transport, and the `Transport` of `connection`."""
 
     def __init__(
         self, connection: Connection, shared: Connections, listener: ListenerSection, *, anonymous: bool = True
@@ -47,11 +46,11 @@ class WebSocketTransport(asyncio.Protocol):
         """`anonymous` says whether the listener accepts clients without a user name."""
         self._anonymous = anonymous
         self._connection = connection
-        self._shared = shared
+        self._core = shared.core
         self._listener = listener
         # The MQTT decoder checks the packet size as well; this limit keeps `websockets` from buffering a larger
         # message.
-        max_size = shared.broker.core.settings.max_packet_bytes + EXTRA_MESSAGE_BYTES
+        max_size = shared.core.settings.max_packet_bytes + EXTRA_MESSAGE_BYTES
         self._websocket = ServerProtocol(subprotocols=SUBPROTOCOLS, max_size=max_size)
         self._closing = False
         self._fault = ""  # what the client did wrong
@@ -59,14 +58,15 @@ class WebSocketTransport(asyncio.Protocol):
 
     # Called by the TCP or TLS transport.
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        below = self._transport = cast("asyncio.Transport", transport)
+    def connection_made(self, below: Transport) -> None:
+        self._transport = below
         # The methods of a transport that need no change for WebSocket.
         self.abort, self.get_extra_info = below.abort, below.get_extra_info
         self.pause_reading, self.resume_reading = below.pause_reading, below.resume_reading
         self.get_write_buffer_size = below.get_write_buffer_size
         self.set_write_buffer_limits = below.set_write_buffer_limits
-        self._connection.connection_made(cast("asyncio.Transport", self))
+        self.limit_closing = below.limit_closing
+        self._connection.connection_made(self)
 
     def data_received(self, data: bytes) -> None:
         connection, websocket = self._connection, self._websocket
@@ -80,7 +80,7 @@ class WebSocketTransport(asyncio.Protocol):
         if not connection.connect_received:
             self._early_bytes += len(data)
             connection.set_buffered_bytes(self._early_bytes)
-            limit = HANDSHAKE_BYTES + self._shared.broker.core.settings.max_connect_packet_bytes
+            limit = HANDSHAKE_BYTES + self._core.settings.max_connect_packet_bytes
             if self._early_bytes > limit and not self._fault:
                 self._fault = f"no complete CONNECT in the first {limit} bytes"
                 websocket.fail(CloseCode.MESSAGE_TOO_BIG)
@@ -93,19 +93,22 @@ class WebSocketTransport(asyncio.Protocol):
         if self._connection.congested:
             self._connection.pause_if_unread()  # pongs fill the write buffer as well
 
+    def eof_received(self) -> None:
+        self._connection.eof_received()
+
     def pause_writing(self) -> None:
         self._connection.pause_writing()
 
     def resume_writing(self) -> None:
         self._connection.resume_writing()
 
-    def connection_lost(self, exc: Exception | None) -> None:
+    def connection_lost(self, error: OSError | None) -> None:
         self._closing = True
-        self._connection.connection_lost(exc)
+        self._connection.connection_lost(error)
 
     # Called by the `Connection`.
 
-    def write(self, data: Any) -> None:
+    def write(self, data: bytes) -> None:
         """Send control packets."""
         if not self._closing and self._websocket.state is State.OPEN:
             self._transport.write(_frames(data))
@@ -118,6 +121,7 @@ class WebSocketTransport(asyncio.Protocol):
         if self._websocket.state is State.OPEN:
             self._websocket.send_close(CloseCode.NORMAL_CLOSURE)
             self._transport.resume_reading()  # to receive the close frame
+            self._transport.limit_closing()
             self._send_pending()
         else:
             self._send_pending()

@@ -17,6 +17,15 @@ from tests.harness import packets, packets5
 
 
 class Loop(ManualScheduler):
+    """The event loop, and the end of the poller's turn."""
+
+    def after_reads(self) -> None:
+        """Stands for `Connections.handle_reads`, where a test needs it."""
+
+    def run(self) -> bool:
+        self.after_reads()
+        return super().run()
+
     def time(self) -> float:
         return self.clock.monotonic()
 
@@ -95,7 +104,9 @@ def test_an_error_after_connect_is_answered_after_connack(tmp_path: Path) -> Non
 
 def connected(harness: BrokerHarness, keep_alive: int = 60) -> tuple[Connection, SlowTransport, Loop]:
     loop = Loop(harness.clock)
-    connection = accepted(Connections(harness.broker, loop))  # type: ignore[arg-type]
+    shared = Connections(harness.broker, loop)  # type: ignore[arg-type]
+    loop.after_reads = shared.handle_reads  # type: ignore[method-assign]
+    connection = accepted(shared)
     transport = SlowTransport()
     connection.connection_made(transport)  # type: ignore[arg-type]
     connection.data_received(packets.connect("c", keep_alive=keep_alive))
@@ -129,7 +140,10 @@ def test_many_small_packets_are_handled_in_parts(tmp_path: Path, monkeypatch: py
     assert len(transport.written) == 2 * 51
 
 
-def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(tmp_path: Path) -> None:
+def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)  # one packet in each turn
     harness = BrokerHarness(tmp_path)
     shared, _ = connections(harness, 0)
     connection = accepted(shared)
@@ -144,7 +158,8 @@ def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(tmp_pa
     assert not harness.broker.sessions.clients
 
 
-def test_rate_limits_count_messages_of_a_lost_connection(tmp_path: Path) -> None:
+def test_rate_limits_count_messages_of_a_lost_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)  # one packet in each turn
     harness = BrokerHarness(tmp_path, publish_rate=Rate(100, 1))
     shared, ((connection, _),) = connections(harness, 1)
     connection.data_received((packets.publish("a", b"1") + packets.publish("b", b"2")) * 1500)

@@ -17,7 +17,7 @@ from tests.broker.harness import BrokerHarness
 @pytest.fixture
 def make(tmp_path: Path) -> Callable[..., ConnectionSlots]:
     def make(**settings: Any) -> ConnectionSlots:
-        return ConnectionSlots(BrokerHarness(tmp_path, **settings).broker)
+        return ConnectionSlots(BrokerHarness(tmp_path, **settings).broker.core)
 
     return make
 
@@ -52,7 +52,7 @@ def test_a_connection_that_is_logged_in_is_never_evicted(make: Callable[..., Con
         slots.logged_in(peer.slot)
     assert Peer(slots).is_refused
     assert not any(peer.is_evicted for peer in clients)
-    assert slots._broker.core.counters.limited["max_connections"] == 1
+    assert slots._core.counters.limited["max_connections"] == 1
     slots.release(clients[0].slot)
     assert not Peer(slots).is_refused
 
@@ -79,7 +79,7 @@ def test_the_limit_of_an_address_evicts_only_its_own_connections(make: Callable[
         slots.logged_in(peer.slot)
     assert Peer(slots).is_refused
     assert not Peer(slots, "10.0.0.2").is_refused
-    assert slots._broker.core.counters.limited["max_connections_per_address"] == 2
+    assert slots._core.counters.limited["max_connections_per_address"] == 2
 
 
 def test_an_address_with_many_half_open_connections_has_a_shorter_login_timeout(
@@ -92,7 +92,7 @@ def test_an_address_with_many_half_open_connections_has_a_shorter_login_timeout(
     assert slots.login_timeout_s(other.slot) == 10.0
     slots.logged_in(mine[0].slot)
     assert slots.login_timeout_s(mine[2].slot) == 10.0
-    assert slots._broker.core.counters.limited["max_half_open_per_address"] == 1
+    assert slots._core.counters.limited["max_half_open_per_address"] == 1
 
 
 def test_half_open_connections_together_buffer_no_more_than_the_limit(

@@ -16,7 +16,7 @@ from highway.clock import SystemClock
 from highway.config.schema import ListenerSection, TlsSection
 from highway.config.units import format_address
 from highway.errors import CertificateError, HighwayError
-from highway.server import connection
+from highway.server import connection, poller, transport
 from highway.server.connection import Connections
 from highway.server.listeners import Listeners, OpenListener
 from highway.storage import LogSettings, Storage, StorageSettings
@@ -42,8 +42,10 @@ LOOPS = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
 
 
 @pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]], None]:
-    """Runs a coroutine to its end, on each kind of loop."""
+def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Callable[[Coroutine[Any, Any, None]], None]:
+    """Runs a coroutine to its end, on each kind of loop. Under asyncio's own, the sockets are watched as on macOS."""
+    if request.param == "asyncio":
+        monkeypatch.setattr(poller, "KernelQueue", poller.SelectorQueue)
 
     def run(test: Coroutine[Any, Any, None]) -> None:
         with asyncio.Runner(loop_factory=LOOPS[request.param]) as runner:
@@ -70,9 +72,7 @@ async def serving(
     finally:
         listeners.close()
         broker.close()
-        for left in connections.open:
-            left._transport.abort()
-        await until(lambda: not connections.open)  # a loop that is closed above open transports complains of them
+        listeners.shut_down()
         storage.close()
 
 
@@ -181,8 +181,8 @@ def test_a_connection_that_is_made_while_its_listener_closes_is_not_left_behind(
         async with serving(tmp_path, listener("local", "127.0.0.1", 0)) as ([opened], connections, listeners):
             made = connection.Connection.connection_made
 
-            def connection_made(self: connection.Connection, transport: asyncio.BaseTransport) -> None:
-                made(self, transport)
+            def connection_made(self: connection.Connection, below: transport.Transport) -> None:
+                made(self, below)
                 listeners.close()
 
             monkeypatch.setattr(connection.Connection, "connection_made", connection_made)
@@ -262,7 +262,7 @@ def test_an_ipv6_listener_leaves_the_port_of_ipv4_free(run: Callable[..., None],
 def test_a_client_that_does_not_close_its_connection_is_disconnected(
     run: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str | None
 ) -> None:
-    monkeypatch.setattr(connection, "CLOSE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(transport, "CLOSE_TIMEOUT_S", 0.3)
 
     async def test() -> None:
         async with serving(tmp_path, listener("x", "127.0.0.1", 0, websocket=path)) as ([opened], connections, _):

@@ -1,6 +1,5 @@
 """Clients behind a proxy: the parsers of its headers, and a real HAProxy."""
 
-import asyncio
 import os
 import random
 import shutil
@@ -12,10 +11,11 @@ from ipaddress import ip_address
 import pytest
 
 from highway.config.schema import ProxySection
-from highway.server.proxies import ProxyHeaderError, forwarded_client, parse_header, read_header
+from highway.server.proxies import ProxyHeaderError, forwarded_client, parse_header
+from tests.harness import packets
 from tests.harness.access import SiteBroker, return_code, serving
 from tests.harness.broker_process import free_port
-from tests.harness.raw_client import RawClient
+from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.web_socket import WebSocket, request
 
 FUZZ_ROUNDS = int(os.environ.get("PROXY_FUZZ_ROUNDS", "20000"))
@@ -40,21 +40,6 @@ VALID = {
     binary(0x20, 0x11, "192.0.2.1", "192.0.2.2"): None,
     binary(0x20, 0x00): None,
 }
-
-
-@pytest.mark.parametrize("header", VALID, ids=range(len(VALID)))
-def test_a_header_is_read_in_any_two_parts_and_nothing_after_it(header):
-    async def read_each_way():
-        for cut in range(len(header)):
-            ours, theirs = socket.socketpair()
-            with ours, theirs:
-                ours.setblocking(False)
-                theirs.send(header[:cut])
-                asyncio.get_running_loop().call_soon(theirs.send, header[cut:] + b"rest\r\n")
-                assert await read_header(ours) == VALID[header]
-                assert ours.recv(100) == b"rest\r\n"
-
-    asyncio.run(read_each_way())
 
 
 @pytest.mark.parametrize(
@@ -198,6 +183,34 @@ def test_only_a_listed_peer_may_send_a_header_and_it_must(broker, header):
         client.send(start)
         assert return_code(client) == code
     broker.wait_for_line("not in listeners.one.proxy.trusted")
+
+
+@pytest.mark.parametrize("header", VALID, ids=range(len(VALID)))
+def test_a_header_is_read_in_any_two_parts_and_what_follows_is_kept(broker, header):
+    witness = connect_from("127.0.0.1", broker.ports["two"])
+    witness.send(TEXT.replace(b"192.0.2.1", b"192.0.2.99"))
+    witness.login("witness")
+    host = "127.0.0.1" if VALID[header] is None else VALID[header][0]
+    for cut in range(len(header)):
+        client = connect_from("127.0.0.1", broker.ports["one"])
+        client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        client.send(header[:cut])
+        witness.ping()  # the broker accepts the client
+        witness.ping()  # and reads the first part
+        client.send(header[cut:] + packets.connect(f"cut-{cut}"))
+        assert client.expect(CONNACK) == b"\0\0"
+        if cut == len(header) - 1:
+            assert broker.session(f"cut-{cut}")["peer"].rpartition(":")[0].strip("[]") == host
+        client.disconnect()
+    witness.disconnect()
+
+
+def test_a_tls_handshake_may_arrive_together_with_the_header(broker, trusting):
+    plain = connect_from("127.0.0.1", broker.ports["secure"]).socket
+    plain.send(TEXT.replace(b"192.0.2.1", b"192.0.2.98"), socket.MSG_MORE)  # the kernel holds it until the next send
+    client = RawClient(trusting.wrap_socket(plain, server_hostname="localhost"))
+    client.login("together")
+    assert broker.session("together")["peer"] == "192.0.2.98:4000"
 
 
 def test_a_forwarded_address_must_be_valid_and_from_a_listed_peer(broker):

@@ -24,7 +24,7 @@ from .api import Api
 from .openapi import PLAIN_TEXT, operation
 
 # Limits that change a value and refuse nothing. All others are counted.
-_UNCOUNTED = {"max_keep_alive", "session_expiry", "will_grace", "write_buffer"}
+_UNCOUNTED = {"max_keep_alive", "max_read_delay", "session_expiry", "will_grace", "write_buffer"}
 _FAMILIES = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}
 
 

@@ -1,0 +1,67 @@
+"""The timeouts of all connections, which share the timers of the event loop.
+
+Almost every timeout is cancelled before it ends, and none has to be exact. So all that end within one tick share a timer,
+and setting or cancelling one changes only two dicts.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Hashable
+
+logger = logging.getLogger("highway.server")
+
+# A deadline is late by at most this. The shortest `connect_timeout` is twice as long.
+TICK_S = 0.05
+
+
+class Deadlines:
+    """At most one deadline for each owner."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._ticks: dict[Hashable, int] = {}  # by owner
+        self._callbacks: dict[int, dict[Hashable, Callable[[], None]]] = {}  # by tick, then by owner
+        self._timers: dict[int, asyncio.TimerHandle] = {}  # by tick
+
+    def __contains__(self, owner: Hashable) -> bool:
+        return owner in self._ticks
+
+    def set_in(self, owner: Hashable, delay_s: float, callback: Callable[[], None]) -> None:
+        """Do what `set` does, for the time `delay_s` from now."""
+        self.set(owner, self._loop.time() + delay_s, callback)
+
+    def set(self, owner: Hashable, when: float, callback: Callable[[], None]) -> None:
+        """Call `callback` soon after `when`, a time of the event loop. This replaces the owner's earlier deadline."""
+        if owner in self._ticks:
+            self.cancel(owner)
+        tick = int(when / TICK_S) + 1
+        if tick not in self._callbacks:
+            self._callbacks[tick] = {}
+            self._timers[tick] = self._loop.call_at(tick * TICK_S, self._expire, tick)
+        self._callbacks[tick][owner] = callback
+        self._ticks[owner] = tick
+
+    def cancel(self, owner: Hashable) -> None:
+        """Remove the deadline of `owner`, if it has one."""
+        tick = self._ticks.pop(owner, None)
+        if tick is None:
+            return
+        callbacks = self._callbacks[tick]
+        del callbacks[owner]
+        if not callbacks:
+            # Clients choose their keep alive, and could otherwise leave a timer for each tick of a day.
+            del self._callbacks[tick]
+            self._timers.pop(tick).cancel()
+
+    def _expire(self, tick: int) -> None:
+        for owner in list(self._callbacks[tick]):
+            if self._ticks.get(owner) != tick:
+                continue  # an earlier callback has cancelled or moved it
+            callback = self._callbacks[tick][owner]
+            self.cancel(owner)
+            try:
+                callback()
+            except Exception:
+                logger.exception("internal error in a timeout")

@@ -1,0 +1,50 @@
+"""Decides whether the broker is busy enough to gather: to read from its sockets at intervals, and not at once.
+
+Messages that are read together share most of their cost: the turn of the event loop, the append, the write to the
+journal. Gathering pays when many clients each send now and then. It only does harm when a few clients send, or when
+clients send again as soon as they have an answer, because each wait then lowers their rate.
+
+Owner: the event loop.
+"""
+
+from operator import itemgetter
+
+# What the sockets did in one window decides about the next one.
+WINDOW_S = 0.05
+# With fewer active sockets in a window, an interval of 2 ms would rarely find two messages.
+MIN_SOCKETS = 32
+# Sockets that are ready more often in a window, on average, belong to clients that wait for each answer. A wake, from
+# CONNECT to DISCONNECT, makes its socket ready four times.
+MAX_EVENTS_PER_SOCKET = 5
+
+_DESCRIPTOR = itemgetter(0)
+
+
+class Activity:
+    """What the sockets did in the current window.
+
+    It counts file descriptors, not connections. The system reuses the lowest free one, so a lone client that connects
+    again and again counts once or twice.
+    """
+
+    def __init__(self) -> None:
+        self._is_busy = False
+        self._window_ends = 0.0
+        self._sockets: set[int] = set()
+        self._events = 0
+
+    def note(self, ready: list[tuple[int, int]], now: float) -> bool:
+        """Count the (file descriptor, events) of one poll, and return whether the broker is busy."""
+        if now >= self._window_ends:
+            self._begin_window(now)
+        self._sockets.update(map(_DESCRIPTOR, ready))
+        self._events += len(ready)
+        return self._is_busy
+
+    def _begin_window(self, now: float) -> None:
+        sockets = len(self._sockets)
+        is_recent = now < self._window_ends + WINDOW_S  # otherwise a whole window has passed in silence
+        self._is_busy = is_recent and sockets >= MIN_SOCKETS and self._events <= sockets * MAX_EVENTS_PER_SOCKET
+        self._window_ends = now + WINDOW_S
+        self._sockets.clear()
+        self._events = 0

@@ -1,0 +1,121 @@
+"""Computes TLS handshakes in a few threads, so that a fleet that connects doesn't delay the clients that are connected.
+
+A handshake takes more time than all the rest of a short connection, and OpenSSL releases the interpreter meanwhile. The
+threads never touch a socket. The event loop passes the bytes that have arrived, and a thread computes the answer in
+memory: that is one step. So a slow or silent client occupies no thread, and the event loop can close its socket at any
+time.
+
+Owner: the event loop. A `Handshake` belongs to a thread from `HandshakeThreads.step` until its callback.
+"""
+
+import asyncio
+import os
+import ssl
+import threading
+from collections.abc import Callable
+from functools import partial
+from queue import SimpleQueue
+
+# The event loop can't serve the clients of more threads.
+MAX_THREADS = 4
+# While more steps wait, listeners with TLS leave new connections in the kernel, where their `connect_timeout` hasn't
+# begun. Otherwise the handshakes of a large fleet would all start, and time out together.
+MAX_WAITING_STEPS = 64
+
+
+class Handshake:
+    """The state of TLS for one connection, from its first byte on."""
+
+    __slots__ = ("failure", "incoming", "is_abandoned", "is_complete", "outgoing", "ssl_object")
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
+        self.ssl_object = context.wrap_bio(self.incoming, self.outgoing, server_side=True)
+        self.is_complete = False
+        self.failure: Exception | None = None
+        self.is_abandoned = False  # the event loop may set this at any time
+
+    def advance(self) -> None:
+        """Use the bytes in `incoming`, and leave the answer in `outgoing`."""
+        if self.is_abandoned:
+            return
+        try:
+            self.ssl_object.do_handshake()
+        except ssl.SSLWantReadError:
+            return
+        except Exception as error:  # noqa: BLE001  the event loop logs it
+            self.failure = error.with_traceback(None)  # the traceback refers to this object
+        else:
+            self.is_complete = True
+
+
+class HandshakeThreads:
+    """The threads of one broker, and the steps that wait for them. The threads start with the first step."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._threads: list[threading.Thread] = []
+        self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()  # None ends a thread
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether so many steps wait that no further handshakes should begin."""
+        return self._jobs.qsize() > MAX_WAITING_STEPS
+
+    def step(self, handshake: Handshake, done: Callable[[], None]) -> None:
+        """Advance a handshake in a thread, then call `done` in the event loop."""
+        if not self._threads:
+            self._start()
+        self._jobs.put(partial(self._advance, handshake, done))
+
+    def after_waiting_steps(self, callback: Callable[[], None]) -> None:
+        """Call `callback` in the event loop when the steps that wait now have begun. Later steps can't delay it."""
+        self._jobs.put(partial(self._loop.call_soon_threadsafe, callback))
+
+    def close(self) -> None:
+        """End the threads. Abandon all handshakes before, so that this blocks for one step at most."""
+        for _ in self._threads:
+            self._jobs.put(None)
+        for thread in self._threads:
+            thread.join()
+
+    def _start(self) -> None:
+        spare_cores = (os.cpu_count() or 1) - 1  # one is for the event loop
+        for _ in range(min(MAX_THREADS, max(1, spare_cores))):
+            thread = threading.Thread(target=self._work, name="handshakes", daemon=True)
+            thread.start()
+            self._threads.append(thread)
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            job()
+            del job  # an idle thread must not keep a connection in memory
+
+    def _advance(self, handshake: Handshake, done: Callable[[], None]) -> None:
+        handshake.advance()
+        self._loop.call_soon_threadsafe(done)
+
+
+# OpenSSL's reason -> what the client did.
+_REASONS = {
+    "HTTP_REQUEST": "the client sent an HTTP request without TLS",
+    "WRONG_VERSION_NUMBER": "the client doesn't speak TLS",
+    "UNSUPPORTED_PROTOCOL": "the client supports only TLS 1.1 or older",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client sent no certificate",
+    "TLSV1_ALERT_UNKNOWN_CA": "the client doesn't trust the broker's certificate",
+    "NO_SHARED_CIPHER": "the client supports none of the broker's ciphers",
+}
+
+
+def explain_failure(error: Exception | None) -> str:
+    """Return why a handshake has failed, for the log. None stands for the end of the connection."""
+    if error is None or isinstance(error, ssl.SSLZeroReturnError):
+        return "the client closed the connection"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the client's certificate is invalid: {error.verify_message}"
+    if isinstance(error, ssl.SSLError) and error.reason:
+        return _REASONS.get(error.reason, error.reason.lower().replace("_", " "))
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error)

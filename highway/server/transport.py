@@ -1,0 +1,289 @@
+"""The socket of one client: reading, buffered writing, and closing.
+
+A connection is a stack. Each layer is the `Receiver` of the one below, and the `Transport` of the one above:
+
+    Connection            MQTT
+    WebSocketTransport    at a listener with `websocket`
+    TlsTransport          at a listener with `tls`
+    SocketTransport       TCP, or a Unix socket
+
+The methods have the names and meanings of asyncio's transports and protocols.
+
+Owner: the event loop.
+"""
+
+import logging
+import os
+from functools import partial
+from typing import Any, Protocol
+
+from .deadlines import Deadlines
+from .poller import READABLE, WRITABLE, Poller
+
+logger = logging.getLogger("highway.server")
+
+# A closed connection has this long to send what is in its write buffer; then the rest is discarded.
+CLOSE_TIMEOUT_S = 5.0
+# The most that is read from one socket in a turn.
+READ_BYTES = 256 * 1024
+# The limit of the write buffer until the receiver sets one.
+_WRITE_BUFFER_BYTES = 64 * 1024
+
+
+class Receiver(Protocol):
+    """The layer above a transport."""
+
+    def data_received(self, data: bytes) -> None:
+        """Take the next bytes from the client."""
+
+    def eof_received(self) -> None:
+        """Finish with the received bytes. The client sends no more, and the transport closes afterwards."""
+
+    def pause_writing(self) -> None:
+        """Note that the write buffer is above its limit."""
+
+    def resume_writing(self) -> None:
+        """Note that the write buffer has shrunk to a quarter of its limit."""
+
+    def connection_lost(self, error: OSError | None, /) -> None:
+        """Note that the socket is closed. This is the last call, and never comes from within a call to the transport."""
+
+
+class Transport(Protocol):
+    """The layer below a receiver. No method blocks or fails, also after the connection has ended."""
+
+    def write(self, data: bytes) -> None:
+        """Send `data` at the end of the turn."""
+
+    def close(self) -> None:
+        """Stop reading, send what was written, and close the socket, at the latest after CLOSE_TIMEOUT_S."""
+
+    def abort(self) -> None:
+        """Close the socket at once."""
+
+    def limit_closing(self) -> None:
+        """Abort after CLOSE_TIMEOUT_S. This is for a layer that waits for the client's goodbye before it calls `close`."""
+
+    def is_closing(self) -> bool: ...
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def get_write_buffer_size(self) -> int: ...
+
+    def set_write_buffer_limits(self, *, high: int) -> None: ...
+
+    def get_extra_info(self, name: str) -> Any:
+        """Return the `ssl.SSLObject` for the name `ssl_object`; None without TLS."""
+
+
+class Sockets:
+    """What the transports of one broker share."""
+
+    def __init__(self, poller: Poller, deadlines: Deadlines) -> None:
+        self.poller = poller
+        self.deadlines = deadlines
+        self.read_buffer = memoryview(bytearray(READ_BYTES))  # a new one for each read would be mapped and unmapped
+
+
+class SocketTransport:
+    """One connected socket. It owns the file descriptor."""
+
+    __slots__ = (
+        "_deadlines",
+        "_events",
+        "_fd",
+        "_high_bytes",
+        "_is_closing",
+        "_is_full",
+        "_is_paused",
+        "_poller",
+        "_queued",
+        "_read_buffer",
+        "_sending",
+        "_unsent_bytes",
+        "receiver",
+    )
+
+    def __init__(self, sockets: Sockets, fd: int, receiver: Receiver) -> None:
+        """Start to read from `fd`. If this raises OSError, the caller has to close `fd`."""
+        self._poller = sockets.poller
+        self._deadlines = sockets.deadlines
+        self._read_buffer = sockets.read_buffer
+        self._fd = fd  # -1 when it is closed
+        self.receiver = receiver
+        # The write buffer has two parts, so that a large message to many clients isn't copied for each of them.
+        self._sending: bytes | memoryview = b""  # what the socket didn't take at the last attempt
+        self._queued: list[bytes] = []  # what was written since
+        self._unsent_bytes = 0  # of both
+        self._high_bytes = _WRITE_BUFFER_BYTES
+        self._is_full = False
+        self._is_paused = False
+        self._is_closing = False
+        self._events = READABLE  # that the poller watches for
+        os.set_blocking(fd, False)
+        self._poller.watch(fd, READABLE, self._ready)
+
+    # Reading.
+
+    def _ready(self, events: int) -> None:
+        try:
+            if events != READABLE and self._unsent_bytes:
+                self._drain()
+            if self._is_paused or self._is_closing:
+                self._update_events()  # only now, because most pauses end before the client sends anything
+            elif events != WRITABLE:
+                self._read()
+        except Exception as error:  # noqa: BLE001  it is logged
+            self._fail(error)
+
+    def pass_on(self, data: bytes) -> None:
+        """Give a new receiver the bytes that the one before has left."""
+        try:
+            if not self._is_closing:
+                self.receiver.data_received(data)
+        except Exception as error:  # noqa: BLE001  it is logged
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        """Log an error of the receiver, and close the socket. A bug that one client triggers must not affect the others."""
+        logger.error("internal error: closing a connection", exc_info=error)
+        self.abort()
+
+    def _read(self) -> None:
+        try:
+            size = os.readv(self._fd, (self._read_buffer,))
+        except BlockingIOError:
+            return
+        except OSError as error:
+            self.abort(error)
+            return
+        if size:
+            self.receiver.data_received(self._read_buffer[:size].tobytes())
+        else:
+            self.receiver.eof_received()
+            self.close()
+
+    def pause_reading(self) -> None:
+        self._is_paused = True
+
+    def resume_reading(self) -> None:
+        self._is_paused = False
+        if not self._events & READABLE:
+            self._update_events()
+
+    def _update_events(self) -> None:
+        events = WRITABLE if self._sending else 0
+        if not (self._is_paused or self._is_closing):
+            events |= READABLE
+        if events == self._events or self._fd < 0:
+            return
+        self._events = events
+        if events:
+            self._poller.watch(self._fd, events, self._ready)
+        else:
+            self._poller.forget(self._fd)  # epoll reports a reset even without events, in every turn
+
+    # Writing.
+
+    def write(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        if not self._unsent_bytes:
+            self._poller.defer(self.flush)
+        self._queued.append(data)
+        self._unsent_bytes += len(data)
+        if self._unsent_bytes > self._high_bytes and not self._is_full:
+            self.flush()
+            if self._unsent_bytes > self._high_bytes:
+                self._is_full = True
+                self.receiver.pause_writing()
+
+    def flush(self) -> None:
+        """Send what was written now. The rest follows when the socket has room for it."""
+        if self._sending or not self._queued:
+            return
+        data = b"".join(self._queued)
+        self._queued.clear()
+        self._send(data)
+
+    def _send(self, data: bytes | memoryview) -> None:
+        """Give the socket as much of `data` as it takes, and keep the rest in `_sending`."""
+        try:
+            sent = os.write(self._fd, data)
+        except BlockingIOError:
+            sent = 0
+        except OSError as error:
+            self.abort(error)
+            return
+        self._unsent_bytes -= sent
+        if sent < len(data):
+            self._sending = memoryview(data)[sent:]
+            self._update_events()
+
+    def _drain(self) -> None:
+        """Continue to send, because the socket has room again."""
+        data, self._sending = self._sending, b""
+        self._send(data)
+        self.flush()
+        if self._is_closing:
+            if not self._unsent_bytes:
+                self.abort()
+            return
+        self._update_events()
+        if self._is_full and self._unsent_bytes <= self._high_bytes // 4:
+            self._is_full = False
+            self.receiver.resume_writing()
+
+    def get_write_buffer_size(self) -> int:
+        return self._unsent_bytes
+
+    def set_write_buffer_limits(self, *, high: int) -> None:
+        self._high_bytes = high
+
+    def get_extra_info(self, name: str) -> Any:  # noqa: ARG002  a bare socket has none
+        return None
+
+    # Closing.
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def close(self) -> None:
+        if self._is_closing:
+            return
+        self._is_closing = True
+        if self._queued:
+            self.flush()
+        if self._unsent_bytes:
+            self.limit_closing()
+        else:
+            self.abort()
+
+    def limit_closing(self) -> None:
+        if self._fd >= 0 and self not in self._deadlines:
+            self._deadlines.set_in(self, CLOSE_TIMEOUT_S, self.abort)
+
+    def abort(self, error: OSError | None = None) -> None:
+        """Close the socket at once. `error` is the reason, if the system gave one."""
+        fd = self._fd
+        if fd < 0:
+            return
+        self._fd = -1
+        self._is_closing = True
+        self._sending = b""
+        self._queued.clear()
+        self._unsent_bytes = 0
+        self._deadlines.cancel(self)
+        self._poller.forget(fd)
+        self._poller.defer(partial(self._report_loss, error))
+        try:  # noqa: SIM105  `suppress` would double the cost of this method
+            os.close(fd)
+        except OSError:
+            pass  # macOS may report a reset here, and closes the socket nevertheless
+
+    def _report_loss(self, error: OSError | None) -> None:
+        receiver = self.receiver
+        del self.receiver  # it refers to this transport
+        receiver.connection_lost(error)
