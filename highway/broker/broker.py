@@ -24,7 +24,7 @@ from .logs.topic_logs import Logs
 from .operations.reconfiguring import change_entries, remove_empty_logs
 from .publishing.dispatcher import Dispatcher
 from .publishing.wills import Wills
-from .scheduling import TURN_S, Scheduler
+from .scheduling import TURN_S, Scheduler, Served
 from .sessions.link import Link
 from .sessions.session import Session
 from .sessions.stored import cautious_puts, warning
@@ -39,6 +39,8 @@ EXPIRY_INTERVAL_S = 30.0
 POSITIONS_INTERVAL_S = 1.0
 # Positions in one log that are stored per interval, on average, although they have only passed messages for others.
 IDLE_POSITIONS = 200
+
+_Moved = tuple[Session | Group, Served]  # with what ends if its positions can't be stored
 
 
 class Broker:
@@ -127,22 +129,23 @@ class Broker:
             if feed.has_advanced and not self._rounds % (1 + len(feed.cursors) // IDLE_POSITIONS):
                 feed.has_advanced = False
                 for cursor in cursors_among(feed.cursors):
-                    cursor.reader.served.dirty = True
-        sessions = [client.session for client in self.sessions.clients.values() if client.session]
-        owners: list[Session | Group] = [*sessions, *self.sessions.groups.values()]
-        self._store_some([owner for owner in owners if owner.dirty])
+                    cursor.reader.owner.dirty = True
+        clients = [client for client in self.sessions.clients.values() if client.session and client.session.dirty]
+        groups = [group for group in self.sessions.groups.values() if group.dirty]
+        moved: list[_Moved] = [(client.session, client) for client in clients if client.session]
+        self._store_some(moved + [(group, group) for group in groups])
 
-    def _store_some(self, moved: list[Session | Group]) -> None:
+    def _store_some(self, moved: list[_Moved]) -> None:
         """Store the positions of as many sessions and groups as fit into one turn of the event loop, then the others."""
         core = self.core
         puts: Puts = []
         end = core.clock.monotonic() + TURN_S
         while moved and core.storage.fault is None and core.clock.monotonic() < end:
-            owner = moved.pop()
+            owner, served = moved.pop()
             try:
                 puts += owner.checkpoint()
             except Exception as error:  # noqa: BLE001  it is logged
-                owner.failed(error)
+                served.failed(error)
         core.store(puts, Durability.FAST)
         if moved and core.storage.fault is None:
             self._timers[2] = core.scheduler.call_later(0, self._store_some, moved)
@@ -162,9 +165,6 @@ class Broker:
 
         def count(session: Session) -> None:
             nonlocal ordinary, shared
-            if session.stand_in is not None:
-                ordinary += len(session.stand_in.filters)
-                return
             ordinary += len(session.subscriptions)
             shared += len(session.subscriptions.groups)
 

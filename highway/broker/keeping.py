@@ -24,7 +24,7 @@ from .logs.searching import tails_of
 from .logs.subscribers import Subscribers
 from .scheduling import Steps
 from .sessions.inflight import RELEASED
-from .sessions.recipient import Recipient
+from .sessions.session import Session
 
 logger = logging.getLogger("highway.broker")
 
@@ -157,14 +157,13 @@ class Keeper:
             if feed in group.cursors:
                 yield group.cursors[feed].without_member, {group}
 
-    def _consumers(self, feed: Feed) -> tuple[Collection[Recipient], Collection[Group]]:
+    def _consumers(self, feed: Feed) -> tuple[Collection[Session], Collection[Group]]:
         """Return the sessions and groups that may have read a log. A fleet may have a log for each of its sessions."""
         if feed.all_cursors is None:
-            whole = [session for session in self._sessions.values() if session.stand_in is None]
-            return whole, list(self._sessions.groups.values())
-        served = {cursor.reader.served for cursor in cursors_among(feed.all_cursors)}
-        groups = [one for one in served if isinstance(one, Group)]
-        sessions = {one for one in served if isinstance(one, Recipient)}
+            return self._sessions.values(), list(self._sessions.groups.values())
+        owners = {cursor.reader.owner for cursor in cursors_among(feed.all_cursors)}
+        groups = [one for one in owners if isinstance(one, Group)]
+        sessions = {one for one in owners if isinstance(one, Session)}
         return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.members]
 
     def _copy(self, feed: Feed, waiting: _Waiting) -> Steps[int]:
@@ -200,7 +199,6 @@ class Keeper:
             self._run(self._tidy())
 
     def _tidy(self) -> Steps[None]:
-        yield from self._router.filters.complete()
         for feed in list(self._kept.feeds):
             needed = self._needed_by_peers(feed)
             unread: set[int] = set()  # also by subscriptions with QoS 0, for which nothing is kept

@@ -72,6 +72,7 @@ class Deliveries:
         self._deliver = deliver
         self._max_turns = max_turns
         self._scheduled: OrderedDict[Served, None] = OrderedDict()  # in the order of their turns
+        self._timers: dict[Served, tuple[float, TimerHandle]] = {}  # with the monotonic time at which each ends
         self._is_due = False
         self._interrupted_at: float | None = None  # monotonic time, if the last turn didn't reach all targets
         self.turn_ends = 0.0  # monotonic time at which deliveries of this turn must stop
@@ -83,9 +84,27 @@ class Deliveries:
             self._is_due = True
             self._scheduler.call_soon(self._run)
 
+    def call_within(self, target: Served, delay_s: float, wake: Callable[[], None]) -> bool:
+        """Call `wake` after a delay; return False if the timer of the target ends earlier, and so stays as it is."""
+        ends_at = self._clock.monotonic() + delay_s
+        if target in self._timers:
+            earlier_end, timer = self._timers[target]
+            if earlier_end <= ends_at:
+                return False
+            timer.cancel()  # a reader that must wait longer asks again
+        self._timers[target] = ends_at, self._scheduler.call_later(delay_s, self._timer_ended, target, wake)
+        return True
+
+    def _timer_ended(self, target: Served, wake: Callable[[], None]) -> None:
+        del self._timers[target]
+        wake()
+
     def cancel(self, target: Served) -> None:
-        """Remove the scheduled delivery to a session that went offline."""
+        """Remove the scheduled delivery and the timer of a connection that has ended."""
         self._scheduled.pop(target, None)
+        if target in self._timers:
+            _, timer = self._timers.pop(target)
+            timer.cancel()
 
     def _run(self) -> None:
         """Run scheduled deliveries until the time for this turn is used up."""
@@ -229,8 +248,10 @@ class Lookups:
 
     def cancel(self, client: Hashable) -> None:
         """Cancel all lookups of a client that has disconnected."""
+        if client not in self._queues:
+            return
         self._ready.pop(client, None)
-        for lookup in self._queues.pop(client, ()):
+        for lookup in self._queues.pop(client):
             lookup.steps.close()
             lookup.done(None)
 

@@ -259,6 +259,7 @@ class Connection:
     def pause_writing(self) -> None:
         self.congested = True
         self.can_take_plain = False
+        self.client.write_buffer_filled()
 
     def resume_writing(self) -> None:
         self.congested = False

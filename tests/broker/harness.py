@@ -80,13 +80,24 @@ class FakeLink:
 
     def __init__(self) -> None:
         self.written = bytearray()
-        self.congested = False
+        self._is_congested = False
         self.closed = False
         self.reading = True
         self.keep_alive: int | None = None
         self.peer = "harness"
         self.ssl_object: Any = None
         self.other_end: FakeClient | None = None
+
+    @property
+    def congested(self) -> bool:
+        return self._is_congested
+
+    @congested.setter
+    def congested(self, is_congested: bool) -> None:
+        self._is_congested = is_congested
+        if self.other_end is not None:
+            client = self.other_end.client
+            (client.write_buffer_filled if is_congested else client.write_buffer_drained)()
 
     def established(self, keep_alive_s: int) -> None:
         self.keep_alive = keep_alive_s

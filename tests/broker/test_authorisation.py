@@ -166,7 +166,7 @@ def test_report_63_names_in_rules_stand_for_exactly_one_level(make: Make, name: 
     assert first == 0x90
     refused = NOT_AUTHORIZED if version == 5 else 0x80
     assert list(body[-len(filters) :]) == [refused] * 8 + [0]
-    rights = harness.broker.sessions[client_id].rights
+    rights = harness.broker.sessions[client_id].connection.rights
     assert rights is not None
     one_level = bool(client_id) and not set(client_id) & set("+#/")
     assert rights.may(Right.SUBSCRIBE, f"dev/{client_id}/#".encode(), selects=True) is one_level

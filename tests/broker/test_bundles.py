@@ -151,7 +151,7 @@ def test_a_bundle_is_not_acknowledged_if_a_part_of_it_was_not_stored(tmp_path: P
     harness = BrokerHarness(tmp_path, ENTRIES)
     client = harness.connect5("up")
     if has_plugin:
-        harness.broker.sessions["up"].rights = Rights(None, Plugin(harness))
+        harness.broker.sessions["up"].connection.rights = Rights(None, Plugin(harness))
     else:
         client.subscribe(("a/1", packets5.option(1, no_local=True)))
     bundle = [(sequence, 1, b"a/1", b"", b"%d" % sequence * 25_000) for sequence in range(3)]
@@ -163,7 +163,7 @@ def test_a_bundle_is_not_acknowledged_if_a_part_of_it_was_not_stored(tmp_path: P
 def test_a_bundle_that_waits_for_decisions_counts_once_towards_the_receive_maximum(tmp_path: Path):
     harness = BrokerHarness(tmp_path, ENTRIES, receive_maximum=1)
     client = harness.connect5("up")
-    harness.broker.sessions["up"].rights = Rights(None, Plugin(harness))
+    harness.broker.sessions["up"].connection.rights = Rights(None, Plugin(harness))
     bundle = [*bundled(0), *bundled(1, topic=b"a/2"), *bundled(2, topic=b"a/3")]
     identity = [("producer", "gateway"), ("sequence", "0")]
     client.send(packets5.publish("$bridge", encode(bundle), qos=1, packet_id=1, user_property=identity))

@@ -35,7 +35,7 @@ def test_packets_of_a_client_that_disconnects_before_its_connack_are_handled(
     harness.settle()
     assert [message.payload for message in watcher.messages()] == [b"here I am"] + ([] if goodbye else [b"off"])
     assert harness.broker.sessions.clients.keys() == {"w"}
-    assert harness.broker.sessions["hasty"].link is None
+    assert harness.broker.sessions["hasty"].connection is None
     assert list(harness.storage.meta.items(b"w/")) == []
 
 

@@ -78,7 +78,7 @@ def test_a_failed_route_lookup_disconnects_only_its_subscriber(tmp_path: Path) -
     publisher.feed(packets.publish("t", b"1", qos=1, packet_id=1))
     rights = Mock(Rights)
     rights.verdict.side_effect = ZeroDivisionError
-    harness.broker.sessions["broken"].rights = rights
+    harness.broker.sessions["broken"].connection.rights = rights
     harness.broker.router.clear()
     harness.settle()
     assert publisher.take() == [PUBACK]

@@ -131,10 +131,9 @@ def test_an_internal_error_for_one_subscriber_does_not_affect_others(
     one = harness.connect("one").send(packets.subscribe(1, ("$replay/earliest/#", 0)))
     two = harness.connect("two").send(packets.subscribe(1, ("$log/earliest/+/#", 0)))
     two.take()
-    harness.broker.sessions["one"].subscriptions.readers = {}  # simulates an internal error
+    one.client.recipient.due[object()] = None  # simulates an internal error
     for session in harness.broker.sessions.values():
         session.wake()
-    harness.broker.sessions["one"].behind[object()] = None  # type: ignore[index]
     harness.connect("p").send(packets.publish("a", b"1"))
     assert len(two.messages()) == 1
     assert "client disconnected: internal error" in caplog.text
@@ -511,10 +510,10 @@ def test_many_searches_of_one_session_take_several_turns(
     monkeypatch.setattr("highway.broker.scheduling.TURN_S", 0.0)
     turns = 0
 
-    def deliver(session: Session) -> bool:
+    def deliver(recipient) -> bool:
         nonlocal turns
         turns += 1
-        return deliver_pending(session)
+        return deliver_pending(recipient)
 
     monkeypatch.setattr(harness.broker.core.deliveries, "_deliver", deliver)
     peer = harness.connect("c")
@@ -523,4 +522,4 @@ def test_many_searches_of_one_session_take_several_turns(
     assert [message.payload for message in peer.messages()] == [b"1"]
     session = harness.broker.sessions["c"]
     assert not session.subscriptions.snapshots
-    assert not session.behind
+    assert not session.connection.due | session.connection.stalled

@@ -45,6 +45,7 @@ def test_packet_ids_of_an_earlier_connection_stay_reserved_until_resent_or_relea
 
 
 def test_the_window_of_a_new_connection_has_room(inflight: Inflight) -> None:
+    inflight.take([1], None, [7], SENT_1)  # type: ignore[arg-type]
     inflight.note_full()
     assert inflight.full_since_ms is not None
     inflight.disconnected()
@@ -96,7 +97,7 @@ def test_entries_are_returned_as_they_were_added(inflight: Inflight) -> None:
     assert dict(inflight) == expected
     cursor, number, _ = expected[next(iter(expected))]
     assert inflight.lowest_offsets()[cursor] == number  # type: ignore[index]
-    inflight.stored.add(next(iter(expected)))
+    inflight.stored = {next(iter(expected)): None}
     assert inflight.lowest_offsets()[cursor] == (1 << 64) - 1 - number  # type: ignore[index]
     inflight.disconnected()
     assert list(inflight.resend) == list(expected)

@@ -207,7 +207,9 @@ def test_keeping_in_the_log_of_one_topic_examines_no_session_of_other_topics(tmp
         command(harness, b"1", topic=topic)
         harness.connect(name, clean=False).drop()
     examined, entries_of = set(), Inflight.__iter__
-    monkeypatch.setattr(Inflight, "__iter__", lambda inflight: examined.add(inflight.client_id) or entries_of(inflight))
+    monkeypatch.setattr(
+        Inflight, "__iter__", lambda inflight: examined.add(inflight._client_id) or entries_of(inflight)
+    )
     harness.storage.before_retention("own/door/lock", 1, SIZE, lambda: None)
     harness.settle()
     assert (copies(harness), examined) == (1, {"door"})

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
-from highway.broker.connections import resting_sessions
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -22,11 +21,6 @@ NO_COMMANDS = (
     AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"door/lock"),
     AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#"),
 )
-
-
-@pytest.fixture(autouse=True, params=[0, 100], ids=["resting", "whole"])
-def _size_of_a_large_fleet(monkeypatch, request):
-    monkeypatch.setattr(resting_sessions, "MANY_SESSIONS", request.param)
 
 
 def start(directory, **settings):
@@ -57,15 +51,13 @@ def test_after_the_entries_have_changed_twice_a_command_is_kept_or_reported(tmp_
 
 
 @pytest.mark.parametrize("has_just_started", [False, True])
-def test_a_command_without_room_for_its_log_arrives_later(tmp_path, monkeypatch, topic_filter, stop, has_just_started):
+def test_a_command_without_room_for_its_log_arrives_later(tmp_path, topic_filter, stop, has_just_started):
     harness = start(tmp_path, per_topic={"door": 1})
     sleep(harness, topic_filter=topic_filter)
     command(harness, b"ring", topic="door/bell")
     harness.advance(1)
     if has_just_started:
-        with monkeypatch.context() as patch:
-            patch.setattr("highway.broker.core.Core.for_each", lambda *_: None)  # the router lacks resting sessions
-            harness.restart()
+        harness.restart()
     command(harness, b"1")
     flood(harness)
     wait(harness, 6 * 3600)
@@ -92,14 +84,11 @@ def forget_the_overflow(harness):
     assert harness.broker.logs.holding([b"door/lock"]) == set()
 
 
-@pytest.mark.parametrize("large_fleet_later", [0, 100])
-def test_a_stop_before_all_sessions_are_routed_loses_no_command(full, monkeypatch, stop, large_fleet_later):
+def test_positions_that_release_0_2_0_has_postponed_are_stored_at_the_start(full, monkeypatch, stop):
     with monkeypatch.context() as patch:
-        patch.setattr("highway.broker.core.Core.for_each", lambda *_: None)
-        full.restart()
+        patch.setattr("highway.broker.logs.routing.Router._store_positions", lambda *_: None)
+        full.storage.put([(b"F/other\0door/lock", b"")], Durability.SAFE)
         command(full, b"1")
-        getattr(full, stop)()
-    monkeypatch.setattr(resting_sessions, "MANY_SESSIONS", large_fleet_later)
     getattr(full, stop)()
     forget_the_overflow(full)
     assert wake(full)[0] == [b"1"]

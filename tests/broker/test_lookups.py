@@ -182,14 +182,14 @@ def test_filters_that_wait_for_a_later_turn_need_no_further_decisions(harness: B
             harness.scheduler.call_soon(done, question.topic != b"t/150")
 
     peer, plugin = harness.connect("c"), Plugin()
-    session = harness.broker.sessions["c"]
-    session.rights = Rights(None, plugin)
+    recipient = peer.client.recipient
+    recipient.rights = Rights(None, plugin)
     peer.take()
     peer.feed(packets.subscribe(1, *((f"t/{number}", 0) for number in range(200))))
-    while not harness.broker.core.lookups.waiting(session):
+    while not harness.broker.core.lookups.waiting(recipient):
         callback, args = harness.scheduler.soon.popleft()
         callback(*args)
-    session.rights = Rights(None, plugin)  # forgets the earlier decisions
+    recipient.rights = Rights(None, plugin)  # forgets the earlier decisions
     harness.settle()
     ((_, suback),) = peer.take()
     assert suback == b"\0\1" + bytes(150) + b"\x80" + bytes(49)

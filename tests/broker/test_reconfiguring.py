@@ -58,12 +58,12 @@ def test_routes_and_rights_stay_cached_after_an_unrelated_change(
     subscribed(harness, "reader", "a/#")
     publish(harness, "a/x", b"1")
     route = harness.broker.router.route(b"a/x")
-    rights = harness.broker.sessions.clients["reader"].session.rights
+    rights = harness.broker.sessions.clients["reader"].recipient.rights
     assert rights is not None
     change(harness, max_connections=7)
     harness.storage.change_logs([LogSettings("a", SAFE, retention_ms=1000)])
     assert harness.broker.router.route(b"a/x") is route
-    assert harness.broker.sessions.clients["reader"].session.rights is rights
+    assert harness.broker.sessions.clients["reader"].recipient.rights is rights
     change(harness, *NEW)
     assert harness.broker.router.route(b"a/x") is not route
 

@@ -100,7 +100,7 @@ def test_packets_are_encoded_once_for_all_subscribers_with_equal_options_and_rig
         peer = harness.connect(f"r{number}")
         peer.send(packets.subscribe(1, ("$replay/earliest/a/#", 1)))
         received = len(drain(harness, peer))
-        skipped = harness.broker.sessions[f"r{number}"].skipped.get("denied", (0,))[0]
+        skipped = harness.broker.sessions[f"r{number}"].history.skipped.get("denied", (0,))[0]
         assert received + skipped == 200
         assert bool(skipped) == (rules is not None and len(rules) == 2)
     assert len(made) == 1

@@ -155,7 +155,7 @@ def test_an_unsubscribe_deletes_positions_in_logs_that_no_subscription_needs(har
     publish(harness, "a/1", b"one")
     publish(harness, "a/2", b"two")
     subscriber.send(packets.unsubscribe(2, "a/#"))
-    reader = harness.broker.sessions["s"].subscriptions.readers[b""]
+    reader = harness.broker.sessions["s"].subscriptions.ordinary
     assert sorted(feed.log.name for feed in reader.cursors) == ["own/a/1"]
 
 

@@ -75,7 +75,7 @@ def test_unused_offsets_below_the_log_start_are_not_counted_as_deleted_messages(
     assert [message.payload for message in harness.connect("r", clean=False).messages()] == [b"four"]
     assert harness.broker.core.counters.gap_messages == 3
     unused_end = log.high_watermark - 2
-    assert [gap[1][:3] for gap in harness.broker.sessions["r"].missed] == [
+    assert [gap[1][:3] for gap in harness.broker.sessions["r"].history.missed] == [
         (0, 2, "retention"),
         (2, unused_end, "unclean-stop"),
         (unused_end, unused_end + 1, "retention"),

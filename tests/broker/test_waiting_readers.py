@@ -90,9 +90,8 @@ def test_a_slow_replay_with_an_end_in_the_future_piles_up_no_timers(harness):
     for _ in range(50):
         harness.advance(0.1)
     assert len(device.messages()) > 40
-    session = harness.broker.sessions["device"]
-    owners = [getattr(timer.callback, "__self__", None) for timer in harness.scheduler.timers if not timer.cancelled]
-    assert owners.count(session) == 1
+    timers = [timer for timer in harness.scheduler.timers if device.client.recipient in timer.args]
+    assert sum(not timer.cancelled for timer in timers) == 1
 
 
 @pytest.mark.parametrize("is_unacknowledged", [True, False])
@@ -125,7 +124,7 @@ def test_an_error_in_storing_one_session_holds_up_no_qos_2_message_of_another(ha
     progress_puts = Session.progress_puts
 
     def failing(session):
-        if session.link is broken.link:
+        if session is broken.client.session:
             raise RuntimeError("a simulated internal error")
         return progress_puts(session)
 

@@ -156,15 +156,16 @@ class Rights:
 
     def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool:
         """Return the answer to a `Question`. Raises Undecided if the authoriser must decide first."""
-        question = Question(right, topic, selects)
-        verdict = self.verdict(question)
+        verdict = self.verdict(right, topic, selects=selects)
         if verdict is None:
-            raise Undecided(self, question)
+            raise Undecided(self, Question(right, topic, selects))
         return verdict
 
-    def verdict(self, question: Question) -> bool | None:
-        """Return the answer to a question, or None if the authoriser must decide first."""
-        right, topic, selects = question
+    def answer(self, question: Question) -> bool | None:
+        return self.verdict(question.right, question.topic, selects=question.selects)
+
+    def verdict(self, right: Right, topic: bytes, *, selects: bool = False) -> bool | None:
+        """Return the answer to a `Question`, or None if the authoriser must decide first."""
         known = self._known[right, selects]
         verdict = known.get(topic)
         if verdict is None:

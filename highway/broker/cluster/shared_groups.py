@@ -19,7 +19,7 @@ from typing import NamedTuple, cast
 
 from highway.broker.core import Core, Puts, serve
 from highway.broker.delivery.groups.cursor import MAX_SET_ASIDE, GroupCursor
-from highway.broker.delivery.groups.group import Group, Member
+from highway.broker.delivery.groups.group import Group, Member, OnlineMember
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import DENIED, NOTHING
@@ -62,7 +62,7 @@ class SharedGroup(Group):
     def room(self) -> int:
         """Return how many messages the members can take now."""
         ready = [member for member in self._online if member.can_take() and not _lacks_right(member)]
-        return sum(member.session.inflight.quota for member in ready)
+        return sum(member.recipient.inflight.quota for member in ready)
 
     def has_member_for(self, topic_name: bytes) -> bool:
         """Return whether a member at this node may get the messages on a topic, now or when it returns."""
@@ -85,7 +85,7 @@ class SharedGroup(Group):
     def went_offline(self, member: Member) -> None:
         super().went_offline(member)
         session = member.session
-        if session.link is None:
+        if session.connection is None:
             for packet_id, (cursor, where, state) in list(session.inflight):
                 if state == SENT_1 and cursor in self.cursors.values() and isinstance(where, int):
                     session.inflight.remove([packet_id])
@@ -114,8 +114,9 @@ class SharedGroup(Group):
         return []
 
 
-def _lacks_right(member: Member) -> bool:
-    return member.session.may(member.right, member.newest.topic_filter, selects=True) is False
+def _lacks_right(online: OnlineMember) -> bool:
+    member = online.reader
+    return online.recipient.may(member.right, member.newest.topic_filter, selects=True) is False
 
 
 class SharedCursor(GroupCursor):

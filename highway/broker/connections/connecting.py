@@ -17,6 +17,7 @@ from highway.broker.delivery.groups.registry import groups_held
 from highway.broker.extensions.bridging import VERSION, BridgeKind, bridge_kind
 from highway.broker.message import check_properties
 from highway.broker.scheduling import Steps
+from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
@@ -24,6 +25,7 @@ from highway.mqtt import V5, ConnackPacket, ConnectPacket, Properties, ReasonCod
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
 from highway.storage import Durability
 
+from .attaching import attach
 from .registry import Client, ReceiveWindow
 
 logger = logging.getLogger("highway.broker")
@@ -71,9 +73,9 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
         if error is not None:
             # Clients may connect while the disk is full or fails. Those that only read lose nothing.
             logger.warning("session could not be stored: %s", error, extra=_about(client, packet))
-    session = client.session
-    assert session is not None  # otherwise the client would not have waited
-    data = encode_within(connack, session.version, session.max_packet_bytes)
+    recipient = client.recipient
+    assert recipient is not None  # otherwise the client would not have waited
+    data = encode_within(connack, client.version, recipient.max_packet_bytes)
     if not data:
         client.end(ReasonCode.PACKET_TOO_LARGE)  # the client can't even receive the CONNACK
         return
@@ -81,7 +83,7 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
     client.link.write(data)  # 3.1.1 [MQTT-3.1.4-4], 5.0 [MQTT-3.1.4-5]
     client.core.counters.control_sent += 1
     client.connack_sent = True
-    session.came_online()
+    recipient.resume(ANSWER)
 
 
 def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
@@ -227,9 +229,13 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
         # The session ends with its connection, and the will delay can't be longer.
         will = replace(will, delay_interval=0)
     puts += registry.wills.set_puts(client_id, will, client.identity)
-    client.bridge = session.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
-    session.attach(client.link, client.end, packet, client.identity, rights)
-    expiry_s = session.set_expiry(packet.session_expiry_interval)
+    client.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
+    client.client_id = session.client_id  # equal, but the session has it anyway
+    session.owner, session.user = client.identity.owner, client.identity.user
+    expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
+    client.session = session
+    client.recipient = Recipient(session, client.link, client.end, packet, rights, client.bridge)
+    attach(client.recipient, core.storage.time.now_ms())
     if session.persistent:
         puts.append(session.put())
     elif dropped := session.drop_puts():  # the session must end with this connection, even if the broker crashes
@@ -237,7 +243,6 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
         for group in groups_held(session):  # its messages go to other members after a crash
             puts += group.puts()
     core.store(puts, Durability.FAST)  # the caller has them written
-    client.session = session
     if client.version == V5:
         client.ack_offsets = packet.properties.first_user_property("ack-offsets") == "1"
         client.wants_reasons = packet.properties.request_problem_information != 0

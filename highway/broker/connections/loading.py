@@ -5,7 +5,7 @@ under its own key.
 """
 
 import logging
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable
 from operator import itemgetter
 from typing import Any
 
@@ -13,33 +13,30 @@ from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups
+from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.plain_replays import is_stored_plain
 from highway.broker.extensions.replay_requests import ReplayOptions
-from highway.broker.logs.feed import Feed
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, NO_CONTENT, RELEASED, SENT_1, Entry, decode_entry
-from highway.broker.sessions.reader import ORDINARY, SessionCursor, SessionReader
+from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.session import Session
-from highway.broker.sessions.stored import decode_offsets, parse_row, subscription_key
+from highway.broker.sessions.snapshot import Snapshot
+from highway.broker.sessions.stored import decode_offsets, parse_row
 from highway.errors import StorageError
 from highway.mqtt.topics import SHARE_PREFIX
-from highway.storage import Durability, Gap
+from highway.storage import Durability
 
 logger = logging.getLogger("highway.broker")
 
 
-def load_sessions(groups: Groups, resting: Container[str] = ()) -> dict[str, Session]:
+def load_sessions(groups: Groups) -> dict[str, Session]:
     """Return the stored sessions, offline, with their stored positions, and add the groups that they belong to.
 
-    Those that are `resting`, or that other nodes keep, are left out. `place_missing` adds positions in further logs.
+    Those that other nodes keep, are left out. `place_missing` adds positions in further logs.
     """
     storage = groups.core.storage
-    stored = {
-        client_id: value
-        for key, value in storage.meta.items(b"s/")
-        if (client_id := key[2:].decode()) not in resting and storage.keeps(key)
-    }
+    stored = {key[2:].decode(): value for key, value in storage.meta.items(b"s/") if storage.keeps(key)}
     sessions = _load(groups, stored)
     # After a crash, the positions of groups without members may still be stored.
     puts: Puts = [
@@ -56,18 +53,6 @@ def load_foreign_session(groups: Groups, client_id: str) -> Session | None:
     return None if value is None else _load(groups, {client_id: value}, name + b"\0")[client_id]
 
 
-def load_again(session: Session, groups: Groups, names: Iterable[bytes], positions: Mapping[Feed, int]) -> None:
-    """Load a session that has rested, with the subscriptions of these names."""
-    meta, client_id = groups.core.storage.meta, session.client_id
-    row = parse_row(meta.get(b"s/" + client_id.encode()))
-    _load_session(session, groups, client_id, row)
-    for name in names:
-        _load_subscription(session, parse_row(meta.get(subscription_key(client_id, name))), groups)
-    for feed, position in positions.items():
-        session.reader(ORDINARY).place(feed, position).stored = position
-    session.notices.load(row, session.inflight)
-
-
 def _group(key: bytes) -> bytes:
     """Return the source of the group in a key with the prefix `g/` or `h/`."""
     return key[2:].rsplit(b"\0", 1)[0]
@@ -79,10 +64,13 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     `prefix` is `<client id> NUL` to load a single session, and empty to load all, with their groups.
     """
     meta, feeds = groups.core.storage.meta, groups.router.logs.feeds
-    rows = {client_id: parse_row(value) for client_id, value in stored.items()}
-    sessions = {client_id: Session.__new__(Session) for client_id in rows}
-    for client_id, session in sessions.items():
-        _load_session(session, groups, client_id, rows[client_id])
+    sessions: dict[str, Session] = {}
+    with_notices: list[tuple[Session, dict[str, Any]]] = []
+    for client_id, value in stored.items():
+        row = parse_row(value)
+        sessions[client_id] = _load_session(groups, client_id, row)
+        if "notices" in row:
+            with_notices.append((sessions[client_id], row))
     for key, value in meta.items(b"u/" + prefix):
         owner = sessions.get(key[2:].partition(b"\0")[0].decode())
         if owner is not None:
@@ -90,7 +78,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     for key, value in meta.items(b"p/" + prefix):
         client, log, source = key[2:].split(b"\0", 2)
         found, feed = sessions.get(client.decode()), feeds.get(log.decode())
-        reader = found.subscriptions.readers.get(source) if found else None
+        reader = found.subscriptions.reader_with(source) if found else None
         if reader is not None and feed is not None:
             (position,) = decode_offsets(value)
             reader.place(feed, position).stored = position
@@ -98,39 +86,19 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     if not prefix:
         _load_groups(groups)
     _load_packet_ids(groups, sessions, prefix)
-    for client_id, session in sessions.items():
-        session.notices.load(rows[client_id], session.inflight)
+    for session, row in with_notices:
+        session.own_notices().load(row, session.inflight)
     return sessions
 
 
-def offline_since_ms(core: Core, stored: dict[str, Any]) -> int:
-    """Return the commit time at which the last connection of a stored session ended."""
-    expires_at_ms = stored["expires_at_ms"]
-    # Without a time, the session was online when the broker stopped, so its connection ended then.
-    return core.storage.time.now_ms() if expires_at_ms is None else expires_at_ms - stored["expiry_ms"]
-
-
-def _load_session(session: Session, groups: Groups, client_id: str, stored: dict[str, Any]) -> None:
-    """Set all fields of a session, which is new or has rested."""
-    Session.__init__(
-        session,
-        groups.core,
-        client_id,
-        router=groups.router,
-        persistent=True,
-        owner=stored.get("owner"),  # older versions had no users
-        expiry_ms=stored["expiry_ms"],
-        since_ms=offline_since_ms(groups.core, stored),
-        next_packet_id=stored["next_packet_id"],
-        last_version=stored.get("protocol", 0),
-        history=stored.get("history", {}),
-        skipped=stored.get("skipped", {}),
-    )
-    session.missed.extend((log, Gap(*gap)) for log, gap in stored.get("missed", ()))
+def _load_session(groups: Groups, client_id: str, stored: dict[str, Any]) -> Session:
+    session = Session(groups.core, groups.router, client_id)
+    session.load(stored, groups.core.storage.time.now_ms())
     owed = stored.get("snapshots", ())
     for row in stored.get("subscriptions", ()):
         row.setdefault("retained_owed", row["name"] in owed)
         _load_subscription(session, row, groups)
+    return session
 
 
 def _load_subscription(session: Session, row: dict[str, Any], groups: Groups) -> None:
@@ -150,14 +118,13 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups) ->
         _load_options(groups.join(session, source, subscription).members[session], row)
         return
     subscription.is_paused = row.get("paused_at") is not None
-    subscription.since = row["paused_at"] if subscription.is_paused else row["since"]
+    subscription.since = (row["paused_at"] if subscription.is_paused else row["since"]) or NO_ITEMS
     reader = session.reader(source)
     reader.add(subscription)
     _load_options(reader, row)
     if row["retained_owed"]:
-        # They need the right of an ordinary subscription, even if a replay has replaced that.
         feeds = groups.router.logs.holding([subscription.topic_filter])
-        session.subscriptions.send_retained(session.reader(ORDINARY), subscription, feeds)
+        session.subscriptions.send_retained(Snapshot(subscription, feeds, *groups.core.order.take(1)))
 
 
 def _load_options(reader: SessionReader, row: dict[str, Any]) -> None:
@@ -198,9 +165,10 @@ def _load_packet_ids(groups: Groups, sessions: dict[str, Session], prefix: bytes
     for key, value in meta.items(b"q/" + prefix):
         session = sessions.get(key[2:-3].decode())
         if session is not None:
+            session.received = session.received or {}
             session.received[int.from_bytes(key[-2:], "big")] = value
     for session, found in entries.items():
-        session.inflight.load(_in_send_order(found))
+        session.own_inflight().load(_in_send_order(found))
 
 
 def _load_entry(
@@ -221,7 +189,7 @@ def _load_entry(
         else:
             group.place_missing()
         return group.cursors.get(feed) or GroupCursor(group, feed, offset), offset, state
-    reader = session.subscriptions.readers.get(source) or SessionReader(session, source)
+    reader = session.subscriptions.reader_with(source) or SessionReader(session, groups.router, source)
     cursor = reader.cursors.get(feed) or ended.setdefault((session, source, log), SessionCursor(reader, feed, offset))
     return cursor, offset, state
 

@@ -22,7 +22,7 @@ from highway.broker.publishing.dispatcher import check_writable
 from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_of
 from highway.broker.scheduling import TURN_S
 from highway.broker.sessions.inflight import RELEASED, SENT_1
-from highway.broker.sessions.session import Session
+from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.stored import packet_key
 from highway.errors import ProtocolError, StorageError, UnknownSequenceError
 from highway.log_lines import about
@@ -103,7 +103,7 @@ def _handle(client: Client, event: Packet) -> None:
     count = len(event.packet_ids) if isinstance(event, AckPacket) else 1
     client.core.counters.messages_received += count
     try:
-        HANDLERS[type(event)](client, client.session, event)
+        HANDLERS[type(event)](client, client.recipient, event)
     except Undecided as undecided:
         client.core.counters.messages_received -= count  # the packet will be handled and counted again
         undecided.ask(client.wait(partial(_handle, client, event)))
@@ -128,11 +128,11 @@ def take_plain(client: Client, data: bytes) -> int:
 
 def _take_puback(client: Client, packet_id: int) -> int:
     """Handle a PUBACK, and return its size; 0 if it breaks a rule, which the full check of packets then names."""
-    session = client.session
-    if not packet_id or session is None or not session.inflight.complete((packet_id,)):
+    recipient = client.recipient
+    if not packet_id or recipient is None or not recipient.inflight.complete((packet_id,)):
         return 0
     client.core.counters.messages_received += 1
-    session.acknowledged()
+    recipient.acknowledged()
     return 4
 
 
@@ -206,13 +206,13 @@ def _note_devices(client: Client, routes: Collection[Route]) -> None:
     devices.note_messages([route.topic_name for route in routes], client.client_id, core.clock.now_ms())
 
 
-def on_publish(client: Client, session: Session, packet: PublishPacket) -> None:
+def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
     """Handle a PUBLISH that isn't plain. [MQTT-3.3.4-1]"""
     if packet.topic_name == BUNDLE_TOPIC and packet.qos == 1:
-        _on_bundle(client, session, packet)
+        _on_bundle(client, recipient, packet)
         return
     # Check this first: it may raise Undecided, and then the packet is handled again from the start.
-    allowed = session.rights is None or _may_publish(client, session.rights, packet)
+    allowed = recipient.rights is None or _may_publish(client, recipient.rights, packet)
     client.has_published = True
     counters = client.core.counters
     counters.publish_received += 1
@@ -224,7 +224,7 @@ def on_publish(client: Client, session: Session, packet: PublishPacket) -> None:
         return
     try:
         requests = _take_requests(client, packet)
-        if packet.qos == 2 and packet.dup and packet.packet_id in session.received:
+        if packet.qos == 2 and packet.dup and packet.packet_id in recipient.session.received:
             check_writable(client.router.route(packet.topic_name).feed)
             durability = max(_durability_of(client.router.route(packet.topic_name)), requests.durability)
             _answer(client, PubrecPacket([packet.packet_id]), durability=durability)
@@ -241,9 +241,9 @@ def on_publish(client: Client, session: Session, packet: PublishPacket) -> None:
                 return
         route = client.registry.dispatcher.route(packet.topic_name, packet.properties)
         if route is None:
-            _on_message_without_log(client, session, packet)
+            _on_message_without_log(client, recipient, packet)
         else:
-            _add_checked(client, session, packet, route, requests.by(session.owner))
+            _add_checked(client, recipient, packet, route, requests.by(recipient.session.owner))
     except StorageError as error:
         _refuse_unstored(client, packet, error)
     except ProtocolError as error:
@@ -263,9 +263,9 @@ def _take_requests(client: Client, packet: PublishPacket) -> Requests:
     return requests_of(identity)._replace(durability=Durability.SAFE if packet.qos else Durability.FAST)
 
 
-def _add_checked(client: Client, session: Session, packet: PublishPacket, route: Route, requests: Requests) -> None:
+def _add_checked(client: Client, recipient: Recipient, packet: PublishPacket, route: Route, requests: Requests) -> None:
     """Add a checked message to the batch, and queue its acknowledgement."""
-    is_added = client.registry.dispatcher.add(packet, route, session, requests)
+    is_added = client.registry.dispatcher.add(packet, route, recipient, requests)
     assert route.feed is not None
     log = route.feed.log
     durability = max(log.acknowledge_at, requests.durability)
@@ -373,12 +373,12 @@ def _durability_of(route: Route) -> Durability:
     return Durability.FAST if route.feed is None else route.feed.log.settings.durability
 
 
-def _on_message_without_log(client: Client, session: Session, packet: PublishPacket) -> None:
+def _on_message_without_log(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
     """Handle a message that no log stores."""
-    topic_name, packet_id = packet.topic_name, packet.packet_id
+    session, topic_name, packet_id = recipient.session, packet.topic_name, packet.packet_id
     durability: Durability | None = Durability.FAST
     if packet.qos < 2 or session.receive(packet_id, topic_name, packet.payload):
-        durability = client.registry.dispatcher.publish_without_log(packet, session)
+        durability = client.registry.dispatcher.publish_without_log(packet, recipient)
         if durability is None and packet.qos == 2:
             session.forget_received(packet_id)
         elif packet.qos == 2 and session.persistent:
@@ -402,17 +402,17 @@ def _on_message_without_log(client: Client, session: Session, packet: PublishPac
     _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet_id], reason_code), durability=durability or Durability.FAST)
 
 
-def _on_bundle(client: Client, session: Session, packet: PublishPacket) -> None:
+def _on_bundle(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
     """Store the messages of a bundle, and name those that are refused in the acknowledgement."""
     if client.window is not None and not client.window.take(1, ()):
         end_for_receive_maximum(client)
         return
     try:
         bundle = decode_bundle(packet.payload)
-        requests = requests_of(packet.properties).by(session.owner)
+        requests = requests_of(packet.properties).by(recipient.session.owner)
         if not requests.producer:
             raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
-        stored, _, refused = client.registry.dispatcher.publish_bundle(bundle, session, requests)
+        stored, _, refused = client.registry.dispatcher.publish_bundle(bundle, recipient, requests)
     except ProtocolError as error:
         _answer(client, PubackPacket([packet.packet_id], error.reason_code))
         return
@@ -499,12 +499,12 @@ def end_for_receive_maximum(client: Client) -> None:
     client.end_because("the client exceeded the receive maximum", ReasonCode.RECEIVE_MAXIMUM_EXCEEDED)
 
 
-def on_pubrel(client: Client, session: Session, packet: PubrelPacket) -> None:
+def on_pubrel(client: Client, recipient: Recipient, packet: PubrelPacket) -> None:
     """Forget the packet ids of QoS 2 messages, and answer with PUBCOMP.
 
     3.1.1 [MQTT-4.3.3-2]; 5.0 [MQTT-4.3.3-11], [MQTT-4.3.3-12]
     """
-    packet_ids = packet.packet_ids
+    session, packet_ids = recipient.session, packet.packet_ids
     if client.window is not None:
         client.window.released(packet_ids)
     known = [packet_id for packet_id in packet_ids if session.received.pop(packet_id, None) is not None]
@@ -519,45 +519,45 @@ def on_pubrel(client: Client, session: Session, packet: PubrelPacket) -> None:
     client.answer(PubcompPacket(packet_ids).encode(client.version), durability, count=len(packet_ids))
 
 
-def on_pubrec(client: Client, session: Session, packet: PubrecPacket) -> None:
+def on_pubrec(client: Client, recipient: Recipient, packet: PubrecPacket) -> None:
     """Answer PUBREC, which confirms that the client has received QoS 2 messages, with PUBREL.
 
     3.1.1 [MQTT-4.3.3-1], 5.0 [MQTT-4.3.3-4]
     """
-    packet_ids, inflight = packet.packet_ids, session.inflight
+    packet_ids, inflight = packet.packet_ids, recipient.inflight
     puts: Puts = []
     if packet.reason_code >= 0x80:  # 5.0 [MQTT-4.4.0-2], [MQTT-4.8.2-6]
         inflight.remove(packet_ids)
-        session.acknowledged(len(packet.packet_ids))
+        recipient.acknowledged(len(packet.packet_ids))
         return
     is_valid = True
     for packet_id in packet_ids:
         is_known, entry = inflight.mark_released(packet_id), inflight.get(packet_id)
         if entry is not None and not is_known:
             is_valid = False
-        elif entry is not None and session.persistent:
+        elif entry is not None and recipient.session.persistent:
             puts.append(inflight.put(packet_id))
     durability = Durability.FAST
     if puts:
         # Store the new state before PUBREL is sent. If a crash lost it, the message would be resent, and the client
         # would take it for a new one.
         client.core.store(puts, Durability.SAFE)
-        session.when_stored()
+        recipient.when_stored()
         durability = Durability.SAFE
     if not is_valid:
         _end_for_wrong_kind(client, "PUBREC for a QoS 1 message")
         return
     # Unknown ids are answered too. Otherwise a client that lost the PUBCOMP could not complete the exchange.
-    client.answer(PubrelPacket(packet_ids).encode(session.version), durability, count=len(packet_ids))
+    client.answer(PubrelPacket(packet_ids).encode(client.version), durability, count=len(packet_ids))
 
 
-def on_completed(client: Client, session: Session, packet: PubackPacket | PubcompPacket) -> None:
+def on_completed(client: Client, recipient: Recipient, packet: PubackPacket | PubcompPacket) -> None:
     """Remove messages whose delivery is complete, whatever the reason code; unknown packet ids are ignored.
 
     5.0 [MQTT-4.4.0-2], [MQTT-4.8.2-6]
     """
-    is_valid = session.inflight.complete(packet.packet_ids, SENT_1 if isinstance(packet, PubackPacket) else RELEASED)
-    session.acknowledged(len(packet.packet_ids))
+    is_valid = recipient.inflight.complete(packet.packet_ids, SENT_1 if isinstance(packet, PubackPacket) else RELEASED)
+    recipient.acknowledged(len(packet.packet_ids))
     if not is_valid:
         _end_for_wrong_kind(client, f"{packet.packet_type.name} for a message that needs another acknowledgement")
 
@@ -573,7 +573,7 @@ def _end_for_wrong_kind(client: Client, what: str) -> None:
     client.end(ReasonCode.PROTOCOL_ERROR)
 
 
-def on_pingreq(client: Client, _: Session, _packet: PingreqPacket) -> None:
+def on_pingreq(client: Client, _: Recipient, _packet: PingreqPacket) -> None:
     """Answer after the acknowledgements of earlier packets, because many clients rely on this order.
 
     [MQTT-3.12.4-1]
@@ -581,7 +581,7 @@ def on_pingreq(client: Client, _: Session, _packet: PingreqPacket) -> None:
     client.answer(PINGRESP)
 
 
-def on_disconnect(client: Client, session: Session, packet: DisconnectPacket) -> None:
+def on_disconnect(client: Client, recipient: Recipient, packet: DisconnectPacket) -> None:
     """Close the connection at the client's request.
 
     This deletes the will: 3.1.1 [MQTT-3.1.2-10], [MQTT-3.14.4-3]. With MQTT 5, it does so only with reason code 0, so
@@ -589,10 +589,11 @@ def on_disconnect(client: Client, session: Session, packet: DisconnectPacket) ->
     """
     if packet.reason_code == ReasonCode.SUCCESS:
         client.registry.wills.forget(client.client_id)
+    session = recipient.session
     session.notices.connection_ended(is_orderly=True)
     expiry_s = packet.properties.session_expiry_interval
     if expiry_s is not None:
-        session.set_expiry(expiry_s)
+        session.set_expiry(expiry_s, client.core.settings.session_expiry_ms)
     client.link.close()
     client.connection_lost()
 
@@ -601,7 +602,7 @@ def on_disconnect(client: Client, session: Session, packet: DisconnectPacket) ->
 # before them.
 _NEED_NO_FLUSH = frozenset({PublishPacket, PubackPacket, PubrecPacket, PubrelPacket, PubcompPacket, PingreqPacket})
 
-HANDLERS: dict[type, Callable[[Client, Any, Any], None]] = {  # with the client's session, None before CONNECT
+HANDLERS: dict[type, Callable[[Client, Any, Any], None]] = {  # with its recipient, None before CONNECT
     ConnectPacket: on_connect,
     PublishPacket: on_publish,
     PubackPacket: on_completed,

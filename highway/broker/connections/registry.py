@@ -23,6 +23,7 @@ from highway.broker.connections.loading import load_sessions
 from highway.broker.core import Core, Puts, serve
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups, groups_held, return_to_group
+from highway.broker.delivery.pausing import change_rights
 from highway.broker.extensions.bridging import BridgeKind
 from highway.broker.logs.feed import Route
 from highway.broker.logs.routing import Router
@@ -31,8 +32,9 @@ from highway.broker.publishing.append_buffer import AppendBuffer
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.wills import Wills
 from highway.broker.scheduling import Steps
-from highway.broker.sessions.history import BEGUN, History
+from highway.broker.sessions.history import Events
 from highway.broker.sessions.link import Link
+from highway.broker.sessions.recipient import SOCKET, Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import Remembered
@@ -41,7 +43,7 @@ from highway.log_lines import about
 from highway.mqtt import V5, DisconnectPacket, ReasonCode, ServerProtocol
 from highway.storage import Durability
 
-from .resting_sessions import RestingSessions
+from .attaching import detach
 
 logger = logging.getLogger("highway.broker")
 
@@ -103,7 +105,8 @@ class Client:
     # the meantime.
     _go_on: Callable[..., None] | None = None
     _is_lost: bool = False  # the connection is lost, and the packets that arrived before are handled after the wait
-    session: Session | None = None
+    session: Session | None = None  # from its accepted CONNECT until the end of the connection
+    recipient: Recipient | None = None  # likewise
     version: int = 0  # of the protocol; 0 before CONNECT
     client_id: str = ""
     connack_sent: bool = False  # with success; before that, the broker must not send DISCONNECT
@@ -210,9 +213,9 @@ class Client:
         if self.is_logging_in and self.login is not None:
             self.login.is_abandoned, self.login.password = True, None
         self._go_on = None
-        session, self.session = self.session, None
-        if session is not None:
-            self.registry.disconnected(self, session)
+        recipient, self.recipient, self.session = self.recipient, None, None
+        if recipient is not None:
+            self.registry.disconnected(self, recipient)
 
     def protocol_violated(self) -> None:
         """Handle a protocol error: the session is treated as after a lost connection."""
@@ -221,15 +224,20 @@ class Client:
 
     def failed(self, error: Exception) -> None:
         """Log an error that occurred while serving the client, and disconnect it in a later turn of the event loop."""
-        if self.session is not None:
-            self.session.failed(error)
+        if self.recipient is not None:
+            self.recipient.failed(error)
         else:
             logger.error("internal error after the disconnection", extra=about(client=self.client_id), exc_info=error)
 
+    def write_buffer_filled(self) -> None:
+        """Pause deliveries, because the write buffer of the connection is above its high water mark."""
+        if self.recipient is not None and SOCKET not in self.recipient.paused:
+            self.recipient.pause(SOCKET)
+
     def write_buffer_drained(self) -> None:
         """Continue deliveries after the write buffer of the connection has fallen below its low water mark."""
-        if self.session is not None:
-            self.session.wake_all()
+        if self.recipient is not None and SOCKET in self.recipient.paused:
+            self.recipient.resume(SOCKET)
 
     # Answers.
 
@@ -255,21 +263,21 @@ class Client:
 
     def choose_topics(self) -> None:
         """Choose again which topics need no checks for each message, after rights or subscriptions have changed."""
-        session, publishes = self.session, self.protocol.publishes
-        if session is None or publishes is None:
+        recipient, publishes = self.recipient, self.protocol.publishes
+        if recipient is None or publishes is None:
             return
-        is_special = session.uses_no_local or self.ack_offsets or self.bridge
-        publishes.known_topics = self.router.known_topics(self if is_special else session.rights)
+        is_special = recipient.session.uses_no_local or self.ack_offsets or self.bridge
+        publishes.known_topics = self.router.known_topics(self if is_special else recipient.rights)
         if is_special:
             publishes.known_topics.clear()
 
     def know_topic(self, route: Route) -> None:
         """Remember that messages on a topic need no checks, if this is the case."""
-        session, publishes = self.session, self.protocol.publishes
-        if session is None or publishes is None or self.ack_offsets or self.bridge or route.feed is None:
+        recipient, publishes = self.recipient, self.protocol.publishes
+        if recipient is None or publishes is None or self.ack_offsets or self.bridge or route.feed is None:
             return
-        has_authoriser = session.rights is not None and session.rights.has_authoriser
-        if not has_authoriser and not session.has_no_local(route.topic_name):
+        has_authoriser = recipient.rights is not None and recipient.rights.has_authoriser
+        if not has_authoriser and not recipient.session.has_no_local(route.topic_name):
             self.router.know_topic(publishes.known_topics, route)
 
     def pause_publishing(self) -> None:
@@ -284,9 +292,8 @@ class Client:
             self.link.resume_reading()
 
     def rights_changed(self) -> None:
-        session = self.session
-        if session is not None:
-            session.change_rights(self.registry.rights_for(self))
+        if self.recipient is not None:
+            change_rights(self.recipient, self.registry.rights_for(self))
             self.registry.wills.note_listener(self.client_id, self.identity)
             self.choose_topics()
 
@@ -312,13 +319,11 @@ class Registry(dict[str, Session]):
         self.authenticator = authenticator
         self.bans = Bans(core.storage)
         self.groups = Groups(core, router, group_type)
-        self._resting = RestingSessions(self, self.groups)
-        self.update(self._resting.load())
-        self.update(load_sessions(self.groups, resting=self))
+        self.update(load_sessions(self.groups))
         self.clients: dict[str, Client] = {}
         self._idle = IdleSessions()
         # What happened to sessions that have ended, by client id. The client's next session continues it.
-        self.histories: Remembered[History] = Remembered(MAX_HISTORIES)
+        self.histories: Remembered[Events] = Remembered(MAX_HISTORIES)
         self._is_closing = False
         self._reconnects = TokenBuckets()  # by client id
         dispatcher.buffer.on_append_failed.append(self._forget_received)
@@ -414,9 +419,8 @@ class Registry(dict[str, Session]):
             # Delete the old session completely: 3.1.1 [MQTT-3.1.2-6], 5.0 [MQTT-3.1.2-4].
             puts = self.end_session(session, f"a clean start from {_host(client.link.peer)}")
         # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-6]
-        history = self.histories.pop(client_id.encode(), {})
-        session = self[client_id] = Session(self.core, client_id, router=self.router, history=history)
-        session.note(logging.DEBUG, BEGUN)
+        session = self[client_id] = Session(self.core, self.router, client_id)
+        session.begin(self.histories.pop(client_id.encode(), None), self.core.storage.time.now_ms())
         return session, False, puts
 
     def connected(self, client: Client) -> None:
@@ -428,18 +432,17 @@ class Registry(dict[str, Session]):
         if client.identity.observer is not None:
             client.identity.observer.connected()
 
-    def disconnected(self, client: Client, session: Session) -> None:
+    def disconnected(self, client: Client, recipient: Recipient) -> None:
         """Suspend or end the session of a client, and publish its will or schedule it."""
-        core, observer = self.core, client.identity.observer
+        core, session, observer = self.core, recipient.session, client.identity.observer
         self._log_event("client disconnected", client)
         self._announce(_DISCONNECTED, client)
         if observer is not None:
             observer.disconnected()
         del self.clients[client.client_id]
-        core.store(session.went_offline())
+        core.store(detach(recipient, core.storage.time.now_ms()))
         if session.persistent:  # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]
             self._idle.add(session)
-            self._resting.offer(session)
         else:
             core.store(self.end_session(session, "it lasted only as long as its connection"))
         if not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]
@@ -449,7 +452,6 @@ class Registry(dict[str, Session]):
     def close(self) -> None:
         """Disconnect all clients, and keep their sessions and wills for the next start."""
         self._is_closing = True
-        self._resting.close()
         for client in list(self.clients.values()):
             client.end(ReasonCode.SERVER_SHUTTING_DOWN)
         self.core.store([put for group in self.groups.values() for put in group.checkpoint()])
@@ -499,7 +501,7 @@ class Registry(dict[str, Session]):
         `why` is logged; at the level `debug` if the session had to end with its connection.
         """
         session.note(logging.INFO if session.persistent else logging.DEBUG, "session ended: %s", why)
-        self.histories.remember(session.client_id.encode(), session.history)
+        self.histories.remember(session.client_id.encode(), session.history.events)
         self.pop(session.client_id, None)
         self._idle.remove(session)
         self.wills.session_ended(session.client_id)

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Core
 from highway.broker.logs.feed import Feed
-from highway.broker.sessions.reader import ORDINARY, SessionReader
-from highway.broker.sessions.session import Session
+from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import SubscribePacket, Subscription as Request
 
 from .registry import Client
@@ -20,13 +20,14 @@ MAX_CHECKS = 100
 _NO_RETAINED_AGAIN = (1, 2)  # values of Retain Handling
 
 
-def changes_nothing(client: Client, session: Session, packet: SubscribePacket) -> bool:
+def changes_nothing(client: Client, recipient: Recipient, packet: SubscribePacket) -> bool:
     """Return whether all filters of a SUBSCRIBE can be granted without any change to the session."""
-    reader = session.subscriptions.readers[ORDINARY]
+    subscriptions = recipient.session.subscriptions
+    reader = subscriptions.ordinary
     # After a fault, or during the look-ups of an earlier SUBSCRIBE, a subscription may exist only in memory.
     if client.core.storage.fault is not None or client.withdrawals:
         return False
-    if client.held_answers or reader.paused or session.subscriptions.snapshots:
+    if client.held_answers or reader.paused or subscriptions.snapshots:
         return False
     if len(packet.subscriptions) * max(1, len(reader.cursors)) > MAX_CHECKS:
         return False
@@ -35,18 +36,18 @@ def changes_nothing(client: Client, session: Session, packet: SubscribePacket) -
         if packet.properties.user_properties:  # they may ask for a replay
             return False
         (identifier,) = packet.properties.subscription_identifiers
-    return all(_is_repeated(reader, request, identifier) for request in packet.subscriptions)
+    return all(_is_repeated(recipient, reader, request, identifier) for request in packet.subscriptions)
 
 
-def _is_repeated(reader: SessionReader, request: Request, identifier: int) -> bool:
-    session, name = reader.session, request.topic_filter
+def _is_repeated(recipient: Recipient, reader: SessionReader, request: Request, identifier: int) -> bool:
+    name = request.topic_filter
     known = reader.subscriptions.get(name)
     options = request.qos, request.no_local, request.retain_as_published, identifier
     if known is None or options != (known.qos, known.no_local, known.retain_as_published, known.identifier):
         return False
-    if session.router.exceeded_by(name) or not session.may(Right.SUBSCRIBE, name, selects=True):
+    if reader.router.exceeded_by(name) or not recipient.may(Right.SUBSCRIBE, name, selects=True):
         return False
-    return request.retain_handling in _NO_RETAINED_AGAIN or not may_have_retained(session.core, name, reader.cursors)
+    return request.retain_handling in _NO_RETAINED_AGAIN or not may_have_retained(recipient.core, name, reader.cursors)
 
 
 def may_have_retained(core: Core, topic_filter: bytes, feeds: Iterable[Feed]) -> bool:

@@ -3,7 +3,7 @@
 Some filters need data from the log before they can be granted. The subscriptions of a persistent session must also be
 stored before they are granted, because a crash could lose them otherwise. So each SUBSCRIBE is one operation: it
 determines a return code for each filter, in order, then sends the SUBACK, and only then starts the delivery. Until then
-the session is corked, which means that it sends no messages. Its new cursors wait in CATCHUP at the start of the
+the connection is paused, so it gets no messages. Its new cursors wait in CATCHUP at the start of the
 subscription.
 
 A generator answers each filter. The generators of filters that need data from the log yield. After all other filters
@@ -22,6 +22,7 @@ from highway.broker.access.authorisation import Question, Right, Rights, Undecid
 from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.outlet import send_message
+from highway.broker.delivery.pausing import settle_rights
 from highway.broker.extensions.bridging import as_meant_by
 from highway.broker.extensions.plain_replays import reply_qos
 from highway.broker.extensions.replay_requests import (
@@ -41,7 +42,9 @@ from highway.broker.publishing.fetching import UNREADABLE, fetch, reach
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.notices import ANY_READER, NOTICE_TOPICS
 from highway.broker.sessions.reader import ORDINARY, SessionReader
+from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.sessions.session import Session
+from highway.broker.sessions.snapshot import Snapshot
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError, describe_range
 from highway.log_lines import counted
@@ -58,6 +61,7 @@ from highway.mqtt import (
 from highway.mqtt.reason_codes import REASON_CODES, PacketType
 from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
 
+from .attaching import attach_reader
 from .registry import Client
 from .repeating import changes_nothing, may_have_retained
 from .unsubscribing import drop_unneeded, on_unsubscribe as on_unsubscribe  # noqa: PLC0414  0.1.0 has it here
@@ -75,18 +79,19 @@ TURN_FILTERS = 100
 MAX_POSITIONS = 100_000
 
 
-def on_subscribe(client: Client, session: Session, packet: SubscribePacket) -> None:
+def on_subscribe(client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
     """Start the operation that answers a SUBSCRIBE, once all decisions about rights are known."""
     packet = as_meant_by(client.bridge, packet)
-    if session.rights is not None and session.rights.has_authoriser:
-        questions = _open_questions(session, packet, session.rights, client.core.clock.now_ms())
+    rights = recipient.rights
+    if rights is not None and rights.has_authoriser:
+        questions = _open_questions(recipient.session, packet, rights, client.core.clock.now_ms())
         if len(questions) > MAX_QUESTIONS:
             why = f"a SUBSCRIBE has {len(questions)} filters for plugins to decide, the limit is {MAX_QUESTIONS}"
             client.end_because(why, ReasonCode.QUOTA_EXCEEDED)
             return
         if questions:
-            raise Undecided(session.rights, *questions)
-    operation = SubscribeOperation(client, session, packet)
+            raise Undecided(rights, *questions)
+    operation = SubscribeOperation(client, recipient, packet)
     if client.core.peers.may_publish:
         # The offsets of messages that were accepted before are unknown until they are stored.
         client.core.after(Durability.BALANCED, client, client.wait(lambda _: operation.run()))
@@ -101,9 +106,10 @@ class SubscribeOperation:
     [MQTT-3.8.4-5]; [MQTT-3.9.3-1].
     """
 
-    def __init__(self, client: Client, session: Session, packet: SubscribePacket) -> None:
+    def __init__(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
         self._client = client
-        self._session = session
+        self._recipient = recipient
+        self._session = session = recipient.session
         self._core = client.core
         self._router = client.router
         self._logs = client.router.logs
@@ -112,7 +118,7 @@ class SubscribeOperation:
         self._codes: list[int | None] = [None] * len(packet.subscriptions)
         self._options = NO_OPTIONS
         # Keep these rights, which have the decisions for this packet. The session may get others during a look-up.
-        self._rights = session.rights
+        self._rights = recipient.rights
         self._replies: list[tuple[int, int, Message]] = []  # (index of the filter, QoS, reply) of $fetch or $range
         self._joined: list[Group] = []
         self._puts: Puts = []  # changes other than those of the session, its subscriptions and positions
@@ -128,14 +134,14 @@ class SubscribeOperation:
 
     def run(self) -> None:
         """Start the operation. If no data from the log is needed, the SUBACK follows in this turn of the event loop."""
-        core, session = self._core, self._session
-        session.cork()
-        if changes_nothing(self._client, session, self._packet):
+        core, recipient = self._core, self._recipient
+        recipient.pause(ANSWER)
+        if changes_nothing(self._client, recipient, self._packet):
             self._codes = [request.qos for request in self._packet.subscriptions]
             core.after(self._due, self._client, self._finish)
             return
         lookups: list[Steps[None]] = []
-        room = core.settings.max_subscriptions - core.lookups.waiting(session)
+        room = core.settings.max_subscriptions - core.lookups.waiting(recipient)
         for index, request in enumerate(self._packet.subscriptions):
             steps = self._answer(index, request)
             if index < TURN_FILTERS and next(steps, self) is self:
@@ -149,7 +155,7 @@ class SubscribeOperation:
                 self._refuse(index, ProtocolError(why, ReasonCode.QUOTA_EXCEEDED))
         if lookups:
             self._client.withdrawals.append(self._withdraw)
-            core.lookups.run(session, self._look_up(lookups), self._looked_up, size=len(lookups))
+            core.lookups.run(recipient, self._look_up(lookups), self._looked_up, size=len(lookups))
         else:
             self._complete()
 
@@ -162,7 +168,7 @@ class SubscribeOperation:
         """Complete the operation: all filters are answered, or the client has disconnected."""
         self._client.withdrawals.remove(self._withdraw)
         if outcome is not None:
-            self._session.failed(outcome)
+            self._recipient.failed(outcome)
         self._complete()
 
     def _withdraw(self, name: bytes) -> bool:
@@ -196,7 +202,7 @@ class SubscribeOperation:
             self._core.counters.limited[exceeded] += 1
             raise ProtocolError(f"the topic filter exceeds limits.{exceeded}", ReasonCode.TOPIC_FILTER_INVALID)
         shared, special, question = _parse(self._session, name, self._options, now_ms)
-        if self._rights is not None and not name.startswith(NOTICE_TOPICS) and not self._rights.verdict(question):
+        if self._rights is not None and not name.startswith(NOTICE_TOPICS) and not self._rights.answer(question):
             why = f"no right to {question.right.name.lower()} {question.topic.decode()!r}"
             raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
         if special is not None and question.right is Right.FETCH:
@@ -221,7 +227,7 @@ class SubscribeOperation:
     def _check_positions(self, count: int) -> None:
         """Refuse a new group or replay with `count` positions if the session could exceed MAX_POSITIONS."""
         subscriptions = self._session.subscriptions
-        if count * (len(subscriptions.groups) + len(subscriptions.readers)) > MAX_POSITIONS:
+        if count * (len(subscriptions.groups) + len(subscriptions.replays) + 1) > MAX_POSITIONS:
             self._core.counters.limited["max_subscriptions"] += 1
             why = f"the filter matches {count} logs, too many for one session: use a narrower filter"
             raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
@@ -229,10 +235,9 @@ class SubscribeOperation:
     def _ordinary(self, request: Request) -> None:
         name = request.topic_filter
         session, subscriptions = self._session, self._session.subscriptions
-        reader, before = subscriptions.readers[ORDINARY], subscriptions.reader_of(name)
+        reader, before = subscriptions.ordinary, subscriptions.reader_of(name)
         if reader.paused:
-            session.recheck()  # the client may have the right to this filter again
-            session.settle_rights()
+            settle_rights(self._recipient)  # the client may have the right to this filter again
         subscription = self._subscription(request, name)
         reader.add(subscription)
         if before is not None and before is not reader:  # it had replay options: 5.0 [MQTT-3.8.4-4]
@@ -257,7 +262,7 @@ class SubscribeOperation:
         is_owed = name in subscriptions.snapshots  # the subscription that this one replaces did not get all of them
         wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
         if is_owed or (wants_retained and may_have_retained(self._core, name, feeds)):
-            subscriptions.send_retained(reader, subscription, feeds)
+            subscriptions.send_retained(Snapshot(subscription, feeds, *self._core.order.take(1)))
 
     def _begin(self, feed: Feed) -> int:
         """Return the start of a new subscription in a log, which is after all messages that were published before."""
@@ -333,7 +338,7 @@ class SubscribeOperation:
                 raise ProtocolError(f"{UNREADABLE}: {error.detail}", REFUSED) from error
             qos = min(granted, flags & FLAG_QOS_MASK)
         reply = Message(name, payload, qos, False, properties)
-        size, limit = len(reply.encode(self._session.version, qos, 1)), self._session.max_packet_bytes
+        size, limit = len(reply.encode(self._recipient.version, qos, 1)), self._recipient.max_packet_bytes
         if size > limit:
             why = f"the reply has {size} bytes, the client's Maximum Packet Size is {limit}"
             raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
@@ -364,7 +369,7 @@ class SubscribeOperation:
         """Start a replay. If one with the same filter and another <from> exists, move it."""
         session, name, options = self._session, request.topic_filter, self._options
         subscription = self._subscription(request, special.topic_filter, special)
-        reader = session.subscriptions.readers.get(source_of(name))
+        reader = session.subscriptions.replays.get(source_of(name))
         if reader and name in reader.subscriptions and options.start_text in (b"", reader.options.start_text):
             # The same <from> again, or none, does not move the position; only the options may change.
             until, until_ms = yield from self._find_end(special.topic_filter, reader)
@@ -377,7 +382,9 @@ class SubscribeOperation:
         until, until_ms = yield from self._find_end(special.topic_filter, None)
         self._check_count(name)  # other subscriptions may have been added
         self._check_positions(len(starts))
-        ordinary, reader = session.subscriptions.readers[ORDINARY], session.reader(source_of(name))
+        ordinary, reader = session.subscriptions.ordinary, session.reader(source_of(name))
+        if reader.online is None:
+            attach_reader(reader, self._recipient)
         if name in ordinary.subscriptions:  # the new subscription gets what this one had missed: 5.0 [MQTT-3.8.4-4]
             for feed, offset in ordinary.positions_of(ordinary.subscriptions[name]).items():
                 starts[feed] = min(offset, starts.get(feed, offset))
@@ -405,8 +412,7 @@ class SubscribeOperation:
     ) -> None:
         """Replace the subscription of a replay, and keep its positions."""
         if reader.paused:
-            self._session.recheck()
-            self._session.settle_rights()
+            settle_rights(self._recipient)
         if reader.until and reader.until is not until:  # it continues in the logs in which it had reached its end
             for feed in self._logs.holding([subscription.topic_filter]) - reader.cursors.keys():
                 reader.place(feed, reader.until.get(feed.log.name, feed.origin))
@@ -437,7 +443,7 @@ class SubscribeOperation:
 
     def _refuse(self, index: int, error: ProtocolError) -> None:
         known = error.reason_code in REASON_CODES[PacketType.SUBACK]
-        self._codes[index] = error.reason_code if known and self._session.version == V5 else REFUSED
+        self._codes[index] = error.reason_code if known and self._recipient.version == V5 else REFUSED
         self._refused.append((self._packet.subscriptions[index].topic_filter.decode(), error.detail))
 
     def _note_refused(self) -> None:
@@ -452,7 +458,7 @@ class SubscribeOperation:
         self._client.note_refusal(what % (topic_filter, why, more))
 
     def _alive(self) -> bool:
-        return self._client.session is self._session
+        return self._client.recipient is self._recipient
 
     def _complete(self) -> None:
         """Store the changes, and then send the SUBACK."""
@@ -477,14 +483,13 @@ class SubscribeOperation:
         core.after(self._due, self._client, self._finish)
 
     def _finish(self, error: StorageError | None) -> None:
-        session, client = self._session, self._client
+        recipient, client = self._recipient, self._client
         if not self._alive():
-            return  # the connection was lost, which uncorked the session
-        session.uncork()
+            return
         replies = []
         for index, qos, message in self._replies:
             # A request of 20 bytes may have a reply of a megabyte.
-            if client.link.congested or session.is_outbox_full():
+            if recipient.is_backed_up:
                 self._refuse(index, ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED))
             else:
                 self._codes[index] = qos
@@ -499,10 +504,11 @@ class SubscribeOperation:
         # 5.0 [MQTT-2.2.1-6].
         codes = [REFUSED if code is None else code for code in self._codes]
         suback = SubackPacket(self._packet.packet_id, codes)
-        if self._reason and client.wants_reasons and session.version == V5:  # 5.0 [MQTT-3.1.2-29]
+        if self._reason and client.wants_reasons and recipient.version == V5:  # 5.0 [MQTT-3.1.2-29]
             suback.properties.reason_string = self._reason
         self._core.counters.control_sent += 1
-        client.link.write(encode_within(suback, session.version, session.max_packet_bytes))
+        client.link.write(encode_within(suback, recipient.version, recipient.max_packet_bytes))
+        recipient.resume(ANSWER)
         observer = client.identity.observer
         if observer is not None:
             for request, code in zip(self._packet.subscriptions, codes, strict=True):
@@ -511,12 +517,12 @@ class SubscribeOperation:
         for message in replies:
             # A client that asks for one message gets it even if it has expired.
             reply = message._replace(stored_ms=self._core.storage.time.now_ms())
-            if not send_message(session, reply, Plan(reply.qos)):
-                send_message(session, reply, Plan(0))  # the window is full, and no log holds the reply
+            if not send_message(recipient, reply, Plan(reply.qos)):
+                send_message(recipient, reply, Plan(0))  # the window is full, and no log holds the reply
         for group in self._joined:
-            member = group.members.get(session)
+            member = group.members.get(self._session)
             if member is not None:  # it may have unsubscribed in the meantime
-                member.came_online()
+                group.came_online(member, recipient)
 
 
 def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolError:
@@ -556,6 +562,6 @@ def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, n
     for request in packet.subscriptions:
         with suppress(ProtocolError):  # the filter will be refused
             _, _, question = _parse(session, request.topic_filter, options_of(packet.properties, now_ms), now_ms)
-            if not request.topic_filter.startswith(NOTICE_TOPICS) and rights.verdict(question) is None:
+            if not request.topic_filter.startswith(NOTICE_TOPICS) and rights.answer(question) is None:
                 questions.append(question)
     return questions

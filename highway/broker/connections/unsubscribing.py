@@ -1,7 +1,8 @@
 """Handle UNSUBSCRIBE."""
 
 from highway.broker.core import Puts
-from highway.broker.sessions.reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionReader
+from highway.broker.sessions.reader import MANY_SUBSCRIPTIONS, SessionReader
+from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.errors import StorageError
 from highway.mqtt import ReasonCode, UnsubackPacket, UnsubscribePacket, encode_within
@@ -10,9 +11,9 @@ from highway.storage import Durability
 from .registry import Client
 
 
-def on_unsubscribe(client: Client, session: Session, packet: UnsubscribePacket) -> None:
+def on_unsubscribe(client: Client, recipient: Recipient, packet: UnsubscribePacket) -> None:
     """End the named subscriptions, then send UNSUBACK; for a persistent session, after the change is stored."""
-    core = client.core
+    core, session = client.core, recipient.session
     puts: Puts = session.progress_puts() if session.persistent and session.inflight else []
     codes = _end_subscriptions(client, session, packet, puts)
     observer = client.identity.observer
@@ -28,7 +29,7 @@ def on_unsubscribe(client: Client, session: Session, packet: UnsubscribePacket) 
         answers: list[int] = codes if has_ended else [ReasonCode.UNSPECIFIED_ERROR] * len(codes)
         unsuback = UnsubackPacket(packet.packet_id, answers)
         core.counters.control_sent += 1
-        client.link.write(encode_within(unsuback, session.version, session.max_packet_bytes))
+        client.link.write(encode_within(unsuback, recipient.version, recipient.max_packet_bytes))
 
     if session.persistent:
         puts += [session.put(), *session.subscriptions.puts(packet.topic_filters)]
@@ -43,7 +44,7 @@ def _end_subscriptions(client: Client, session: Session, packet: UnsubscribePack
     no new messages, and the delivery of earlier ones is completed: [MQTT-3.10.4-2], [MQTT-3.10.4-3].
     """
     codes: list[int] = []
-    subscriptions, ordinary = session.subscriptions, session.subscriptions.readers[ORDINARY]
+    subscriptions, ordinary = session.subscriptions, session.subscriptions.ordinary
     count = len(ordinary.subscriptions)
     for name in packet.topic_filters:
         withdrawn = [withdraw(name) for withdraw in client.withdrawals]
@@ -67,6 +68,6 @@ def drop_unneeded(reader: SessionReader) -> Puts:
     """Remove the positions in logs that no subscription reads any more; return the changes to store."""
     if len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
         return []  # finding the logs that they need takes long, and an unneeded position costs little
-    needed = reader.session.router.logs.holding(reader.topic_filters)
+    needed = reader.router.logs.holding(reader.topic_filters)
     needed |= reader.logs_with_deleted(reader.topic_filters)
     return [reader.drop(feed) for feed in list(reader.cursors) if feed not in needed]

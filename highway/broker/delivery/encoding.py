@@ -15,7 +15,7 @@ from highway.broker.extensions.bridging import origin
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
-from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.online_reader import OnlineReader
 from highway.mqtt import V5, PropertyId, encode_publish
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.storage import FLAG_RETAIN, Columns, Record, RecordBatch
@@ -34,48 +34,49 @@ _LONGER_LENGTHS = 6
 
 
 def encode_packet(
-    reader: SessionReader, plan: Plan, record: Record, properties: bytes, qos: int, packet_id: int, *, dup: bool = False
+    online: OnlineReader, plan: Plan, record: Record, properties: bytes, qos: int, packet_id: int, *, dup: bool = False
 ) -> bytes:
     """Encode one PUBLISH; return b"" if it is larger than the client accepts. 5.0 [MQTT-3.1.2-24]"""
-    session = reader.session
+    reader, recipient = online.reader, online.recipient
     offset, flags, stored_ms, topic_name, _, payload = record
     if reader.prefix:
         topic_name = reader.topic_prefix.replace(b"+", b"%d" % offset) + topic_name
         if len(topic_name) > MAX_TOPIC_BYTES:
             return b""
     name, raw, new_alias = topic_name, b"", 0
-    if session.version == V5:
+    if recipient.version == V5:
         raw = plan.identifiers + properties
-        if session.bridge and session.bridge.is_highway:
-            timestamp_ms = session.core.storage.time.wall_ms(stored_ms)
-            raw += origin(session.bridge, session.core.generations, offset, flags, stored_ms, timestamp_ms)
+        if recipient.bridge and recipient.bridge.is_highway:
+            timestamp_ms = recipient.core.storage.time.wall_ms(stored_ms)
+            raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
         elif reader.options.with_offset:
-            timestamp_ms = session.core.storage.time.wall_ms(stored_ms)
+            timestamp_ms = recipient.core.storage.time.wall_ms(stored_ms)
             raw += user_property("offset", str(offset)) + user_property("timestamp", str(timestamp_ms))
-        aliases = session.topic_aliases
+        aliases = recipient.topic_aliases
         if aliases is not None:
             alias = aliases.get(topic_name, 0)
             if alias:
                 name = b""
-            elif not reader.addressed:
+            elif not reader.is_addressed:
                 alias = new_alias = aliases.set(topic_name)
             if alias:
                 raw = _TOPIC_ALIAS + alias.to_bytes(2, "big") + raw
     # 3.1.1 [MQTT-3.3.1-9]; 5.0 [MQTT-3.3.1-12], [MQTT-3.3.1-13]
     retain = plan.retain_as_published and bool(flags & FLAG_RETAIN)
-    version = session.version
+    version = recipient.version
     packet = encode_publish(
         version, name, payload, qos=qos, retain=retain, dup=dup, packet_id=packet_id, properties=raw
     )
-    room = session.max_packet_bytes - len(packet)
+    room = recipient.max_packet_bytes - len(packet)
     if room < 0:
-        if new_alias and session.topic_aliases:
-            del session.topic_aliases[topic_name]  # the packet that sets it is not sent
+        if new_alias and recipient.topic_aliases:
+            del recipient.topic_aliases[topic_name]  # the packet that sets it is not sent
         return b""
-    if not session.notices.gaps:
+    notices = recipient.session.notices
+    if not notices.gaps:
         return packet
-    raw += session.notices.take(reader.source, packet_id, room - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
-    session.notices.drop_if_too_large(reader.source, session.max_packet_bytes)
+    raw += notices.take(reader.source, packet_id, room - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
+    notices.drop_if_too_large(reader.source, recipient.max_packet_bytes)
     return encode_publish(version, name, payload, qos=qos, retain=retain, dup=dup, packet_id=packet_id, properties=raw)
 
 
@@ -87,21 +88,21 @@ class Slice(NamedTuple):
     indexes: Sequence[int]  # of the messages in `packets`, which may have others too
     denied: Sequence[tuple[int, bytes]] = ()  # (offset, topic) of the records that access rules deny
 
-    def fits(self, reader: SessionReader) -> bool:
+    def fits(self, online: OnlineReader) -> bool:
         """Return whether the client accepts packets as large as these."""
-        return self.packets is None or self.packets.largest <= reader.session.max_packet_bytes
+        return self.packets is None or self.packets.largest <= online.recipient.max_packet_bytes
 
 
-def find_slice(batch: RecordBatch, reader: SessionReader, first: int) -> Slice | None:
+def find_slice(batch: RecordBatch, online: OnlineReader, first: int) -> Slice | None:
     """Return the slice of a batch that begins at the index `first`; None if it can't be shared."""
-    encoding = reader.encoding_key() if batch.count >= MIN_RECORDS else None
+    encoding = online.encoding_key() if batch.count >= MIN_RECORDS else None
     if encoding is None:
         return None
     kept, key = batch.encodings, (encoding, first)
     if key not in kept:
         if len(kept) >= MAX_KINDS * (batch.count // SLICE_RECORDS + 1):
             kept.clear()
-        kept[key] = make_slice(reader, batch.columns().select(range(first, min(first + SLICE_RECORDS, batch.count))))
+        kept[key] = make_slice(online, batch.columns().select(range(first, min(first + SLICE_RECORDS, batch.count))))
     found: Slice | None = kept[key]
     return found
 
@@ -111,13 +112,13 @@ def depends_on_publisher(plans: Iterable[Plan], flags: Collection[int]) -> bool:
     return any(plan.without_no_local for plan in plans) and any(flag & FLAG_PUBLISHER for flag in set(flags))
 
 
-def make_slice(reader: SessionReader, columns: Columns) -> Slice | None:
+def make_slice(online: OnlineReader, columns: Columns) -> Slice | None:
     """Encode records for readers of one kind; return None if they must be examined for each reader."""
     names = set(columns.topics)
     found: dict[bytes, Plan] = {}
-    plans = set(map(reader.plans.get, names, repeat(UNDECIDED)))
+    plans = set(map(online.plans.get, names, repeat(UNDECIDED)))
     if len(plans) > 1 or min(plan.qos for plan in plans) < 0:
-        found = {name: reader.plan(name) for name in names}
+        found = {name: online.plan(name) for name in names}
         plans = set(found.values())
     blocks = set(zip(columns.flags, columns.properties, strict=True))
     if UNDECIDED in plans or any(expires(split_publisher(flags, stored)[1]) for flags, stored in blocks):
@@ -132,11 +133,11 @@ def make_slice(reader: SessionReader, columns: Columns) -> Slice | None:
         columns = columns.select([index for index, name in enumerate(columns.topics) if found[name].qos >= 0])
     if not wanted:
         return Slice((), None, (), denied)
-    topic_names = with_prefix(reader.topic_prefix, columns.topics)
+    topic_names = with_prefix(online.reader.topic_prefix, columns.topics)
     if topic_names is None:
         return None
     if len(wanted) > 1:
         wanted = [found[name] for name in columns.topics]
-    is_mqtt_5 = reader.session.version == V5
+    is_mqtt_5 = online.recipient.version == V5
     packets = pack(columns.flags, topic_names, columns.properties, columns.payloads, wanted, is_mqtt_5=is_mqtt_5)
     return Slice(columns.offsets, packets, range(len(packets)), denied)

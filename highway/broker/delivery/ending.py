@@ -11,25 +11,28 @@ from highway.broker.core import Puts
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.scheduling import Steps
+from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.errors import StorageError
 
-# A timer keeps its session in memory, and the wall clock may be set meanwhile.
+# The wall clock may be set meanwhile.
 MAX_WAIT_S = 60.0
 
 
-def knows_end(session: Session, reader: SessionReader, feeds: Collection[Feed]) -> bool:
+def knows_end(online: OnlineReader, feeds: Collection[Feed]) -> bool:
     """Return whether `reader.until` says which visible messages the reader gets. If not, the session is woken later."""
+    reader = online.reader
     if not reader.until_ms:
         return True
-    left_ms = reader.until_ms - session.core.clock.now_ms()
+    recipient = online.recipient
+    left_ms = reader.until_ms - recipient.core.clock.now_ms()
     if left_ms > 0:
-        session.wake_after(min(left_ms / 1000, MAX_WAIT_S))
-    elif feeds and not reader.is_ending:
-        reader.is_ending = True
-        done = partial(_found, session, reader, reader.until_ms)
-        session.core.lookups.run(session, _offsets_at(reader.until_ms, list(feeds)), done)
+        recipient.wake_after(min(left_ms / 1000, MAX_WAIT_S))
+    elif feeds and not online.is_ending:
+        online.is_ending = True
+        done = partial(_found, online, reader.until_ms)
+        recipient.core.lookups.run(recipient, _offsets_at(reader.until_ms, list(feeds)), done)
     return left_ms > 0
 
 
@@ -44,16 +47,17 @@ def _offsets_at(wall_ms: int, feeds: list[Feed]) -> Steps[dict[str, int]]:
     return offsets
 
 
-def _found(session: Session, reader: SessionReader, until_ms: int, outcome: dict[str, int] | Exception | None) -> None:
-    reader.is_ending = False
+def _found(online: OnlineReader, until_ms: int, outcome: dict[str, int] | Exception | None) -> None:
+    reader, recipient, session = online.reader, online.recipient, online.recipient.session
+    online.is_ending = False
     if isinstance(outcome, Exception):
-        session.wake_after(READ_RETRY_S)
+        recipient.wake_after(READ_RETRY_S)
     elif outcome is not None:
         if reader.until_ms == until_ms:  # the client may have chosen another end meanwhile
             reader.set_options(reader.options, outcome)
             if session.persistent:
                 session.core.store(session.subscriptions.puts(reader.subscriptions))
-        session.wake_all()
+        recipient.wake_all()
 
 
 def end_replay(session: Session, reader: SessionReader, feed: Feed) -> None:

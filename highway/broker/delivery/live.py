@@ -14,7 +14,7 @@ from highway.broker.logs.feed import Batch, Feed
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscribers import Subscribers
 from highway.broker.logs.subscription import Plan
-from highway.broker.sessions.reader import EncodingKey, SessionReader
+from highway.broker.sessions.online_reader import EncodingKey, OnlineReader
 from highway.mqtt import V5
 from highway.storage import pick
 
@@ -85,76 +85,78 @@ class _Delivery:
                 reader.place(feed, feed.log.log_start_offset)
             return False
         # A group chooses a member for each message. A reader that is behind in another log gets older messages first.
-        is_ready = isinstance(reader, SessionReader) and not reader.behind and not reader.session.is_blocked()
+        online = reader.online
+        is_ready = isinstance(online, OnlineReader) and not online.behind and not online.recipient.paused
         if is_ready and cursor.takes_live(reached):
-            assert isinstance(reader, SessionReader)
+            assert isinstance(online, OnlineReader)
             try:
-                reached = self._send(reader, cursor, matched)
+                reached = self._send(online, cursor, matched)
             except Exception as error:  # noqa: BLE001  it is logged
-                reader.session.failed(error)  # the reader continues after its client reconnects
+                online.recipient.failed(error)  # the reader continues after its client reconnects
         if reached < feed.visible:
             cursor.fall_back(reached)
         return cursor.live
 
-    def _send(self, reader: SessionReader, cursor: Cursor, matched: Matched) -> int:
+    def _send(self, online: OnlineReader, cursor: Cursor, matched: Matched) -> int:
         """Return the offset of the first message that the reader can't take now, or the end of the batch."""
         batch, end = self._batch, self._feed.visible
         indexes = self._indexes_of[matched[0]]
         if len(matched) > 1:
             indexes = sorted(set(chain.from_iterable(map(self._indexes_of.__getitem__, matched))))
         is_many = len(indexes) * len(matched[0].online) > FEW_DELIVERIES
-        shared = self._slice(reader, matched, indexes) if is_many and reader.shares_packets() else None
-        if shared is not None and not shared.fits(reader):
+        shared = self._slice(online, matched, indexes) if is_many and online.shares_packets() else None
+        if shared is not None and not shared.fits(online):
             shared = None
-        reader.session.dirty = True
-        if shared is not None and send_whole(reader.session, shared):
+        online.recipient.session.dirty = True
+        if shared is not None and send_whole(online.recipient, shared):
             return end
-        outlet = Outlet(reader.session)
+        outlet = Outlet(online.recipient)
         if shared is None and len(indexes) == 1:
             record = batch.record(indexes[0])
-            reached = end if outlet.add(reader, cursor, record) else record[0]
+            reached = end if outlet.add(online, cursor, record) else record[0]
         elif shared is None:
-            reached = self._send_each(outlet, reader, cursor, indexes)
+            reached = self._send_each(outlet, online, cursor, indexes)
         elif len(indexes) == 1 and shared.packets is not None:  # a broadcast
             (offset,), (index,) = shared.offsets, shared.indexes
             reached = end if outlet.add_shared(cursor, shared.packets, index, offset) else offset
         else:
             reached = outlet.add_slice(cursor, shared, batch.base_offset, end)
         outlet.flush()
-        if reader.since and reached == end:
-            reader.forget_starts(cursor)
+        if online.reader.since and reached == end:
+            online.reader.forget_starts(cursor)
         return reached
 
-    def _send_each(self, outlet: Outlet, reader: SessionReader, cursor: Cursor, indexes: Sequence[int]) -> int:
+    def _send_each(self, outlet: Outlet, online: OnlineReader, cursor: Cursor, indexes: Sequence[int]) -> int:
         batch, monotonic = self._batch, self._feed.core.clock.monotonic
         for count, index in enumerate(indexes):
             is_late = count >= MIN_RECORDS and monotonic() >= self._examining_ends
-            if is_late or not outlet.add(reader, cursor, batch.record(index)):
+            if is_late or not outlet.add(online, cursor, batch.record(index)):
                 return batch.base_offset + index
         return self._feed.visible
 
-    def _slice(self, reader: SessionReader, matched: Matched, indexes: Sequence[int]) -> Slice | None:
+    def _slice(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Slice | None:
         """Return the packets of a reader, encoded once for all that get the same; None if they can't be shared."""
-        plan = self._only_plan(reader, matched, indexes)
+        plan = self._only_plan(online, matched, indexes)
         if plan is not None:
             # Most readers are like the one before, and comparing takes a fraction of the time of a look-up.
-            fields = reader.session.version == V5, reader.prefix, plan
+            fields = online.recipient.version == V5, online.reader.prefix, plan
             if (fields, matched) != self._last_key:
                 kind = _Kind(*fields)
                 if (kind, matched) not in self._slices:
                     self._slices[kind, matched] = self._encode(kind, indexes)
                 self._last_key, self._last = (kind, matched), self._slices[kind, matched]
             return self._last
-        key = reader.encoding_key() if len(indexes) >= MIN_RECORDS else None
+        key = online.encoding_key() if len(indexes) >= MIN_RECORDS else None
         if key is None:
             return None
         if key not in self._slices:
-            self._slices[key] = make_slice(reader, self._batch.columns(indexes))
+            self._slices[key] = make_slice(online, self._batch.columns(indexes))
         return self._slices[key]
 
-    def _only_plan(self, reader: SessionReader, matched: Matched, indexes: Sequence[int]) -> Plan | None:
+    def _only_plan(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Plan | None:
         """Return the plan for all messages of a reader; None if it depends on the topic."""
-        plan, rights = matched[0].online[reader].plan, reader.session.rights
+        reader = online.reader
+        plan, rights = matched[0].online[reader].plan, online.recipient.rights
         if len(matched) > 1 and (plan.identifiers or any(other.online[reader].plan != plan for other in matched)):
             return None
         if rights is None:

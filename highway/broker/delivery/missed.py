@@ -11,8 +11,7 @@ from highway.broker.logs.cursor import Cursor, Found
 from highway.broker.logs.feed import NO_LIMIT, Listed
 from highway.broker.logs.searching import find_next, go_live, keep_next
 from highway.broker.sessions.merging import INTERRUPTED
-from highway.broker.sessions.reader import SessionReader
-from highway.broker.sessions.session import Session
+from highway.broker.sessions.online_reader import OnlineReader
 from highway.storage import RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
@@ -36,30 +35,35 @@ class _Step(enum.Enum):
 class Turn:
     """One turn of one reader."""
 
-    def __init__(self, session: Session, reader: SessionReader) -> None:
-        self._session = session
-        self._reader = reader
-        self._outlet = Outlet(session)
-        rate = session.core.settings.catchup_bytes
+    __slots__ = ("_budget", "_core", "_online", "_outlet", "_reader", "_recipient")
+
+    def __init__(self, online: OnlineReader) -> None:
+        self._online = online
+        self._reader = online.reader
+        self._recipient = recipient = online.recipient
+        self._core = recipient.core
+        self._outlet = Outlet(recipient)
+        rate = self._core.settings.catchup_bytes
         self._budget = TURN_BYTES if rate is None else min(TURN_BYTES, rate.amount)
 
     def run(self, before: int) -> bool:
         """Send the messages with an order below `before`; return True if more can be sent in the next turn."""
-        session, reader = self._session, self._reader
+        online, reader = self._online, self._reader
         if reader.paused and len(reader.paused) == len(reader.subscriptions):
             return False
-        if (reader.is_resuming and not session.may_catch_up()) or not knows_end(session, reader, reader.cursors):
+        is_limited = online.is_resuming and self._core.settings.catchup_bytes is not None
+        if (is_limited and not self._recipient.may_catch_up()) or not knows_end(online, reader.cursors):
             return False
-        reader.behind.retry()
+        online.behind.retry()
         has_more = self._merge(before)
         self._outlet.flush()
-        if reader.is_resuming:
-            session.core.charge_catchup(session.client_id, self._outlet.size)
-            reader.is_resuming = reader.behind.is_queued
+        if is_limited:
+            self._core.charge_catchup(self._recipient.name, self._outlet.size)
+        online.is_resuming = online.is_resuming and online.behind.is_queued
         return has_more
 
     def _merge(self, before: int) -> bool:
-        behind, notices = self._reader.behind, self._session.notices
+        behind, session = self._online.behind, self._recipient.session
         while cursor := behind.take(before):
             last = min(before - 1, behind.first_order())
             step = self._step(cursor, last)
@@ -67,7 +71,7 @@ class Turn:
                 step = self._step(cursor, last)
             if step is not _Step.OTHER_LOG:
                 behind.add(cursor, INTERRUPTED)
-            if notices.messages:
+            if session.notices.messages:
                 self._outlet.add_notices()
             if step is _Step.WAIT:
                 return False
@@ -76,20 +80,20 @@ class Turn:
         return behind.has_moved and bool(behind)  # a cursor that is set aside may have waited for another one
 
     def _is_over(self) -> bool:
-        core = self._session.core
+        core = self._core
         return self._outlet.size >= self._budget or core.clock.monotonic() >= core.deliveries.turn_ends
 
     def _step(self, cursor: Cursor, last: int) -> _Step:
         """Send the next messages of one log whose order is at most `last`, or cross a range without any."""
         reader, feed, start = self._reader, cursor.feed, cursor.next_offset
-        if feed in self._session.postponed:
+        if feed in self._recipient.stopped_logs:
             return _Step.OTHER_LOG
         end = min(feed.visible, reader.end_in(feed))
         if start >= end:
             self._at_end(cursor)
             return _Step.OTHER_LOG
         sent = self._outlet.count
-        found = find_next(cursor, end, self._session.router, logs=len(reader.behind))
+        found = find_next(cursor, end, reader.router, logs=len(self._online.behind))
         if found is not None:
             step = self._send(cursor, found, end, last)
             if step is not _Step.SAME_LOG and isinstance(found, RecordBatch):
@@ -99,7 +103,7 @@ class Turn:
         else:
             step = _Step.OTHER_LOG if cursor.loader.has_failed else _Step.WAIT
         feed.counts.replayed += self._outlet.count - sent
-        reader.behind.has_moved |= cursor.next_offset > start
+        self._online.behind.has_moved |= cursor.next_offset > start
         if step is _Step.SAME_LOG and cursor.next_offset >= end:
             self._at_end(cursor)
             return _Step.OTHER_LOG
@@ -108,12 +112,12 @@ class Turn:
     def _at_end(self, cursor: Cursor) -> None:
         reader, feed = self._reader, cursor.feed
         if cursor.next_offset >= reader.end_in(feed):
-            end_replay(self._session, reader, feed)
-            reader.behind.has_moved = True
+            end_replay(self._recipient.session, reader, feed)
+            self._online.behind.has_moved = True
         elif reader.has_end:
             feed.waiting.add(cursor)  # a LIVE cursor would not notice the end
         else:
-            go_live(cursor, self._session.router)
+            go_live(cursor, reader.router)
 
     def _send(self, cursor: Cursor, found: Found | RecordBatch, end: int, last: int) -> _Step:
         feed = cursor.feed
@@ -122,7 +126,7 @@ class Turn:
         else:
             order = feed.order_at(found.columns().times[found.index_of(cursor.next_offset)])
         if order > last:
-            self._reader.behind.add(cursor, order)
+            self._online.behind.add(cursor, order)
             return _Step.OTHER_LOG
         end = min(end, cursor.limit() if feed.read_first else NO_LIMIT)
         if cursor.next_offset >= end:
@@ -135,8 +139,8 @@ class Turn:
         feed, columns, outlet = cursor.feed, batch.columns(), self._outlet
         start = batch.index_of(cursor.next_offset)
         first = start - start % SLICE_RECORDS
-        shared = find_slice(batch, self._reader, first)
-        if shared is not None and not shared.fits(self._reader):
+        shared = find_slice(batch, self._online, first)
+        if shared is not None and not shared.fits(self._online):
             shared = None
         stop = bisect_right(columns.times, last, start + 1, key=feed.order_at)
         stop = min(stop, start + _EXAMINED_RECORDS if shared is None else first + SLICE_RECORDS)
@@ -145,15 +149,15 @@ class Turn:
         if shared is None:
             return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, last)
         cursor.handed_over(outlet.add_slice(cursor, shared, cursor.next_offset, end, self._budget - outlet.size))
-        return _Step.SAME_LOG if cursor.next_offset == end or self._session.inflight.free_id() else _Step.WAIT
+        return _Step.SAME_LOG if cursor.next_offset == end or self._recipient.inflight.free_id() else _Step.WAIT
 
     def _send_each(self, cursor: Cursor, entries: Iterable[Listed], end: int, last: int) -> _Step:
-        reader, outlet, step = self._reader, self._outlet, _Step.SAME_LOG
+        online, outlet, step = self._online, self._outlet, _Step.SAME_LOG
         for count, (offset, order, record) in enumerate(entries):
             if offset >= end or record is None or order > last or (count and self._is_over()):
                 end = min(end, offset)
                 break
-            if not outlet.add(reader, cursor, record):
+            if not outlet.add(online, cursor, record):
                 end, step = offset, _Step.WAIT
                 break
         cursor.handed_over(end)

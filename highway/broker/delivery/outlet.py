@@ -12,7 +12,7 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
 from highway.broker.message import Message, remaining, split_publisher
-from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.recipient import Recipient
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
@@ -23,12 +23,12 @@ _HEADER_BYTES = 32  # of a typical packet, in addition to its payload
 
 
 class Outlet:
-    """The packets that one session gets together. The caller must call `flush` after it has added them."""
+    """The packets that one client gets together. The caller must call `flush` after it has added them."""
 
-    __slots__ = ("_flushed", "_parts", "_payload_bytes", "count", "has_qos_2", "session", "size")
+    __slots__ = ("_flushed", "_parts", "_payload_bytes", "count", "has_qos_2", "recipient", "size")
 
-    def __init__(self, session: Recipient) -> None:
-        self.session = session
+    def __init__(self, recipient: Recipient) -> None:
+        self.recipient = recipient
         self.count = self.size = 0  # of all packets so far; the size is in bytes
         self.has_qos_2 = False  # among those that are not flushed
         self._parts: list[bytes] = []
@@ -43,55 +43,55 @@ class Outlet:
     def flush(self) -> None:
         if self._parts:
             count = self.count - self._flushed
-            self.session.send(b"".join(self._parts), count, self._payload_bytes, has_qos_2=self.has_qos_2)
+            self.recipient.send(b"".join(self._parts), count, self._payload_bytes, has_qos_2=self.has_qos_2)
             self._parts, self._flushed, self._payload_bytes, self.has_qos_2 = [], self.count, 0, False
 
-    def add(self, reader: SessionReader, cursor: Cursor, record: Record) -> bool:
+    def add(self, online: OnlineReader, cursor: Cursor, record: Record) -> bool:
         """Send a record of a log, skip it for good, or ignore it if it doesn't match; return False if it must wait."""
-        session = self.session
+        recipient = self.recipient
         offset, flags, stored_ms, topic_name, stored, payload = record
-        plan = reader.plans.get(topic_name) or reader.make_plan(topic_name)
-        if reader.since:
-            plan = reader.plan_at(plan, cursor.feed, record)
+        plan = online.plans.get(topic_name) or online.make_plan(topic_name)
+        if online.is_examined and online.reader.since:
+            plan = online.plan_at(plan, cursor.feed, record)
         if stored:
             plan, stored = self._without_publisher(plan, record)
         if plan.qos < 0:
             if plan is DENIED:
-                session.skip("denied", topic_name, cursor.feed.log.name, offset)
+                recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
             return plan is not UNDECIDED
-        if session.notices.messages:
+        if recipient.session.notices.messages:
             self.add_notices()
-        if reader.pace and not reader.may_go_on():
+        if online.pace and not online.may_go_on():
             return False
         qos = flags & FLAG_QOS_MASK
         if qos > plan.qos:  # noqa: PLR1730  `min` takes five times as long
             qos = plan.qos  # 5.0 [MQTT-4.8.2-3]
-        packet_id = session.inflight.free_id() if qos else 0
-        properties = stored and remaining(stored, stored_ms, session.core.storage.time.age_ms)
+        packet_id = recipient.inflight.free_id() if qos else 0
+        properties = stored and remaining(stored, stored_ms, recipient.core.storage.time.age_ms)
         if properties is None:
-            session.skip("expired", topic_name, cursor.feed.log.name, offset)
+            recipient.skip("expired", topic_name, cursor.feed.log.name, offset)
             if packet_id and not self.count:
                 # An expired message uses a packet id, as in mosquitto, which assigns ids when it queues a message.
-                session.inflight.skip_id(packet_id)
+                recipient.inflight.skip_id(packet_id)
             return True
         if qos and not packet_id:
             return False
-        packet = encode_packet(reader, plan, record, properties, qos, packet_id)
+        packet = encode_packet(online, plan, record, properties, qos, packet_id)
         if not packet:
-            session.skip("too_large", topic_name, cursor.feed.log.name, offset)  # 5.0 [MQTT-3.1.2-25]
+            recipient.skip("too_large", topic_name, cursor.feed.log.name, offset)  # 5.0 [MQTT-3.1.2-25]
             return True
         if qos:
-            session.inflight.take_one(packet_id, cursor, offset, qos)
+            recipient.inflight.take_one(packet_id, cursor, offset, qos)
             self.has_qos_2 |= qos == 2
-        if reader.pace:
-            reader.pace.take(1, session.core.clock.monotonic())
+        if online.pace:
+            online.count_message()
         self._append(packet, 1, len(payload))
         return True
 
     def _without_publisher(self, plan: Plan, record: Record) -> tuple[Plan, bytes]:
         """Return the plan for the publisher of a record (5.0 [MQTT-3.8.3-3]), and the properties of its message."""
         publisher, properties = split_publisher(record[1], record[4])
-        return plan.own if publisher == self.session.client_id else plan, properties
+        return plan.own if publisher == self.recipient.name else plan, properties
 
     def add_slice(self, cursor: Cursor, shared: Slice, start: int, end: int, budget: int = NO_LIMIT) -> int:
         """Send about `budget` bytes of the messages in [start, end); return the offset at which they must wait, or `end`.
@@ -101,7 +101,7 @@ class Outlet:
         offsets, packets, indexes, denied = shared
         first, last = bisect_left(offsets, start), bisect_left(offsets, end)
         if packets is not None and first < last:
-            inflight = self.session.inflight
+            inflight = self.recipient.inflight
             affordable = budget // (packets.payload_bytes // len(packets) + _HEADER_BYTES) + 1
             chosen = indexes[first : min(last, first + affordable)]
             numbered = packets.numbered(chosen)
@@ -125,14 +125,14 @@ class Outlet:
                 end = offsets[stop]
         if denied and (skipped := denied[bisect_left(denied, (start,)) : bisect_left(denied, (end,))]):
             offset, topic_name = skipped[-1]
-            self.session.skip("denied", topic_name, cursor.feed.log.name, offset, len(skipped))
+            self.recipient.skip("denied", topic_name, cursor.feed.log.name, offset, len(skipped))
         return end
 
     def add_shared(self, cursor: Cursor, packets: Packets, index: int, offset: int) -> bool:
         """Send the only message of a slice, in a third of the time of `add_slice`; return False if it must wait."""
         qos, head, tail, payload_bytes = packets.around_id(index)
         if qos:
-            inflight = self.session.inflight
+            inflight = self.recipient.inflight
             packet_id = inflight.free_id()
             if not packet_id:
                 return False
@@ -142,38 +142,38 @@ class Outlet:
         self._append(head + tail, 1, payload_bytes)
         return True
 
-    def add_again(self, reader: SessionReader, plan: Plan, record: Record, qos: int, packet_id: int) -> bool:
+    def add_again(self, online: OnlineReader, plan: Plan, record: Record, qos: int, packet_id: int) -> bool:
         """Resend an unacknowledged message; return False if it is larger than this connection accepts."""
         plan, stored = self._without_publisher(plan, record)
-        properties = remaining(stored, record[2], self.session.core.storage.time.age_ms, is_resent=True) or b""
+        properties = remaining(stored, record[2], self.recipient.core.storage.time.age_ms, is_resent=True) or b""
         # [MQTT-3.3.1-1] DUP tells the client that it may have received the message before.
-        packet = encode_packet(reader, plan, record, properties, qos, packet_id, dup=True)
+        packet = encode_packet(online, plan, record, properties, qos, packet_id, dup=True)
         if packet:
             self._append(packet, 1, len(record[5]))
         return bool(packet)
 
     def add_message(self, message: Message, plan: Plan) -> bool:
         """Send a message that no log holds, or skip it for good; return False if the client can't take it now."""
-        session = self.session
-        if message.publisher and message.publisher == session.client_id:
+        recipient = self.recipient
+        if message.publisher and message.publisher == recipient.name:
             plan = plan.own  # 5.0 [MQTT-3.8.3-3]
         if plan.qos < 0:
             return True
-        left = remaining(message.properties, message.stored_ms, session.core.storage.time.age_ms)
+        left = remaining(message.properties, message.stored_ms, recipient.core.storage.time.age_ms)
         if left is None:
-            session.skip("expired", message.topic_name, message.log, message.offset)
+            recipient.skip("expired", message.topic_name, message.log, message.offset)
             return True
         qos = min(message.qos, plan.qos)
         retain = message.retain and plan.retain_as_published
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
         kept = message._replace(properties=plan.identifiers + message.properties, retain=retain)
-        packet_id = session.inflight.take_message(kept, qos) if qos else 0
+        packet_id = recipient.inflight.take_message(kept, qos) if qos else 0
         if qos and not packet_id:
             return False
-        packet = kept._replace(properties=plan.identifiers + left).encode(session.version, qos, packet_id)
-        if len(packet) > session.max_packet_bytes:  # 5.0 [MQTT-3.1.2-24]
-            session.inflight.remove([packet_id])
-            session.skip("too_large", message.topic_name, message.log, message.offset)
+        packet = kept._replace(properties=plan.identifiers + left).encode(recipient.version, qos, packet_id)
+        if len(packet) > recipient.max_packet_bytes:  # 5.0 [MQTT-3.1.2-24]
+            recipient.inflight.remove([packet_id])
+            recipient.skip("too_large", message.topic_name, message.log, message.offset)
             return True
         self.has_qos_2 |= qos == 2
         self._append(packet, 1, len(message.payload))
@@ -185,7 +185,8 @@ class Outlet:
         They never hold up other messages, even if the client doesn't acknowledge them: the last place in the window stays
         free. Only a persistent session can get a notice again.
         """
-        session, notices, inflight = self.session, self.session.notices, self.session.inflight
+        session, inflight = self.recipient.session, self.recipient.inflight
+        notices = session.notices
         while notices.messages:
             topic, value, unasked = notices.messages[0]
             topic_name, payload = topic.encode(), value.encode()
@@ -200,19 +201,19 @@ class Outlet:
             session.core.store([*inflight.puts(with_logged=False), session.put()], Durability.FAST)
 
 
-def send_message(session: Recipient, message: Message, plan: Plan) -> bool:
+def send_message(recipient: Recipient, message: Message, plan: Plan) -> bool:
     """Send one message that no log holds; see `Outlet.add_message`."""
-    outlet = Outlet(session)
+    outlet = Outlet(recipient)
     is_handled = outlet.add_message(message, plan)
     outlet.flush()
     return is_handled
 
 
-def send_whole(session: Recipient, shared: Slice) -> bool:
+def send_whole(recipient: Recipient, shared: Slice) -> bool:
     """Send a whole slice at once; return False if it needs `Outlet.add_slice`, for packet ids or denied messages."""
     _, packets, indexes, denied = shared
     if packets is None or packets.needs_ids or denied:
         return False
     data, payload_bytes = packets.encode(indexes)
-    session.send(data, len(indexes), payload_bytes)
+    recipient.send(data, len(indexes), payload_bytes)
     return True

@@ -1,46 +1,48 @@
 """Resend the messages that a client did not acknowledge on an earlier connection."""
 
 from highway.broker.logs.cursor import Cursor
-from highway.broker.logs.loader import Searched
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.loader import READ_RETRY_S, Searched
 from highway.broker.logs.subscription import DENIED, NOTHING, Plan
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2, Entry
-from highway.broker.sessions.reader import ORDINARY, SessionCursor, SessionReader
-from highway.broker.sessions.session import Session
+from highway.broker.sessions.online_reader import OnlineReader, online_part
+from highway.broker.sessions.reader import SessionCursor, SessionReader
+from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import PubrelPacket
 from highway.storage import FLAG_RETAIN, Durability, Record
 
 from .groups.cursor import GroupCursor
-from .groups.group import Group
+from .groups.group import Group, Member, OnlineMember
 from .groups.registry import return_to_group
 from .outlet import Outlet
 
 
-def resend_unacknowledged(session: Session) -> bool:
+def resend_unacknowledged(recipient: Recipient) -> bool:
     """Resend messages in the order in which they were sent; return True when all are sent.
 
     No new message is sent before that. [MQTT-4.4.0-1], [MQTT-4.6.0-1]
     """
-    inflight = session.inflight
-    while inflight.resend and inflight.quota > 0 and not session.is_blocked():
+    inflight = recipient.inflight
+    while inflight.resend and inflight.quota > 0 and not recipient.paused:
         # After a crash, a packet id that is not stored yet could be used for another message.
-        if session.resend_waits or not _resend_first(session, *inflight.first_to_resend()):
+        if inflight.unsynced_writes or not _resend_first(recipient, *inflight.first_to_resend()):
             return False
     return not inflight.resend
 
 
-def _resend_first(session: Session, packet_id: int, entry: Entry) -> bool:
+def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
     """Resend the first message, or remove it from those to resend.
 
     Returns False if it must wait, because it is read from disk, or the decision about the client's right to it is
     pending.
     """
     cursor, where, state = entry
-    inflight, reader = session.inflight, session.subscriptions.readers[ORDINARY]
+    inflight, ordinary = recipient.inflight, recipient.session.subscriptions.ordinary
+    online = online_part(ordinary)
     if state == RELEASED:
         # The PUBLISH is never resent after PUBREC: 3.1.1 [MQTT-4.3.3-1], 5.0 [MQTT-4.3.3-6].
-        assert session.link is not None
-        session.link.write(PubrelPacket([packet_id]).encode(session.version))
+        recipient.link.write(PubrelPacket([packet_id]).encode(recipient.version))
         del inflight.resend[packet_id]
         return True
     if isinstance(where, Message):  # it was kept as it was sent
@@ -49,60 +51,94 @@ def _resend_first(session: Session, packet_id: int, entry: Entry) -> bool:
         plan = Plan(2, retain_as_published=True)
     else:
         assert cursor is not None
-        loader = session.resend_loader(cursor.feed)
-        if loader.is_stopped or cursor.feed in session.postponed:
-            session.postpone_log(cursor.feed)
-            inflight.withheld[packet_id] = inflight.resend.pop(packet_id)
+        loader = recipient.resend_loader(cursor.feed)
+        if loader.is_stopped or cursor.feed in recipient.stopped_logs:
+            _postpone_log(recipient, cursor.feed)
+            inflight.withhold(packet_id)
             return True
         batch = loader.read(where)
         if batch is None:
             return False
         found = (
-            session.router.kept.record(cursor.feed, where) if isinstance(batch, Searched) else batch.record_at(where)
+            ordinary.router.kept.record(cursor.feed, where) if isinstance(batch, Searched) else batch.record_at(where)
         )
         if found is None:
-            _report_deleted(session, cursor, where)
+            _report_deleted(recipient, cursor, where)
             return True
         record = found
-        own = cursor.reader.members.get(session) if isinstance(cursor.reader, Group) else cursor.reader
-        # Without a member, the session has left the group.
-        reader, plan = (own, own.plan(record[3])) if isinstance(own, SessionReader) else (reader, NOTHING)
-    allowed = session.may(reader.right, record[3])
+        own = _sender(recipient, cursor)
+        online, plan = (online, NOTHING) if own is None else (own, own.plan(record[3]))
+    allowed = recipient.may(online.reader.right, record[3])
     if allowed is None:
         return False
     if allowed:
-        _resend(session, packet_id, entry, reader, plan, record)
+        _resend(recipient, packet_id, entry, online, plan, record)
     elif isinstance(cursor, GroupCursor) and state == SENT_1:
-        _return_first(session)  # another member may have the right
+        _return_first(recipient)  # another member may have the right
     elif state == SENT_2 and plan is DENIED:  # like new messages on this topic, and the exchange must not stay open
-        _skip_first(session, "denied", record)
+        _skip_first(recipient, "denied", record)
     else:  # the client had the right on its previous connection
-        inflight.withheld[packet_id] = inflight.resend.pop(packet_id)
+        inflight.withhold(packet_id)
     return True
 
 
-def _resend(session: Session, packet_id: int, entry: Entry, reader: SessionReader, plan: Plan, record: Record) -> None:
+def _sender(recipient: Recipient, cursor: Cursor) -> OnlineReader | None:
+    """Return the reader that has sent a message, also if its subscription has ended; None if it has left its group."""
+    reader = cursor.reader.members.get(recipient.session) if isinstance(cursor.reader, Group) else cursor.reader
+    if not isinstance(reader, SessionReader):
+        return None
+    if reader.online is not None:
+        return online_part(reader)
+    return OnlineMember(reader, recipient) if isinstance(reader, Member) else OnlineReader(reader, recipient)
+
+
+def resend_withheld(recipient: Recipient) -> None:
+    """Try the messages again that couldn't be resent. Newer ones wait for them."""
+    if recipient.inflight.withheld:
+        for cursor in recipient.session.subscriptions.cursors():
+            cursor.fall_back(cursor.next_offset)
+        recipient.inflight.resend_withheld()
+
+
+def _postpone_log(recipient: Recipient, feed: Feed) -> None:
+    """Send nothing of a stopped log for a while, because an unacknowledged message can't be read from it."""
+    if not recipient.stopped_logs:
+        recipient.core.scheduler.call_later(READ_RETRY_S, _retry_stopped_logs, recipient)
+    recipient.stopped_logs |= {feed}
+    recipient.stop_resending()
+
+
+def _retry_stopped_logs(recipient: Recipient) -> None:
+    recipient.stopped_logs = frozenset()
+    if recipient.session.connection is recipient:
+        resend_withheld(recipient)
+        recipient.wake_all()
+
+
+def _resend(
+    recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, plan: Plan, record: Record
+) -> None:
     """Resend a message; drop it if it is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
-    outlet = Outlet(session)
-    if session.notices.messages:
+    outlet = Outlet(recipient)
+    if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one
-    if outlet.add_again(reader, plan, record, entry[2], packet_id):
-        del session.inflight.resend[packet_id]
+    if outlet.add_again(online, plan, record, entry[2], packet_id):
+        del recipient.inflight.resend[packet_id]
     else:
-        _skip_first(session, "too_large", record)
+        _skip_first(recipient, "too_large", record)
     outlet.flush()
 
 
-def _skip_first(session: Session, reason: str, record: Record) -> None:
-    _, (cursor, _, _) = session.inflight.first_to_resend()
-    session.skip(reason, record[3], "" if cursor is None else cursor.feed.log.name, record[0])
-    _return_first(session)
+def _skip_first(recipient: Recipient, reason: str, record: Record) -> None:
+    _, (cursor, _, _) = recipient.inflight.first_to_resend()
+    recipient.skip(reason, record[3], "" if cursor is None else cursor.feed.log.name, record[0])
+    _return_first(recipient)
 
 
-def _report_deleted(session: Session, cursor: Cursor, offset: int) -> None:
+def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
     """Report a gap, because retention or damage removed the first message to resend, and perhaps later ones."""
-    inflight, end, start = session.inflight, offset, cursor.feed.log.log_start_offset
-    kept = session.router.kept
+    inflight, end, start = recipient.inflight, offset, cursor.feed.log.log_start_offset
+    kept = recipient.session.subscriptions.router.kept
     start = min([start, *kept.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)])
     gone: list[int] = []
     for packet_id in inflight.resend:
@@ -122,31 +158,33 @@ def _report_deleted(session: Session, cursor: Cursor, offset: int) -> None:
         cursor.handed_over(start)
     else:
         cursor.report_gap(offset, end)
-    _give_up(session, gone)
+    _give_up(recipient, gone)
 
 
-def _return_first(session: Session) -> None:
+def _return_first(recipient: Recipient) -> None:
     """Give up the first message to resend; if it came from a group, another member may get it."""
-    packet_id, entry = session.inflight.first_to_resend()
+    packet_id, entry = recipient.inflight.first_to_resend()
     return_to_group(entry)
     if isinstance(entry[0], GroupCursor):
-        session.core.store(entry[0].reader.puts([entry[0]]), Durability.FAST)  # first, so that a crash loses no message
-    _give_up(session, [packet_id])
+        recipient.core.store(
+            entry[0].reader.puts([entry[0]]), Durability.FAST
+        )  # first, so that a crash loses no message
+    _give_up(recipient, [packet_id])
 
 
-def _give_up(session: Session, packet_ids: list[int]) -> None:
+def _give_up(recipient: Recipient, packet_ids: list[int]) -> None:
     """End the exchanges of messages that can't be resent.
 
     The client may have got a QoS 2 message, and then keeps its packet id until the PUBREL. Without one, it would take the
     next message with this id for a repetition.
     """
-    inflight = session.inflight
+    session, inflight = recipient.session, recipient.inflight
     for packet_id in packet_ids:
         session.notices.put_back(packet_id)
     released = {packet_id for packet_id in packet_ids if inflight.mark_released(packet_id)}
     if session.persistent:
-        session.core.store([session.put(), *map(inflight.put, released)], Durability.FAST)
+        recipient.core.store([session.put(), *map(inflight.put, released)], Durability.FAST)
         if released:
-            session.when_stored()
+            recipient.when_stored()
     inflight.remove(set(packet_ids) - released)
     session.dirty = True

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from highway.broker.core import Puts
 from highway.log_lines import about
@@ -25,6 +25,16 @@ from .feed import Feed, Listed, gaps_between
 from .loader import Consumer, Loader, Searched
 
 logger = logging.getLogger("highway.broker")
+
+
+class Tracked(Protocol):
+    """A session or a group: its positions are stored."""
+
+    dirty: bool  # positions moved since they were stored
+
+    @property
+    def name(self) -> str:
+        """The name for log lines."""
 
 
 class Reader(ABC):
@@ -39,9 +49,19 @@ class Reader(ABC):
     cursors: Mapping[Feed, Cursor]
 
     @property
+    def online(self) -> object:
+        """Return what a connection knows about the reader; None if it is offline, or a group."""
+        return None
+
+    @property
     @abstractmethod
-    def served(self) -> Consumer:
-        """Return the session or group that gets the messages."""
+    def owner(self) -> Tracked:
+        """Return the session or group that the positions belong to."""
+
+    @property
+    @abstractmethod
+    def consumer(self) -> Consumer:
+        """Return the connection or group that gets the messages. The reader must be online."""
 
     @property
     @abstractmethod
@@ -51,7 +71,7 @@ class Reader(ABC):
     @property
     @abstractmethod
     def filters(self) -> frozenset[bytes]:
-        """Return the topic filters that are not paused; the same object until the subscriptions change."""
+        """Return the topic filters that are not paused; while it is online, the same object until they change."""
 
     @abstractmethod
     def filters_of(self, topic_name: bytes) -> Collection[bytes]:
@@ -124,7 +144,7 @@ class Cursor:
     topics ([MQTT-4.6.0-5], [MQTT-4.6.0-6]).
     """
 
-    __slots__ = ("__weakref__", "_live", "_loader", "_offset", "feed", "found", "reader", "reads_alone")
+    __slots__ = ("__weakref__", "_loader", "_offset", "feed", "found", "live", "reader", "reads_alone")
 
     def __init__(self, reader: Reader, feed: Feed, offset: int) -> None:
         self.reader = reader
@@ -132,34 +152,30 @@ class Cursor:
         self.found: Found | None = None  # the result of the last search, until it is used up
         self.reads_alone = False  # it searches the log by itself, and waits for no shared pass
         self._offset = offset  # of the next message; while LIVE, a lower bound of it
-        self._live = False
+        self.live = False
         self._loader: Loader | None = None
         if feed.all_cursors is not None:
             feed.all_cursors.add(self)
 
     @property
-    def live(self) -> bool:
-        return self._live
-
-    @property
     def next_offset(self) -> int:
         """Return the first offset that was not passed to a connection yet."""
-        return max(self._offset, self.feed.visible) if self._live else self._offset
+        return self.feed.visible if self.live and self.feed.visible > self._offset else self._offset
 
     @property
     def loader(self) -> Loader:
         if self._loader is None:
-            self._loader = Loader(self.reader.served, self.feed)
+            self._loader = Loader(self.reader.consumer, self.feed)
         return self._loader
 
     # Moves.
 
     def handed_over(self, end: int) -> None:
         """Move to `end`, because each message below it was sent, or skipped and counted."""
-        assert not self._live
+        assert not self.live
         assert self._offset <= end <= self.feed.visible
         self._offset = end
-        self.reader.served.dirty = True
+        self.reader.owner.dirty = True
 
     def cross(self, searched: Searched, *, lost_nothing: bool = False) -> None:
         """Report the gaps in a range that begins at the position, and move to its end.
@@ -173,8 +189,8 @@ class Cursor:
     def seek(self, offset: int) -> None:
         """Continue at any offset, in CATCHUP."""
         self._stop_reading()
-        self._offset, self._live = offset, False
-        self.reader.served.dirty = True
+        self._offset, self.live = offset, False
+        self.reader.owner.dirty = True
         if self.reader.is_online:
             self.feed.cursors.add(self)
             self._is_behind()
@@ -183,7 +199,7 @@ class Cursor:
 
     def takes_live(self, base_offset: int) -> bool:
         """Return whether the batch that just became visible is what the reader must get next."""
-        if not self._live or self._offset > base_offset:
+        if not self.live or self._offset > base_offset:
             return False
         feed = self.feed
         return not feed.read_first or feed.limit(self.reader.cursors) >= feed.visible
@@ -202,23 +218,23 @@ class Cursor:
         restart, or the reader began after messages that are not synced yet.
         """
         assert self._offset >= self.feed.visible
-        self._live = True
+        self.live = True
         self._stop_reading()
 
     def fall_back(self, offset: int) -> None:
         """Change to CATCHUP if the cursor is LIVE, because the reader has not got the messages from `offset` on."""
-        if self._live:
-            self._offset, self._live = max(self._offset, offset), False
+        if self.live:
+            self._offset, self.live = max(self._offset, offset), False
             self._is_behind()
 
     def suspend(self) -> None:
         """Keep the position while no client is online."""
-        self._offset, self._live = self.next_offset, False
+        self._offset, self.live = self.next_offset, False
         self._stop_reading()
         self.feed.waiting.discard(self)
 
     def wake(self) -> None:
-        self.reader.served.wake()
+        self.reader.consumer.wake()
 
     def _is_behind(self) -> None:
         self.wake()
@@ -231,7 +247,7 @@ class Cursor:
 
     def report_gap(self, from_offset: int, to_offset: int, *, lost_nothing: bool = False) -> None:
         """Count, log and report the gaps in [from_offset, to_offset); see `cross`."""
-        log, served = self.feed.log, self.reader.served
+        log, core, name = self.feed.log, self.feed.core, self.reader.owner.name
         for gap in gaps_between(log, from_offset, to_offset):
             if gap.reason == SKIPPED or (lost_nothing and gap.reason == RETENTION):
                 continue
@@ -239,8 +255,8 @@ class Cursor:
             # allows.
             unused = gap.reason == UNCLEAN_STOP
             if not unused:
-                served.core.counters.gap_messages += gap.to_offset - gap.from_offset
-                served.core.last_missed = served.name, log.name
+                core.counters.gap_messages += gap.to_offset - gap.from_offset
+                core.last_missed = name, log.name
             logger.log(
                 logging.INFO if unused else logging.WARNING,
                 "log %s: offsets %d to %d %s",
@@ -248,7 +264,7 @@ class Cursor:
                 gap.from_offset,
                 gap.to_offset - 1,
                 "were never used (unclean stop)" if unused else f"are gone ({gap.reason})",
-                extra=about(client=served.name),
+                extra=about(client=name),
             )
             self.reader.note_gap(log.name, gap)
 

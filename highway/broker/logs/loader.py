@@ -19,10 +19,9 @@ READ_RETRY_S = 1.0
 
 
 class Consumer(Served, Protocol):
-    """A session or a group: it has positions in the logs, and takes turns with others to get messages."""
+    """A connection or a group: it takes turns with others to get messages."""
 
     core: Core
-    dirty: bool  # positions moved since they were stored
     loaded: "tuple[Loader, ...]"  # those that hold a read slot until the end of its next turn
 
     @property

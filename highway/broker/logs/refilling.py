@@ -60,7 +60,6 @@ class _Pass:
 
     def run(self) -> Steps[None]:
         """Refill the backlogs, as a lookup (see `scheduling.Lookups`). Raises StorageError if the log can't be read."""
-        yield from self._filters.complete()
         try:
             for subscribers in self._filters.in_log(self._feed):
                 yield None

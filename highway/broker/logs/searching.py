@@ -134,7 +134,7 @@ def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bo
     tails = tails_of(cursor.reader, cursor.feed, start, router)
     if tails is None:
         reader = cursor.reader
-        names = [*reader.filters, own_exception(reader.served.name)]
+        names = [*reader.filters, own_exception(reader.owner.name)]
         return reader.has_only_waited(cursor.feed, start) and router.lossless.covers(cursor.feed, names, start, end)
     waiting = {offset for offset, _, _ in merged(tails, end)}
     return not waiting or waiting.issubset(router.kept.offsets(cursor.feed, cursor.reader.filters, start))

@@ -1,9 +1,9 @@
 """The readers of each topic filter, online or not, and what their backlogs must keep for them."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import chain
 
+from highway.broker.empty import NO_ITEMS
 from highway.broker.topic_tables import TopicMap
 
 from . import backlog as limits
@@ -18,21 +18,26 @@ from .topic_logs import Logs
 FEW_READERS = 16
 
 
-@dataclass(slots=True, eq=False)
 class Subscribers:
     """The subscriptions to one topic filter."""
 
-    topic_filter: bytes
-    online: dict[Reader, Subscription] = field(default_factory=dict)
-    offline: dict[Reader, Subscription] = field(default_factory=dict)  # also paused ones
+    __slots__ = ("offline", "online", "topic_filter")
 
-    def replace(self, reader: Reader, other: Reader, subscription: Subscription) -> None:
-        """Put another reader in the place of one that is offline."""
-        del self.offline[reader]
-        for readers in (self.online, self.offline):
-            if not readers:
-                readers.clear()  # an emptied dict keeps its table, and a fleet has a filter for each sensor
-        self.offline[other] = subscription
+    def __init__(self, topic_filter: bytes) -> None:
+        self.topic_filter = topic_filter
+        self.online: dict[Reader, Subscription] = NO_ITEMS
+        self.offline: dict[Reader, Subscription] = NO_ITEMS  # also paused ones
+
+    def set(self, reader: Reader, subscription: Subscription, *, is_online: bool) -> None:
+        """Add the subscription of a reader, or replace it."""
+        if is_online:
+            self.offline.pop(reader, None)
+            self.online, self.offline = self.online or {}, self.offline or NO_ITEMS
+            self.online[reader] = subscription
+        else:
+            self.online.pop(reader, None)
+            self.online, self.offline = self.online or NO_ITEMS, self.offline or {}
+            self.offline[reader] = subscription
 
     def may_read(self, feed: Feed, logs: Logs) -> bool:
         """Return whether one of `Filters.in_log` has readers for which a log may have messages."""
@@ -66,17 +71,6 @@ class Filters(TopicMap[Subscribers]):
     def __init__(self) -> None:
         super().__init__()
         self.backlogs = Backlogs()
-        self.missing: Iterator[None] | None = None  # steps that add the remaining offline readers after a start
-
-    def complete(self) -> Iterator[None]:
-        """Add the missing readers, in steps. Whatever decides about the messages of offline readers does this first."""
-        for _ in self.missing or ():  # `yield from` would close the steps for all if one caller is cancelled
-            yield None
-
-    def complete_now(self) -> None:
-        """Do all steps of `complete` at once."""
-        for _ in self.complete():
-            pass
 
     def in_log(self, feed: Feed) -> list[Subscribers]:
         """Return the subscribers of all filters that may match messages in a log, and perhaps others."""

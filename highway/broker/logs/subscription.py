@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.plain_replays import plain_prefix
 from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
@@ -33,18 +34,29 @@ class Subscription:
     begun_ms: int = 0  # commit time; 0 if an earlier version stored the subscription without it
     # The offset at which the subscription begins, by log, if it differs from that of its reader: it was added while the
     # reader was behind, or it is paused.
-    since: dict[str, int] = field(default_factory=dict)
+    since: dict[str, int] = field(default_factory=lambda: NO_ITEMS)
     # Those of these offsets that the reader has passed. They stay stored, because a crash may move the reader back.
-    passed: dict[str, int] = field(default_factory=dict)
+    passed: dict[str, int] = field(default_factory=lambda: NO_ITEMS)
     is_paused: bool = False  # until the client has the right to it again
     # If it has replaced a replay: the commit time before which its messages still need the right to replay.
     history_ms: int = field(default=0, kw_only=True)
     plan: Plan = field(init=False)  # for topics that no other subscription of its reader matches
 
-    def __post_init__(self) -> None:
-        self.plan = make_plan([self])
-
     is_plain: bool = False  # a replay in the form of the first release: see `plain_replays`
+
+    def __post_init__(self) -> None:
+        is_usual = not (self.identifier or self.no_local or self.retain_as_published)
+        self.plan = _BY_QOS[self.qos] if is_usual else make_plan([self])
+
+    def begin_at(self, log: str, offset: int) -> None:
+        self.since = self.since or {}
+        self.since[log] = offset
+
+    def pass_start(self, log: str) -> None:
+        """Note that the reader has passed the offset at which the subscription begins in a log."""
+        self.passed = self.passed or {}
+        self.passed[log] = self.since.pop(log)
+        self.since = self.since or NO_ITEMS
 
     @property
     def topic_prefix(self) -> bytes:
@@ -93,6 +105,7 @@ def make_plan(subscriptions: Iterable[Subscription]) -> Plan:
     )
 
 
+_BY_QOS = Plan(0), Plan(1), Plan(2)  # shared by the subscriptions without options
 NOTHING = Plan(-1)
 # The decision about the reader's rights is pending: the messages wait in the log.
 UNDECIDED = Plan(-2)

@@ -21,8 +21,7 @@ from highway.broker.logs.searching import has_lost_nothing
 from highway.broker.logs.starting import find_starts
 from highway.broker.logs.subscription import Subscription
 from highway.broker.scheduling import Steps
-from highway.broker.sessions.reader import ORDINARY, SessionReader
-from highway.broker.sessions.resting import StandIn
+from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.errors import HighwayError
 from highway.log_lines import about, rfc3339
@@ -103,6 +102,11 @@ def session_of(broker: Broker, client_id: str) -> Session:
     return session
 
 
+def user_of(session: Session) -> str | None:
+    """Return the user name of the client or, if it is offline, the owner of the session."""
+    return session.owner if session.connection is None else session.user
+
+
 def lag_of(session: Session) -> int:
     """Return the consumer lag of a session: the stored messages that it will get, or an upper bound of them."""
     return session_lag(session).messages
@@ -110,34 +114,28 @@ def lag_of(session: Session) -> int:
 
 def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
     """Return the state of one session, without its subscriptions and positions; `lag` if that is known already."""
-    stand_in = session.stand_in
-    if isinstance(stand_in, StandIn):  # a list of all sessions must not load them
-        protocol, is_persistent, subscriptions = stand_in.last_version, True, len(stand_in.topic_filters)
-        inflight, oldest, full_since_ms = 0, None, None
-    else:
-        protocol, is_persistent, subscriptions = session.last_version, session.persistent, len(session.subscriptions)
-        inflight, oldest = len(session.inflight), next(iter(session.inflight), None)
-        full_since_ms = session.inflight.full_since_ms
-    catching_up = session.link is not None and any(not cursor.live for cursor in session.subscriptions.cursors())
+    inflight, oldest = session.inflight, next(iter(session.inflight), None)
+    full_since_ms = inflight.full_since_ms
+    catching_up = session.connection is not None and any(not cursor.live for cursor in session.subscriptions.cursors())
     lag = lag or session_lag(session)
     since_ms = session.core.storage.time.wall_ms(session.since_ms)
     return {
         "client": session.client_id,
-        "online": session.link is not None,
-        "peer": None if session.link is None else session.link.peer,
-        "user": session.user,
-        "protocol": protocol or None,
-        "persistent": is_persistent,
-        "state": "OFFLINE" if session.link is None else "CATCHUP" if catching_up else "LIVE",
+        "online": session.connection is not None,
+        "peer": None if session.connection is None else session.connection.link.peer,
+        "user": user_of(session),
+        "protocol": session.version or None,
+        "persistent": session.persistent,
+        "state": "OFFLINE" if session.connection is None else "CATCHUP" if catching_up else "LIVE",
         "since_ms": since_ms,  # of the last connect or disconnect
-        "subscriptions": subscriptions,
+        "subscriptions": len(session.subscriptions),
         "lag": lag.messages,
         "lag_is_upper_bound": lag.is_upper_bound,
-        "inflight": inflight,
+        "inflight": len(inflight),
         "window_full_since_ms": None if full_since_ms is None else session.core.storage.time.wall_ms(full_since_ms),
         "oldest_unacked": None if oldest is None else _where(*oldest),
         "expires_at_ms": None
-        if session.link is not None or session.expiry_ms is None
+        if session.connection is not None or session.expiry_ms is None
         else since_ms + session.expiry_ms,
     }
 
@@ -171,7 +169,7 @@ def positions(broker: Broker, limit: int) -> list[dict[str, Any]]:
 
 def _position(cursor: Cursor) -> dict[str, Any]:
     return {
-        "reader": cursor.reader.served.name,
+        "reader": cursor.reader.owner.name,
         "replays": isinstance(cursor.reader, SessionReader) and bool(cursor.reader.source),
         "state": _state(cursor),
         "log_start_offset": cursor.feed.log.log_start_offset,
@@ -202,14 +200,14 @@ def session_detail(session: Session) -> dict[str, Any]:
     wall_ms = session.core.storage.time.wall_ms
     detail["history"] = [
         {"when_ms": wall_ms(when_ms), "event": event, "count": count}
-        for event, (when_ms, count) in session.history.items()
+        for event, (when_ms, count) in session.history.events.items()
     ]
     detail["skipped"] = [
         {"reason": reason, "messages": count, "log": log, "offset": offset}
-        for reason, (count, log, offset) in session.skipped.items()
+        for reason, (count, log, offset) in session.history.skipped.items()
     ]
-    detail["max_inflight"] = session.inflight.limit
-    detail["passed_over"] = session.skipped.get("denied", (0,))[0]
+    detail["max_inflight"] = session.inflight.limit or session.core.settings.max_inflight
+    detail["passed_over"] = session.history.skipped.get("denied", (0,))[0]
     detail["positions"] = [
         {"source": cursor.reader.source.decode() or None, "state": _state(cursor), **_progress(cursor)}
         for cursor in session.subscriptions.cursors()
@@ -221,14 +219,15 @@ def session_detail(session: Session) -> dict[str, Any]:
         for row in _group_rows(name, member.group)
     ]
     # Gaps that were reported to the client, and those that it is going to reach.
-    missed = list(session.missed)
+    missed = list(session.history.missed)
     for cursor in session.subscriptions.cursors():
         log = cursor.feed.log
         gaps = gaps_between(log, cursor.next_offset, cursor.feed.visible)
         missed += [
             (log.name, gap)
             for gap in gaps
-            if gap.reason != RETENTION or not has_lost_nothing(cursor, session.router, gap.from_offset, gap.to_offset)
+            if gap.reason != RETENTION
+            or not has_lost_nothing(cursor, cursor.reader.router, gap.from_offset, gap.to_offset)
         ]
     detail["missed"] = [
         {"log": log, "from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason}
@@ -294,7 +293,7 @@ def reset_session(
     """Move the ordinary subscriptions of a session to `<from>`; `done` gets the new offset by log, or an error."""
     session = session_of(broker, client_id)
     session.subscriptions.place_missing()
-    reader = session.subscriptions.readers[ORDINARY]
+    reader = session.subscriptions.ordinary
     filters, feeds = reader.topic_filters, list(reader.cursors)
 
     def move() -> Steps[dict[str, int]]:
@@ -304,14 +303,13 @@ def reset_session(
         starts = yield from find_starts(start, filters, feeds, taking=broker.logs.feeds_of(filters))
         if broker.sessions.get(client_id) is not session:
             raise HighwayError(f"the session of client {client_id!r} has ended in the meantime")
-        reader = session.reader(ORDINARY)  # another one if the session has rested
         for feed, offset in starts.items():
             if feed in reader.cursors:  # a subscription may have ended in the meantime
-                kept = _first_kept(session.router.kept, feed, filters, start)
+                kept = _first_kept(broker.router.kept, feed, filters, start)
                 starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
                 reader.place(feed, starts[feed])
                 if starts[feed] < feed.visible:  # nothing was kept for it there
-                    broker.core.store(session.router.lossless.exclude(feed, [own_exception(client_id)], feed.visible))
+                    broker.core.store(broker.router.lossless.exclude(feed, [own_exception(client_id)], feed.visible))
         reader.start_over()
         session.note(logging.INFO, "session moved to %r by an operator", text)
         if session.persistent:

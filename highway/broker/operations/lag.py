@@ -12,8 +12,8 @@ from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.routing import Router
 from highway.broker.logs.searching import merged, tails_of
 from highway.broker.message import FLAG_PUBLISHER, expires
+from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.reader import SessionReader
-from highway.broker.sessions.resting import StandIn
 from highway.broker.sessions.session import Session
 from highway.storage import Record
 
@@ -30,12 +30,9 @@ class Lag(NamedTuple):
 
 def session_lag(session: Session) -> Lag:
     """Return the lag of a session in all logs, also those that were created while it was offline."""
-    router, stand_in = session.router, session.stand_in
-    if isinstance(stand_in, StandIn):
-        return _total([lag_in(stand_in, feed) for feed in router.logs.holding(stand_in.filters).union(stand_in.feeds)])
     lags = [
         lag_in(reader, feed)
-        for reader in session.subscriptions.readers.values()
+        for reader in session.subscriptions.readers
         for feed in [*reader.cursors, *session.subscriptions.missing_logs(reader)]
     ]
     for group in groups_of(session):
@@ -59,20 +56,17 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
     """Return the lag of a reader in one log."""
     position = reader.position_in(feed)
     offset, end = max(position, feed.log.log_start_offset), feed.visible
+    assert isinstance(reader, SessionReader | Group)
+    router = reader.router
     if isinstance(reader, SessionReader):
-        router, end = reader.session.router, min(end, reader.end_in(feed))
-    elif isinstance(reader, StandIn):
-        router = reader.session.router
-    else:
-        assert isinstance(reader, Group)
-        router = reader.router
+        end = min(end, reader.end_in(feed))
     lag = _in_log(reader, feed, offset, end, router)
     if position == offset and not isinstance(reader, Group):
         return lag  # kept messages count only below the start of the log
     kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
-    is_certain = all(_is_certain(reader, router.kept.record(feed, one)) for one in kept)
+    is_certain = all(_is_certain(reader, feed, router.kept.record(feed, one)) for one in kept)
     return Lag(lag.messages + len(kept), lag.is_upper_bound or not is_certain, min([lag.first_offset, *kept]))
 
 
@@ -81,8 +75,7 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     if not stored:
         return Lag(0, is_upper_bound=False, first_offset=offset)
     is_paused = isinstance(reader, SessionReader) and bool(reader.paused)
-    may_lack_backlogs = is_paused or (router.filters.missing is not None and isinstance(reader, StandIn))
-    tails = None if may_lack_backlogs else tails_of(reader, feed, offset, router)
+    tails = None if is_paused else tails_of(reader, feed, offset, router)
     if tails is None:
         return Lag(stored, is_upper_bound=True, first_offset=offset)
     if not tails:
@@ -92,16 +85,20 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     if count > MAX_EXAMINED:
         return Lag(min(count, stored), is_upper_bound=True, first_offset=first_offset)
     entries = merged(tails, end)
-    return Lag(len(entries), not all(_is_certain(reader, record) for _, _, record in entries), first_offset)
+    return Lag(len(entries), not all(_is_certain(reader, feed, record) for _, _, record in entries), first_offset)
 
 
-def _is_certain(reader: Reader, record: Record | None) -> bool:
+def _is_certain(reader: Reader, feed: Feed, record: Record | None) -> bool:
     """Return whether a reader is going to get a message that matches its filters, under today's rules."""
     if record is None:
         return False
     _, flags, _, topic_name, properties, _ = record
     if flags & FLAG_PUBLISHER or expires(properties):
         return False
-    if not isinstance(reader, SessionReader):
-        return reader.served.core.settings.acl is None
-    return not reader.until_ms and reader.session.is_known_to_get(reader.right, topic_name)
+    if isinstance(reader, SessionReader) and reader.until_ms:
+        return False
+    online = reader.online
+    if not isinstance(online, OnlineReader):
+        return feed.core.settings.acl is None  # an offline client may return with other rights
+    rights = online.recipient.rights
+    return rights is None or bool(rights.verdict(online.reader.right, topic_name))  # plugins aren't asked for this

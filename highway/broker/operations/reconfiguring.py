@@ -23,7 +23,6 @@ from highway.broker.logs.cursor import Cursor, cursors_among
 from highway.broker.logs.feed import Feed, is_unused
 from highway.broker.logs.routing import Router
 from highway.broker.sessions.reader import SessionReader
-from highway.broker.sessions.resting import StandIn
 
 # Limits for one turn of the event loop: logs that are removed, and readers that are examined.
 MAX_LOGS, MAX_READERS = 50, 1000
@@ -33,13 +32,11 @@ PAUSE_S = 0.5  # because each removal clears the table of routes
 def change_entries(sessions: Registry) -> None:
     """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
     core, router, logs = sessions.core, sessions.router, sessions.router.logs
-    readers: list[SessionReader | Group | StandIn] = []
+    readers: list[SessionReader | Group] = []
     if logs.would_move(core.settings.entries):
-        router.filters.complete_now()
         readers += sessions.groups.values()
         for session in sessions.values():
-            stand_in = session.stand_in
-            readers += [stand_in] if isinstance(stand_in, StandIn) else session.subscriptions.readers.values()
+            readers += session.subscriptions.readers
     topic_filters = {name for reader in readers for name in reader.topic_filters}
     before = {name: logs.shared_holding(name) for name in topic_filters}
     logs.change(core.settings.entries)
@@ -55,17 +52,15 @@ def change_entries(sessions: Registry) -> None:
         for name in reader.topic_filters:
             earlier |= before[name]
             new |= after[name]
-        # A resting session needs no position in an unused log.
-        settled = unused.union(reader.feeds) if isinstance(reader, StandIn) else set(reader.cursors)
-        new -= settled
+        new.difference_update(reader.cursors)
         if not reader.is_online:
             new -= earlier  # it will read them from their start
-            for feed in earlier - settled - unused:
+            for feed in earlier.difference(reader.cursors, unused):
                 if reader.reaches(feed):
                     puts += reader.place_at_origin(feed)
         for feed in new:
             end = min(feed.accepted, core.peers.end_before_change(feed.log))
-            if isinstance(reader, Group | StandIn):
+            if isinstance(reader, Group):
                 puts += reader.place_at_end(feed, end)
             elif reader.reaches(feed):
                 puts += sessions[reader.session.client_id].place_at_end(reader, feed, end)
@@ -86,7 +81,6 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
     core, router = sessions.core, sessions.router
     if not empty or core.storage.fault is not None:
         return
-    router.filters.complete_now()
     sessions.dispatcher.buffer.flush()  # the current batch may have a message for one of these logs
     removed: set[Feed] = set()
     puts: Puts = []

@@ -15,7 +15,7 @@ from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
 from highway.broker.message import Message, without_publisher
 from highway.broker.scheduling import Steps
-from highway.broker.sessions.session import Session
+from highway.broker.sessions.recipient import Recipient
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError
 from highway.mqtt import PacketType, Properties, PublishPacket, encode_properties, publish_properties
 from highway.storage import Record
@@ -82,7 +82,7 @@ class Fetcher:
         # The client causes the reply, so it needs the right to publish on the Response Topic.
         return rights.may(Right.FETCH, request[0].topic_filter) and rights.may(Right.PUBLISH, request[2])
 
-    def answer(self, packet: PublishPacket, publisher: Session) -> bool:
+    def answer(self, packet: PublishPacket, publisher: Recipient) -> bool:
         """Answer a request, which `may_fetch` has allowed; return False if the PUBLISH is no valid request."""
         request = self._request_of(packet)
         if request is None:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import logging
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from highway.broker.core import Core
-from highway.log_lines import about
 from highway.storage import Gap
-
-logger = logging.getLogger("highway.broker")
 
 # What happened to the sessions of a client, the oldest event first: (commit time of the last repetition, count) by
 # sentence.
-History: TypeAlias = "dict[str, tuple[int, int]]"
+Events: TypeAlias = "dict[str, tuple[int, int]]"
 
 # Recent gaps and other events that a session keeps for operators. All of them are also logged.
 MAX_MISSED = 20
@@ -27,45 +23,45 @@ SKIPPED_BECAUSE = {
 }
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Observed:
-    """The part of a session that operators look at. `history`, `missed` and `skipped` are stored with the session."""
+@dataclass(slots=True, eq=False)
+class History:
+    """The history of one session. It is stored with the session."""
 
-    core: Core
-    client_id: str
-    dirty: bool = False  # positions or events changed since they were stored: the next `checkpoint` stores them
-    history: History = field(default_factory=dict)
-    missed: list[tuple[str, Gap]] = field(default_factory=list)  # the last gaps
+    events: Events
+    missed: list[tuple[str, Gap]] = field(default_factory=list)  # the last gaps, each with its log
     # By reason: the number of messages that were skipped for good, and the log and offset of the last one.
     skipped: dict[str, tuple[int, str, int]] = field(default_factory=dict)
-    _has_new_events: bool = False  # these three changed since they were stored
-    _skips_logged: frozenset[str] = frozenset()  # reasons that were logged for this connection
+    has_changed: bool = False  # since it was stored
 
-    def note(self, level: int, what: str, *args: object, **fields: str) -> None:
-        """Log an event of the session, and remember it for operators; `fields` are those of `about`."""
-        logger.log(level, what, *args, extra=about(client=self.client_id, **fields))
-        event = (what % args)[:MAX_EVENT_CHARS]
-        _, count = self.history.pop(event, (0, 0))
-        self.history[event] = self.core.storage.time.now_ms(), count + 1
-        if len(self.history) > MAX_EVENTS:
-            del self.history[next(event for event in self.history if event != BEGUN)]
-        self._has_new_events = self.dirty = True
+    def add_event(self, sentence: str, now_ms: int) -> None:
+        event = sentence[:MAX_EVENT_CHARS]
+        _, count = self.events.pop(event, (0, 0))
+        self.events[event] = now_ms, count + 1
+        if len(self.events) > MAX_EVENTS:
+            del self.events[next(event for event in self.events if event != BEGUN)]
+        self.has_changed = True
 
-    def note_missed(self, log: str, gap: Gap) -> None:
+    def add_gap(self, log: str, gap: Gap) -> None:
         if (log, gap) not in self.missed:  # after a crash, the session may read the messages around a gap again
             self.missed.append((log, gap))
             del self.missed[:-MAX_MISSED]
-            self._has_new_events = self.dirty = True
+            self.has_changed = True
 
-    def skip(self, reason: str, topic_name: bytes, log: str, offset: int, count: int = 1) -> None:
-        """Count messages that the client will never get; the topic, log and offset are those of the last one.
-
-        `reason` is a key of `SKIPPED_BECAUSE`. Each reason is logged once for each connection.
-        """
+    def add_skipped(self, reason: str, log: str, offset: int, count: int) -> None:
+        """Count skipped messages; the log and the offset are those of the last one."""
         self.skipped[reason] = self.skipped.get(reason, (0,))[0] + count, log, offset
-        self._has_new_events = self.dirty = True
-        self.core.counters.skipped[reason] += count
-        if reason not in self._skips_logged:
-            self._skips_logged |= {reason}
-            subject = about(client=self.client_id, topic=topic_name, log=log or None)
-            logger.info("messages skipped: %s", SKIPPED_BECAUSE[reason], extra=subject)
+        self.has_changed = True
+
+    # The stored state.
+
+    def to_store(self) -> dict[str, Any]:
+        """Return the fields that are stored with the session."""
+        self.has_changed = False
+        if self.missed or self.skipped:
+            return {"history": self.events, "missed": self.missed, "skipped": self.skipped}
+        return {"history": self.events}
+
+    @classmethod
+    def load(cls, stored: Mapping[str, Any]) -> History:
+        missed = [(log, Gap(*gap)) for log, gap in stored.get("missed", ())]
+        return cls(stored.get("history", {}), missed, stored.get("skipped", {}))

@@ -15,9 +15,10 @@ would take four times the memory, and each garbage collection would block the ev
 import struct
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from typing import cast
 
 from highway.broker.core import Core, Puts
+from highway.broker.empty import NO_ITEMS
 from highway.broker.logs.cursor import Cursor
 from highway.broker.message import Message
 from highway.storage import Durability
@@ -43,29 +44,43 @@ NO_CONTENT = Message(b"", b"", 0, False, b"")  # of a released message that no l
 Entry = tuple["Cursor | None", "int | Message", int]
 
 
-@dataclass(slots=True, eq=False, repr=False)
 class Inflight:
     """The packet ids in use, with their messages."""
 
-    core: Core
-    client_id: str
-    next_id: int = 1  # `free_ids` tries it first. It is stored, so that ids continue after a restart
-    stored: set[int] = field(default_factory=set)  # packet ids of the messages that are stored
-    # Packet ids of an earlier connection, in the order sent. The messages in `resend` will be sent again; the client has
-    # no right to the ones in `withheld` any more, or their log is stopped.
-    resend: OrderedDict[int, None] = field(default_factory=OrderedDict)
-    withheld: OrderedDict[int, None] = field(default_factory=OrderedDict)
-    full_since_ms: int | None = None  # commit time; None while the window has room
-    limit: int = 0  # the lower one of the client's Receive Maximum and `limits.max_inflight`
-    _entries: dict[int, int] = field(default_factory=dict)
-    _messages: dict[int, Message] = field(default_factory=dict)  # that no log holds
-    _held_bytes: int = 0  # total size of these messages
-    _cursors: list[Cursor | None] = field(default_factory=lambda: [None])  # by slot
-    _slots: dict[Cursor, int] = field(default_factory=dict)
+    __slots__ = (
+        "_client_id",
+        "_core",
+        "_cursors",
+        "_entries",
+        "_held_bytes",
+        "_messages",
+        "_slots",
+        "full_since_ms",
+        "limit",
+        "next_id",
+        "resend",
+        "stored",
+        "unsynced_writes",
+        "withheld",
+    )
 
-    def set_limit(self, receive_maximum: int | None) -> None:
-        """Set the Receive Maximum of the connection, within `limits.max_inflight`."""
-        self.limit = min(receive_maximum or MAX_PACKET_ID, self.core.settings.max_inflight)
+    def __init__(self, core: Core, client_id: str, next_id: int = 1) -> None:
+        self._core = core
+        self._client_id = client_id
+        self.next_id = next_id  # `free_ids` tries it first. It is stored, so that ids continue after a restart
+        self.stored: dict[int, None] = NO_ITEMS  # packet ids of the messages that are stored
+        self.unsynced_writes = 0  # of packet ids and their states; nothing is resent before these are durable
+        # Packet ids of an earlier connection, in the order sent. The messages in `resend` will be sent again; the client
+        # has no right to the ones in `withheld` any more, or their log is stopped.
+        self.resend: dict[int, None] = NO_ITEMS
+        self.withheld: dict[int, None] = NO_ITEMS
+        self.full_since_ms: int | None = None  # commit time; None while the window has room
+        self.limit = 0  # the lower one of the client's Receive Maximum and `limits.max_inflight`
+        self._entries: dict[int, int] = {}
+        self._messages: dict[int, Message] = NO_ITEMS  # that no log holds
+        self._held_bytes = 0  # total size of these messages
+        self._cursors: list[Cursor | None] = [None]  # by slot
+        self._slots: dict[Cursor, int] = {}
 
     @property
     def quota(self) -> int:
@@ -82,13 +97,13 @@ class Inflight:
 
         A copy of it is kept in memory and in storage until it is acknowledged, so their total size is limited too.
         """
-        return self.quota > 0 and self._held_bytes < self.core.settings.write_buffer_bytes
+        return self.quota > 0 and self._held_bytes < self._core.settings.write_buffer_bytes
 
     def note_full(self) -> None:
         """Record that the receive window is full, so that the next messages wait in the log."""
         if self.full_since_ms is None:
-            self.full_since_ms = self.core.storage.time.now_ms()
-            self.core.counters.limited["max_inflight"] += self.limit == self.core.settings.max_inflight
+            self.full_since_ms = self._core.storage.time.now_ms()
+            self._core.counters.limited["max_inflight"] += self.limit == self._core.settings.max_inflight
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -129,6 +144,7 @@ class Inflight:
         else:
             self._entries[packet_id] = state
             self._forget_message(packet_id)
+            self._messages = self._messages or {}
             self._messages[packet_id] = where
             self._held_bytes += _size(where)
 
@@ -222,7 +238,7 @@ class Inflight:
                 self.withheld.pop(packet_id, None)
         self.full_since_ms = None
         if self.stored:
-            self.core.store(self.acknowledged_puts(packet_ids), Durability.FAST)
+            self._core.store(self.acknowledged_puts(packet_ids), Durability.FAST)
 
     def mark_released(self, packet_id: int) -> bool:
         """Change the state of a QoS 2 message to RELEASED, and drop its content.
@@ -268,18 +284,23 @@ class Inflight:
 
     # Messages of earlier connections.
 
-    def disconnected(self) -> None:
-        """Resend all unacknowledged messages on the next connection, in the order in which they were sent."""
-        if self._entries:
-            self.resend = OrderedDict.fromkeys(self._entries)
-            self.withheld.clear()
+    def disconnected(self) -> bool:
+        """Resend all unacknowledged messages on the next connection, in their order; return False if nothing is left."""
+        if not self._entries and not self.stored and not self.unsynced_writes:
+            return False
+        self.resend, self.withheld = OrderedDict.fromkeys(self._entries), NO_ITEMS
         self.full_since_ms = None
-        if self._slots:
-            self._forget_cursors()
+        self._forget_cursors()
+        return True
+
+    def withhold(self, packet_id: int) -> None:
+        """Resend a message only after `resend_withheld`."""
+        self.withheld = self.withheld or {}
+        self.withheld[packet_id] = self.resend.pop(packet_id)
 
     def resend_withheld(self) -> None:
         """Resend the messages that were withheld, before any newer one."""
-        self.resend, self.withheld = self.withheld | self.resend, OrderedDict()
+        self.resend, self.withheld = OrderedDict.fromkeys([*self.withheld, *self.resend]), NO_ITEMS
 
     def first_to_resend(self) -> tuple[int, Entry]:
         packet_id = next(iter(self.resend))
@@ -291,7 +312,7 @@ class Inflight:
         """Resend stored messages, which are given in the order in which they were sent."""
         for packet_id, entry in entries:
             self._put(packet_id, entry)
-            self.stored.add(packet_id)
+        self.stored = dict.fromkeys(self._entries)
         self.resend = OrderedDict.fromkeys(self._entries)
         # After a crash, the stored `next_id` may be older than these messages. The next start finds the order of
         # sending in the packet ids, so new ones must not come before theirs.
@@ -305,14 +326,20 @@ class Inflight:
         return [self.put(packet_id) for packet_id in packet_ids if packet_id not in self.stored]
 
     def put(self, packet_id: int) -> tuple[bytes, bytes]:
-        self.stored.add(packet_id)
-        return packet_key(b"o", self.client_id, packet_id), encode_entry(self._unpack(packet_id))
+        self.stored = self.stored or {}
+        self.stored[packet_id] = None
+        return packet_key(b"o", self._client_id, packet_id), encode_entry(self._unpack(packet_id))
 
     def acknowledged_puts(self, packet_ids: Iterable[int]) -> Puts:
         """Return the changes that delete the stored messages that are acknowledged now."""
-        done = self.stored.intersection(packet_ids)
-        self.stored -= done
-        return [(packet_key(b"o", self.client_id, packet_id), None) for packet_id in done]
+        done = self.stored.keys() & packet_ids
+        for packet_id in done:
+            del self.stored[packet_id]
+        return [(packet_key(b"o", self._client_id, packet_id), None) for packet_id in done]
+
+
+# Shared by the offline sessions without a message in flight; nothing may be added. It has no next packet id.
+NOTHING_IN_FLIGHT = Inflight(cast("Core", None), "", next_id=0)
 
 
 def _size(message: Message) -> int:

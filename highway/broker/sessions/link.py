@@ -11,10 +11,10 @@ MAX_TOPIC_ALIASES = 256
 
 
 class Link(Protocol):
-    """The sending side of one network connection, which the server implements. Owner: the event loop."""
+    """The sending side of one network connection, which the server implements. Owner: the event loop.
 
-    congested: bool
-    """Whether the write buffer is above its high water mark. Messages stay in the log until it is below the low one."""
+    It tells its `Client` when the write buffer has filled, and when it has drained.
+    """
 
     peer: str
     """Address and port of the client, for log lines."""

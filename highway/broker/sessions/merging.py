@@ -12,48 +12,40 @@ INTERRUPTED = -1  # of the cursor that continues first, because a batch from dis
 _numbers = count()
 
 
-class Merge:
-    """The cursors of one reader that are in CATCHUP.
+class Merge(dict[Cursor, int]):
+    """The cursors of one reader that are in CATCHUP, each with the number of its valid item in the heap.
 
     Each is either queued with a lower bound of the order of its next message, or set aside because it waits for something
     that must not hold up the other logs.
     """
 
-    __slots__ = ("_aside", "_heap", "_queued", "has_moved")
+    __slots__ = ("_aside", "_heap", "has_moved")
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, Cursor]] = []  # (order, number, cursor)
-        self._queued: dict[Cursor, int] = {}  # the number of each one's valid item in the heap
         self._aside: dict[Cursor, None] = {}
         self.has_moved = False  # whether any cursor has moved since the last `retry`
-
-    def __len__(self) -> int:
-        return len(self._queued) + len(self._aside)
 
     @property
     def is_queued(self) -> bool:
         """Return whether any cursor is queued."""
-        return bool(self._queued)
+        return len(self) > len(self._aside)
 
     def add(self, cursor: Cursor, order: int = UNKNOWN) -> None:
         self._aside.pop(cursor, None)
-        number = self._queued[cursor] = next(_numbers)
+        number = self[cursor] = next(_numbers)
         heappush(self._heap, (order, number, cursor))
-        if len(self._heap) > 2 * len(self._queued):
-            self._heap = [item for item in self._heap if self._queued.get(item[2]) == item[1]]
+        if len(self._heap) > 2 * len(self):
+            self._heap = [item for item in self._heap if self.get(item[2]) == item[1]]
             heapify(self._heap)
 
     def discard(self, cursor: Cursor) -> None:
-        self._queued.pop(cursor, None)
+        self.pop(cursor, None)
         self._aside.pop(cursor, None)
-
-    def clear(self) -> None:
-        for held in (self._heap, self._queued, self._aside):
-            held.clear()
 
     def retry(self) -> None:
         """Queue the cursors that were set aside, unless the others have not had their turn since the last time."""
-        if self.has_moved or not self._queued:
+        if self.has_moved or not self.is_queued:
             self.has_moved = False
             for cursor in list(self._aside):
                 self.add(cursor)
@@ -67,7 +59,7 @@ class Merge:
         """Return the order of the first queued cursor; LAST if there is none."""
         while self._heap:
             order, number, cursor = self._heap[0]
-            if self._queued.get(cursor) == number:
+            if self.get(cursor) == number:
                 return order
             heappop(self._heap)
         return LAST
@@ -77,6 +69,8 @@ class Merge:
         if self.first_order() >= before:
             return None
         _, _, cursor = heappop(self._heap)
-        del self._queued[cursor]
         self._aside[cursor] = None
         return cursor
+
+
+NOT_BEHIND = Merge()  # shared by the readers that have never been behind; nothing may be added

@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from highway.broker.core import Core
 from highway.broker.extensions.replay_requests import user_property
+from highway.broker.sys_topics import Counters
 from highway.log_lines import about
 from highway.storage import UNCLEAN_STOP, Gap
 
@@ -53,7 +53,7 @@ class GapNotice:
 class Notices:
     """The notices of one session."""
 
-    core: Core
+    counters: Counters
     client_id: str
     messages: list[tuple[str, str, bool]] = field(default_factory=list)  # (topic name, payload, needs no subscription)
     gaps: list[GapNotice] = field(default_factory=list)
@@ -68,7 +68,7 @@ class Notices:
         self.has_changed = True
         if len(self.messages) > MAX_NOTICES:
             del self.messages[0]
-            self.core.counters.gap_notices_dropped += 1
+            self.counters.gap_notices_dropped += 1
 
     def message_sent(self, confirmed_after: int = 0) -> None:
         """Remove the first message that waits, and keep it until so many acknowledgements have come."""
@@ -91,7 +91,7 @@ class Notices:
         if len(self.gaps) > MAX_NOTICES:
             # An unclean stop leaves a gap in each log, mostly without a lost message.
             self.gaps.remove(next((one for one in self.gaps if one.gap.reason == UNCLEAN_STOP), self.gaps[0]))
-            self.core.counters.gap_notices_dropped += 1
+            self.counters.gap_notices_dropped += 1
 
     def wait_for(self, source: bytes) -> bool:
         """Return whether a notice must be sent before or with the next message of a reader."""
@@ -123,7 +123,7 @@ class Notices:
         """Drop, count and log the notices of a reader after MAX_DELIVERIES messages without any room."""
         if self._without_room < MAX_DELIVERIES or not (dropped := self._unsent(source)):
             return
-        self.core.counters.gap_notices_dropped += len(dropped)
+        self.counters.gap_notices_dropped += len(dropped)
         logger.warning(
             "gap notices dropped, too large for the client: gaps=%d first_offset=%d log=%s maximum_packet_size=%d",
             len(dropped),
@@ -180,3 +180,6 @@ class Notices:
         for source, log, gap, packet_id in stored.get("gap_notices", ()):
             carrier = packet_id if packet_id in inflight.stored else 0
             self.gaps.append(GapNotice(source.encode(), log, Gap(*gap), carrier))
+
+
+NO_NOTICES = Notices(Counters(), "")  # shared by the sessions that have had none; nothing may be added

@@ -2,13 +2,12 @@
 
 A persistent session gets a QoS 2 message only when its packet id is stored. After a crash the same message must have the
 same id. Otherwise the receiver takes a repetition for a new message.
+
+A message that no log holds can't wait in the log for a CONNACK or SUBACK, so it waits here.
 """
 
+from collections import deque
 from dataclasses import dataclass
-
-from highway.broker.sys_topics import Counters
-
-from .link import Link
 
 
 @dataclass(slots=True)
@@ -22,39 +21,40 @@ class Held:
 
 
 class Outbox:
-    """Writes the PUBLISH packets of one connection in their order, and counts them."""
+    """The held packets of one connection, in their order."""
 
-    __slots__ = ("_counters", "_held", "_link", "held_bytes")
+    __slots__ = ("_answer", "_held", "held_bytes")
 
-    def __init__(self, link: Link, counters: Counters) -> None:
-        self._link = link
-        self._counters = counters
-        self._held: list[Held] = []
+    def __init__(self) -> None:
+        self._held: deque[Held] = deque()
+        self._answer: Held | None = None  # stands for the CONNACK and SUBACKs that are due
         self.held_bytes = 0
 
-    def send(self, data: bytes, count: int, payload_bytes: int) -> None:
-        """Write `count` packets with `payload_bytes` bytes of payload, after those that are held."""
-        if self._held:
-            self.hold(data, count, payload_bytes).is_ready = True
-        else:
-            self._write(data, count, payload_bytes)
+    @property
+    def is_empty(self) -> bool:
+        return not self._held
 
-    def hold(self, data: bytes, count: int, payload_bytes: int) -> Held:
-        """Keep packets until `release` is called with the result."""
-        held = Held(data, count, payload_bytes, is_ready=False)
+    def add(self, held: Held) -> None:
         self._held.append(held)
-        self.held_bytes += len(data)
-        return held
+        self.held_bytes += len(held.data)
 
-    def release(self, held: Held) -> None:
-        held.is_ready = True
+    def wait_for_answers(self) -> None:
+        """Hold back the next packets until `answered` is called."""
+        if self._answer is None:
+            self._answer = Held(b"", 0, 0, is_ready=False)
+            self.add(self._answer)
+
+    def answered(self) -> None:
+        if self._answer is not None:
+            self._answer.is_ready = True
+            self._answer = None
+
+    def take_ready(self) -> list[Held]:
+        """Remove and return the packets that may be written now."""
+        ready = []
         while self._held and self._held[0].is_ready:
-            first = self._held.pop(0)
+            first = self._held.popleft()
             self.held_bytes -= len(first.data)
-            if first.data:  # otherwise it has only held back the later ones
-                self._write(first.data, first.count, first.payload_bytes)
-
-    def _write(self, data: bytes, count: int, payload_bytes: int) -> None:
-        self._link.write(data)
-        self._counters.publish_sent += count
-        self._counters.publish_bytes_sent += payload_bytes
+            if first.data:
+                ready.append(first)
+        return ready

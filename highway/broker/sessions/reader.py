@@ -1,54 +1,77 @@
-"""The readers of a session: subscriptions that share their positions, and how they get each topic."""
+"""The readers of a session: subscriptions that share their positions. `online_reader` has what a connection adds."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Protocol
 
-from highway.broker.access.authorisation import Right, Rights
-from highway.broker.access.token_bucket import Rate, TokenBucket
+from highway.broker.access.authorisation import Right
 from highway.broker.core import Puts
+from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
-from highway.broker.logs.cursor import Cursor, Reader
+from highway.broker.logs.cursor import Cursor, Reader, Tracked
 from highway.broker.logs.feed import NO_LIMIT, Feed
-from highway.broker.logs.searching import go_live_if_nothing_waits
-from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription, make_plan
-from highway.broker.topic_tables import Remembered
-from highway.log_lines import about
-from highway.mqtt import V5
+from highway.broker.logs.loader import Consumer
+from highway.broker.logs.routing import Router
+from highway.broker.logs.subscription import Subscription
 from highway.mqtt.topics import matches
-from highway.storage import Gap, Record
+from highway.storage import Gap
 
+from .inflight import Inflight
 from .merging import Merge
-from .notices import ANY_READER
-from .recipient import Recipient
+from .notices import ANY_READER, Notices
 from .stored import encode_offsets, position_key
-
-logger = logging.getLogger("highway.broker")
 
 ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
-# Topics for which a reader caches the delivery plan. For a reader of 100,000 topics, it is cheaper to compute plans
-# again (2 us each) than to keep 40 MB of them.
-MAX_PLANS = 4096
 # Subscriptions of one reader that are compared one by one with each new topic (half a microsecond each).
 MANY_SUBSCRIPTIONS = 16
-# Messages that a replay with a limited rate may send at once after a pause: a number of seconds of the rate, and a
-# minimum number. Without this, delayed timers would lower the rate.
-BURST_S = 0.25
-MIN_BURST = 2
+
+_SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are slow
 
 
-class EncodingKey(NamedTuple):
-    """All that the packets of a reader depend on, apart from packet ids."""
+class Owner(Tracked, Protocol):
+    """What a reader knows of its `Session`."""
 
-    is_mqtt_5: bool
-    plans: frozenset[tuple[bytes, Plan]]  # of each subscription, with its filter as the client wrote it
-    rights: Rights | None
-    right: Right
-    is_plain: bool
+    client_id: str
+    persistent: bool
+    uses_no_local: bool
+    inflight: Inflight
+    notices: Notices
+
+    def wake(self) -> None: ...
+
+    def note(self, level: int, what: str, *args: object) -> None: ...
+
+    def note_gap(self, source: bytes, log: str, gap: Gap, *, is_plain: bool = False) -> None: ...
+
+    def put(self) -> tuple[bytes, bytes]: ...
+
+    def progress_puts(self) -> Puts: ...
+
+    def subscription_puts(self, names: Iterable[bytes]) -> Puts: ...
+
+
+class Online(Protocol):
+    """What a reader knows of its `OnlineReader`."""
+
+    behind: Merge
+    filters: frozenset[bytes] | None
+    is_resuming: bool
+
+    @property
+    def recipient(self) -> Consumer: ...
+
+    def changed(self) -> None: ...
+
+    def fell_behind(self, cursor: Cursor) -> None: ...
+
+    def wake(self, cursor: Cursor) -> None: ...
+
+    def caught_up(self, cursor: Cursor) -> None: ...
+
+    def end_turns(self) -> None: ...
 
 
 class SessionCursor(Cursor):
@@ -67,60 +90,78 @@ class SessionCursor(Cursor):
         self.stored = -1
 
     def _is_behind(self) -> None:
-        self.reader.behind.add(self)
-        self.reader.session.behind[self.reader] = None
-        self.wake()
+        assert self.reader.online is not None
+        self.reader.online.fell_behind(self)
 
     def wake(self) -> None:
-        self.reader.behind.wake(self)
-        super().wake()
+        if self.reader.online is not None:
+            self.reader.online.wake(self)
 
     def fall_back(self, offset: int) -> None:
-        self.reader.session.core.counters.catchup_fallbacks += self.live
+        self.feed.core.counters.catchup_fallbacks += self.live
         super().fall_back(offset)
 
     def go_live(self) -> None:
-        super().go_live()
+        Cursor.go_live(self)
         reader = self.reader
-        reader.behind.discard(self)
-        reader.session.core.counters.live_switches += 1
+        assert reader.online is not None
+        reader.online.caught_up(self)
         if reader.since:
             reader.forget_starts(self)
-        if logger.isEnabledFor(logging.DEBUG):
-            subject = about(client=reader.session.client_id, log=self.feed.log.name)
-            logger.debug("caught up, live from offset %d", self.next_offset, extra=subject)
 
 
-@dataclass(slots=True, eq=False, repr=False)
 class SessionReader(Reader):
     """A set of subscriptions of a session that share their positions, and get one copy of each message."""
 
-    session: Recipient
-    source: bytes  # ORDINARY, or the name of the $replay or $log subscription
-    subscriptions: dict[bytes, Subscription] = field(default_factory=dict)
-    cursors: dict[Feed, SessionCursor] = field(default_factory=dict)
-    prefix: bytes = b""  # see `Subscription.topic_prefix`
-    is_plain: bool = False  # see `plain_replays`
-    addressed: bool = False  # topic names of delivered messages contain the offset
-    behind: Merge = field(default_factory=Merge)
-    is_resuming: bool = False  # it gets stored messages, and not only live ones that its client was too slow for
-    is_examined: bool = False  # each message needs a packet of its own for this reader
-    plans: Remembered[Plan] = field(default_factory=lambda: Remembered(MAX_PLANS))
-    since: set[Subscription] = field(default_factory=set)  # active subscriptions with start offsets in some logs
-    paused: set[Subscription] = field(default_factory=set)  # see `Session.settle_rights`
-    options: ReplayOptions = NO_OPTIONS
-    until: dict[str, int] = field(default_factory=dict)  # offset by log at which a replay ends
-    pace: TokenBucket | None = None  # of messages, if the client limits the rate of a replay
-    until_ms: int = 0  # wall time at which a replay ends, until that has come and its offsets are known
-    is_ending: bool = False  # these offsets are being looked up
-    _filters: frozenset[bytes] | None = None
+    __slots__ = (
+        "cursors",
+        "is_plain",
+        "online",
+        "options",
+        "paused",
+        "prefix",
+        "router",
+        "session",
+        "since",
+        "source",
+        "subscriptions",
+        "until",
+        "until_ms",
+    )
 
-    def __post_init__(self) -> None:
-        self.addressed = self.source.startswith(b"$log/")
+    def __init__(self, session: Owner, router: Router, source: bytes) -> None:
+        self.session = session
+        self.router = router
+        self.source = source  # ORDINARY, or the name of the $replay or $log subscription
+        self.online: Online | None = None  # while the client is connected
+        self.subscriptions: dict[bytes, Subscription] = NO_ITEMS
+        self.cursors: dict[Feed, SessionCursor] = NO_ITEMS
+        self.since: dict[Subscription, None] = NO_ITEMS  # active subscriptions with start offsets in some logs
+        self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.pausing`
+        # The rest is for replays.
+        self.prefix = b""  # see `Subscription.topic_prefix`
+        self.is_plain = False  # see `plain_replays`
+        self.options = NO_OPTIONS
+        self.until: dict[str, int] = NO_ITEMS  # offset by log at which it ends
+        self.until_ms = 0  # wall time at which it ends, until that has come and its offsets are known
 
     @property
-    def served(self) -> Recipient:
+    def owner(self) -> Owner:
         return self.session
+
+    @property
+    def consumer(self) -> Consumer:
+        assert self.online is not None
+        return self.online.recipient
+
+    @property
+    def is_online(self) -> bool:
+        return self.online is not None
+
+    @property
+    def right(self) -> Right:
+        """Return the right that the client needs for the messages."""
+        return _REPLAY if self.source else _SUBSCRIBE
 
     @property
     def topic_prefix(self) -> bytes:
@@ -128,15 +169,13 @@ class SessionReader(Reader):
         return self.prefix
 
     @property
-    def is_online(self) -> bool:
-        return self.session.link is not None
+    def is_addressed(self) -> bool:
+        """Return whether the topic names of delivered messages contain the offset."""
+        return self.source.startswith(b"$log/")
 
     def set_options(self, options: ReplayOptions, until: dict[str, int], until_ms: int = 0) -> None:
         """Set the options that the client requested with user properties on SUBSCRIBE."""
-        self.options, self.until, self.until_ms, self.pace = options, until, until_ms, None
-        if options.rate:
-            burst = max(MIN_BURST, options.rate * BURST_S)
-            self.pace = TokenBucket(Rate(options.rate, 1), self.session.core.clock.monotonic(), burst, left=1)
+        self.options, self.until, self.until_ms = options, until, until_ms
         self.changed()
         for cursor in self.cursors.values() if self.has_end else ():
             cursor.fall_back(cursor.next_offset)
@@ -149,20 +188,17 @@ class SessionReader(Reader):
         """Return the offset at which a replay ends in a log. A log that came after the end has nothing for it."""
         return self.until.get(feed.log.name, 0) if self.until else NO_LIMIT
 
-    def may_go_on(self) -> bool:
-        """Return whether the rate of a replay allows a message now; if not, set a timer to continue."""
-        wait_s = 0.0 if self.pace is None else self.pace.wait_s(1, self.session.core.clock.monotonic())
-        if wait_s:
-            self.session.wake_after(max(0.001, wait_s))
-        return not wait_s
-
     # Subscriptions.
 
     @property
     def filters(self) -> frozenset[bytes]:
-        if self._filters is None:
-            self._filters = frozenset([s.topic_filter for s in self.subscriptions.values() if not s.is_paused])
-        return self._filters
+        online = self.online
+        if online is not None and online.filters is not None:
+            return online.filters
+        filters = frozenset([s.topic_filter for s in self.subscriptions.values() if not s.is_paused])
+        if online is not None:
+            online.filters = filters
+        return filters
 
     def has_only_waited(self, _feed: Feed, _start: int) -> bool:
         return self.source == ORDINARY and not any(one.history_ms for one in self.subscriptions.values())
@@ -171,7 +207,7 @@ class SessionReader(Reader):
         return [subscription.topic_filter for subscription in self.matching(topic_name)]
 
     def starts_in(self, feed: Feed) -> Mapping[bytes, int]:
-        return {s.topic_filter: s.since.get(feed.log.name, 0) for s in self.since}
+        return {s.topic_filter: s.since.get(feed.log.name, 0) for s in self.since} if self.since else NO_ITEMS
 
     @property
     def topic_filters(self) -> list[bytes]:
@@ -183,36 +219,39 @@ class SessionReader(Reader):
         if before is not None:
             subscription.since, subscription.passed = before.since, before.passed
             subscription.history_ms = before.history_ms
-            self.since.discard(before)
-            self.paused.discard(before)
+            self.since.pop(before, None)
+            self.paused.pop(before, None)
         if subscription.is_paused:
-            self.paused.add(subscription)
+            self.paused = self.paused or {}
+            self.paused[subscription] = None
         elif subscription.since:
-            self.since.add(subscription)
+            self._has_own_start(subscription)
+        self.router.add(self, subscription)  # first, because this may replace its name by an equal one
+        self.subscriptions = self.subscriptions or {}
         self.subscriptions[subscription.name] = subscription
         if subscription.no_local:
             self.session.uses_no_local = True
-        self.prefix = subscription.topic_prefix
-        self.is_plain = subscription.is_plain
+        if self.source:
+            self.prefix = subscription.topic_prefix
+            self.is_plain = subscription.is_plain
         self.changed()
-        self.session.router.add(self, subscription)
+
+    def _has_own_start(self, subscription: Subscription) -> None:
+        self.since = self.since or {}
+        self.since[subscription] = None
 
     def remove(self, name: bytes) -> None:
         """Remove a subscription. The caller removes cursors that are no longer needed."""
         subscription = self.subscriptions.pop(name, None)
         if subscription is not None:
-            self.session.router.remove(self, subscription)
-            self.since.discard(subscription)
-            self.paused.discard(subscription)
+            self.router.remove(self, subscription)
+            self.since.pop(subscription, None)
+            self.paused.pop(subscription, None)
             self.changed()
-
-    def has_right(self, subscription: Subscription) -> bool:
-        """Return whether the client may have a subscription; False while the decision is pending."""
-        return bool(self.session.may(self.right, subscription.topic_filter, selects=True))
 
     def positions_of(self, subscription: Subscription) -> dict[Feed, int]:
         """Return the offset in each log at which one subscription continues."""
-        feeds = self.session.router.logs.holding([subscription.topic_filter]) & self.cursors.keys()
+        feeds = self.router.logs.holding([subscription.topic_filter]) & self.cursors.keys()
         since = subscription.since
         if subscription.is_paused:
             # A former log is forgotten when its messages are deleted, but their loss must still be reported.
@@ -273,64 +312,22 @@ class SessionReader(Reader):
 
     def begins_at(self, subscription: Subscription, log: str, offset: int) -> None:
         """Let a subscription begin at `offset` of a log that the reader has not read up to there."""
-        subscription.since[log] = offset
-        self.since.add(subscription)
+        subscription.begin_at(log, offset)
+        self._has_own_start(subscription)
         self.changed()
 
     def changed(self) -> None:
-        """Compute again what depends on the subscriptions, the rights and the connection."""
-        self.plans.clear()
-        self._filters = None
-        has_aliases = self.session.topic_aliases is not None
-        has_offsets = self.options.with_offset or self.session.bridge.is_highway
-        self.is_examined = bool(self.addressed or has_offsets or self.pace or self.since or has_aliases)
-
-    def shares_packets(self) -> bool:
-        """Return whether the next messages may be packets that were encoded for all readers with the same plans."""
-        return not self.is_examined and not self.session.notices.wait_for(self.source)
-
-    def encoding_key(self) -> EncodingKey | None:
-        """Return what the reader's packets depend on; None if it must examine the messages one by one."""
-        if not self.shares_packets() or len(self.subscriptions) > MANY_SUBSCRIPTIONS:
-            return None  # with many, finding those that match each topic may take too long for one turn
-        active = [subscription for subscription in self.subscriptions.values() if not subscription.is_paused]
-        plans = frozenset([(subscription.name, subscription.plan) for subscription in active])
-        session = self.session
-        return EncodingKey(
-            is_mqtt_5=session.version == V5,
-            plans=plans,
-            rights=session.rights,
-            right=self.right,
-            is_plain=self.is_plain,
-        )
-
-    def came_online(self) -> None:
-        for subscription in self.subscriptions.values():
-            self.session.router.add(self, subscription)
-        session = self.session
-        # Most sensors have missed nothing, and need no turn to find that out.
-        is_small = len(self.subscriptions) * len(self.cursors) <= MANY_SUBSCRIPTIONS
-        needs_turn = not is_small or self.source or self.paused or session.inflight.resend or session.postponed
-        for feed, cursor in self.cursors.items():
-            if needs_turn or cursor in feed.cursors or not go_live_if_nothing_waits(cursor, session.router):
-                self.place(feed, cursor.next_offset)
-
-    def went_offline(self) -> None:
-        for subscription in self.subscriptions.values():
-            self.session.router.add(self, subscription)
-        for feed, cursor in self.cursors.items():
-            cursor.suspend()
-            feed.cursors.discard(cursor)
-        self.behind.clear()
-        self.plans.clear()
+        """Let the connection compute again what depends on the subscriptions."""
+        if self.online is not None:
+            self.online.changed()
 
     def start_over(self) -> None:
         """Let all subscriptions begin at the current position, after an operator has moved the reader."""
         positions = {feed.log.name: cursor.next_offset for feed, cursor in self.cursors.items()}
         for subscription in self.subscriptions.values():
-            subscription.since = dict(positions) if subscription.is_paused else {}
-            subscription.passed, subscription.history_ms = {}, 0
-        self.since.clear()
+            subscription.since = dict(positions) if subscription.is_paused else NO_ITEMS
+            subscription.passed, subscription.history_ms = NO_ITEMS, 0
+        self.since = NO_ITEMS
         self.changed()
 
     # Positions.
@@ -340,8 +337,8 @@ class SessionReader(Reader):
         log = cursor.feed.log.name
         for subscription in self.since:
             if subscription.since.get(log, NO_LIMIT) <= cursor.next_offset:
-                subscription.passed[log] = subscription.since.pop(log)
-        self.since = {subscription for subscription in self.since if subscription.since}
+                subscription.pass_start(log)
+        self.since = {subscription: None for subscription in self.since if subscription.since} or NO_ITEMS
         if not self.since:
             self.changed()
 
@@ -352,15 +349,17 @@ class SessionReader(Reader):
         """
         cursor = self.cursors.get(feed)
         if cursor is None:
+            self.cursors = self.cursors or {}
             cursor = self.cursors[feed] = SessionCursor(self, feed, next_offset)
         cursor.seek(next_offset)
-        self.is_resuming = True
+        if self.online is not None:
+            self.online.is_resuming = True
         return cursor
 
     def place_at_origin(self, feed: Feed) -> Puts:
         self.place(feed, feed.origin).stored = feed.origin
         for subscription in self.paused:
-            subscription.since.setdefault(feed.log.name, feed.origin)
+            subscription.begin_at(feed.log.name, subscription.since.get(feed.log.name, feed.origin))
         paused = self.session.subscription_puts([subscription.name for subscription in self.paused])
         return [(self.key(feed), encode_offsets(feed.origin)), *paused]
 
@@ -368,11 +367,11 @@ class SessionReader(Reader):
         session, log = self.session, feed.log.name
         paused = [one for one in self.paused if one.topic_filter == topic_filter and log not in one.since]
         for subscription in paused:
-            subscription.since[log] = feed.origin
+            subscription.begin_at(log, feed.origin)
         if not session.persistent:
             return []
         puts = session.subscription_puts([subscription.name for subscription in paused])
-        if session.core.storage.meta.get(self.key(feed)) is None:
+        if feed.core.storage.meta.get(self.key(feed)) is None:
             puts += session.progress_puts()
         return puts
 
@@ -393,7 +392,8 @@ class SessionReader(Reader):
         cursor = self.cursors.pop(feed)
         cursor.suspend()
         feed.cursors.discard(cursor)
-        self.behind.discard(cursor)
+        if self.online is not None:
+            self.online.behind.discard(cursor)
         return self.key(feed), None
 
     def needs(self, position: Cursor) -> bool:
@@ -408,8 +408,7 @@ class SessionReader(Reader):
         starts = [subscription.since.pop(feed.log.name, feed.origin) for subscription in paused]
         cursor.report_gap(min([cursor.next_offset, *starts]), feed.visible)
         drop = self.drop(feed)
-        if self.session.link is not None:
-            self.session.wake()  # another log may have waited for this one
+        self.session.wake()  # another log may have waited for this one
         if not self.session.persistent:
             return []
         return [drop, self.session.put(), *self.session.subscription_puts([one.name for one in paused])]
@@ -420,7 +419,7 @@ class SessionReader(Reader):
     def note_gap(self, log: str, gap: Gap) -> None:
         """Report a gap: on `$gap/<log>` if the client subscribes to it, and with the next MQTT 5 message."""
         # An unacknowledged message may outlive its subscription, and then this reader has no next message.
-        is_read = self.session.router.logs.feeds.get(log) in self.cursors
+        is_read = self.router.logs.feeds.get(log) in self.cursors
         self.session.note_gap(self.source if is_read else ANY_READER, log, gap, is_plain=self.is_plain)
 
     def reaches(self, feed: Feed) -> bool:
@@ -436,46 +435,13 @@ class SessionReader(Reader):
         `begun` has these logs with their topics, or None if any log may be missing.
         """
         if begun is None:
-            holding = self.session.router.logs.holding(self.topic_filters)
+            holding = self.router.logs.holding(self.topic_filters)
             found: Iterable[Feed] = holding - self.cursors.keys()
         else:
             found = [feed for topic, feed in begun if feed not in self.cursors and self.selecting(topic)]
         return [feed for feed in found if self.reaches(feed)]
 
-    # Plans.
-
-    def make_plan(self, topic_name: bytes) -> Plan:
-        """Compute and cache the plan for messages on a topic. [MQTT-3.3.2-3]
-
-        UNDECIDED is not cached: see `plan_of`.
-        """
-        granted = self.matching(topic_name)
-        if not granted and len(self.subscriptions) <= MANY_SUBSCRIPTIONS:
-            return NOTHING  # not cached, because each sensor of a fleet would remember the topics of all others
-        plan = self.plan_of(topic_name, granted) if granted else NOTHING
-        return plan if plan is UNDECIDED else self.plans.remember(topic_name, plan)
-
-    def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
-        """Compute the plan for messages on a topic, for the subscriptions that match it.
-
-        UNDECIDED means that the messages must wait: a decision about rights is pending, or a subscription is about to be
-        paused. The session's next delivery is scheduled when this is settled.
-        """
-        allowed = self.session.may(self.right, topic_name)
-        if allowed:
-            return granted[0].plan if len(granted) == 1 else make_plan(granted)
-        if allowed is None:
-            return UNDECIDED
-        session, right = self.session, self.right
-        # Retained messages may be left for a subscription that a replay has replaced, and that can't be paused.
-        own = [s for s in granted if s.name in self.subscriptions]
-        verdicts = {s.name: session.may(right, s.topic_filter, selects=True) for s in own}
-        lost = {name for name, verdict in verdicts.items() if verdict is False}
-        if lost:
-            session.recheck(lost)
-        if not all(verdicts.values()):
-            return UNDECIDED
-        return DENIED
+    # Topics.
 
     def matching(self, topic_name: bytes) -> Sequence[Subscription]:
         """Return the subscriptions that match a topic, without paused ones."""
@@ -486,27 +452,5 @@ class SessionReader(Reader):
         """Return the subscriptions that match a topic, including paused ones."""
         if len(self.subscriptions) <= MANY_SUBSCRIPTIONS:
             return [s for s in self.subscriptions.values() if matches(s.topic_filter, topic_name)]
-        return self.session.router.subscriptions(self, topic_name)
-
-    def plan(self, topic_name: bytes) -> Plan:
-        return self.plans.get(topic_name) or self.make_plan(topic_name)
-
-    @property
-    def right(self) -> Right:
-        return Right.REPLAY if self.source else Right.SUBSCRIBE
-
-    def plan_at(self, plan: Plan, feed: Feed, record: Record) -> Plan:
-        """Return the plan for a record that may be older than the subscriptions; `plan` is that of its topic.
-
-        Call this only if `since` is not empty.
-        """
-        offset, _, commit_ms, topic_name, _, _ = record
-        begun = [s for s in self.matching(topic_name) if s.since.get(feed.log.name, 0) <= offset]
-        if not begun:
-            return NOTHING
-        if plan.qos < 0 or any(s.history_ms <= commit_ms + feed.delay_ms for s in begun):
-            return plan
-        allowed = self.session.may(Right.REPLAY, topic_name)
-        if allowed is None:
-            return UNDECIDED
-        return plan if allowed else DENIED
+        # Only the ordinary reader has many, and the name of each is its filter.
+        return list(filter(None, map(self.subscriptions.get, self.router.filters.find(topic_name))))

@@ -1,254 +1,358 @@
-"""The receiving side of a session: its connection, its rights, and whether it can take a message now.
+"""The sending side of one connection: its options, its rights, and whether it can take a message now.
 
-Readers and deliveries use only this part. `Session` adds the subscriptions, and what is stored.
+A `Recipient` begins when a CONNECT is accepted, and ends with the network connection. Nothing in it is stored.
+
+`paused` has the reasons for which it takes no message. Only `resume` ends a pause, and it schedules what has waited:
+
+    reason     begins                                           ends
+    ANSWER     with a CONNECT or SUBSCRIBE, once for each       when its CONNACK or SUBACK is written
+    SOCKET     when the write buffer is full                    when the client has read most of it
+    OUTBOX     when the outbox holds a write buffer of packets  when the disk has stored their packet ids
+    ENDED      with an internal error, or with the connection   never
+
+Messages wait in their logs meanwhile. A full window, a rate or a stopped log is no pause: it concerns only some messages.
 """
 
 from __future__ import annotations
 
+import enum
 import logging
-import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from functools import partial
 
 from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
+from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.bridging import BridgeKind
-from highway.broker.extensions.plain_replays import gets_gap_messages
-from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.loader import Loader
-from highway.broker.logs.routing import Router
-from highway.broker.logs.subscription import Plan
-from highway.broker.scheduling import TimerHandle
+from highway.broker.logs.loader import Loader, release_reads
 from highway.log_lines import about
-from highway.mqtt import V5, ReasonCode
-from highway.storage import Gap
+from highway.mqtt import MAX_PACKET_BYTES, V5, ConnectPacket, ReasonCode
 
-from .history import Observed
-from .inflight import Inflight
+from .history import SKIPPED_BECAUSE
+from .inflight import MAX_PACKET_ID
 from .link import Link, TopicAliases
-from .notices import NOTICE_TOPICS, Notices
+from .notices import NOTICE_TOPICS
 from .outbox import Held, Outbox
+from .reader import Online
+from .session import Session
+from .subscriptions import Membership
 
 logger = logging.getLogger("highway.broker")
 
+_NONE: frozenset = frozenset()  # type: ignore[type-arg]  # of any kind
 
-@dataclass(slots=True, eq=False, repr=False, kw_only=True)
-class Recipient(Observed, ABC):
-    """One client as the target of deliveries."""
 
-    router: Router
-    persistent: bool = False  # whether the session outlives the connection
+class Pause(enum.Enum):
+    """Why a connection takes no messages."""
 
-    # The connection.
-    link: Link | None = None  # None while the client is offline
-    _end: Callable[[int], None] | None = None  # closes the connection with a reason code
-    version: int = 0  # of the protocol; 0 until the client connects
-    last_version: int = 0  # the same, but stored with the session; 0 if an earlier release stored it
-    bridge: BridgeKind = BridgeKind.NONE
-    max_packet_bytes: int = 0  # the largest packet that the client takes
-    topic_aliases: TopicAliases | None = None  # None if the client takes none: 5.0 [MQTT-3.1.2-27]
-    _outbox: Outbox | None = None
-    _waits_for_outbox: bool = False
-    _corked: int = 0  # number of CONNACKs and SUBACKs that must be sent before anything else
-    _cork: Held | None = None  # holds back the messages without a log until then
+    ANSWER = enum.auto()
+    SOCKET = enum.auto()
+    OUTBOX = enum.auto()
+    ENDED = enum.auto()
 
-    # Rights.
-    _user: str | None = None  # the name of the connected client for access rules
-    rights: Rights | None = None  # None: everything is allowed
-    # Names of subscriptions that the client has no right to any more; None if there is nothing to pause or resume.
-    _lost_rights: set[bytes] | None = None
 
-    # Messages.
-    uses_no_local: bool = False  # whether a subscription has or had No Local
-    inflight: Inflight = field(init=False)
-    notices: Notices = field(init=False)
-    behind: dict[Reader, None] = field(default_factory=dict)  # readers in CATCHUP, in the order of their turns
-    idle: int = 0  # the last ones of them, which had nothing to send since the last `wake`
-    loaded: tuple[Loader, ...] = ()  # see `Consumer`
-    postponed: frozenset[Feed] = frozenset()  # see `Session.postpone_log`
-    resend_waits: int = 0  # writes that must finish before anything is resent
-    # Digests of received QoS 2 messages that are not released, by packet id; b"" if unknown.
-    received: dict[int, bytes] = field(default_factory=dict)
-    _wakes_at: float = math.inf  # monotonic time at which a timer continues the delivery, because a rate is exceeded
-    _timer: TimerHandle | None = None
+ANSWER, SOCKET, OUTBOX, ENDED = Pause  # attributes of an enum are slow
+
+
+class Recipient:
+    """One connected client as the target of deliveries. `wake` schedules one, which `delivery.pending` carries out."""
+
+    __slots__ = (
+        "_counters",
+        "_end",
+        "_outbox",
+        "_resending",
+        "_skips_logged",
+        "bridge",
+        "core",
+        "due",
+        "inflight",
+        "link",
+        "loaded",
+        "lost_rights",
+        "max_packet_bytes",
+        "passed_over",
+        "paused",
+        "rights",
+        "session",
+        "stalled",
+        "stopped_logs",
+        "topic_aliases",
+        "version",
+    )
+
+    def __init__(
+        self,
+        session: Session,
+        link: Link,
+        end: Callable[[int], None],
+        packet: ConnectPacket,
+        rights: Rights | None,
+        bridge: BridgeKind,
+    ) -> None:
+        """Take the options of a CONNECT, and pause until its CONNACK. `end` closes the connection with a reason code."""
+        self.session = session
+        self.core = core = session.core
+        self._counters = core.counters
+        self.link = link
+        self._end = end
+        self.rights = rights  # None: everything is allowed
+        self.bridge = bridge
+        self.version = packet.protocol_version
+        self.max_packet_bytes = MAX_PACKET_BYTES  # the largest packet that the client takes
+        self.topic_aliases: TopicAliases | None = None  # None if the client takes none: 5.0 [MQTT-3.1.2-27]
+        self.inflight = session.own_inflight()
+        self.inflight.limit = core.settings.max_inflight
+        self.paused = [ANSWER]
+        self._outbox: Outbox | None = None  # None while it would be empty
+        # The readers in CATCHUP: those that get a turn, in their order, and those that had nothing to send in theirs.
+        self.due: dict[Online, None] = {}
+        self.stalled: dict[Online, None] = {}
+        self.passed_over: dict[Membership, None] = NO_ITEMS  # in groups that had a message during a pause
+        # Names of subscriptions that the client has no right to any more; None if there is nothing to pause or resume.
+        self.lost_rights: set[bytes] | None = None
+        self.stopped_logs: frozenset[Feed] = _NONE  # see `delivery.resending`
+        self.loaded: tuple[Loader, ...] = ()  # see `Consumer`
+        self._resending: Loader | None = None
+        self._skips_logged: frozenset[str] = _NONE
+        if self.version == V5:
+            self._take_limits(packet)
+
+    def _take_limits(self, packet: ConnectPacket) -> None:
+        asked = packet.properties
+        self.inflight.limit = min(asked.receive_maximum or MAX_PACKET_ID, self.inflight.limit)
+        self.max_packet_bytes = asked.maximum_packet_size or MAX_PACKET_BYTES
+        if asked.topic_alias_maximum:
+            self.topic_aliases = TopicAliases(asked.topic_alias_maximum)
 
     @property
     def name(self) -> str:
-        return self.client_id
+        return self.session.client_id
 
-    @abstractmethod
-    def wake_all(self) -> None:
-        """Schedule deliveries by the session and by the groups that it belongs to."""
-
-    @abstractmethod
-    def notice_plan(self, topic_name: bytes) -> Plan:
-        """Return how the client gets notices on a topic."""
-
-    @abstractmethod
-    def put(self) -> tuple[bytes, bytes]:
-        """Return the change that stores the session, without subscriptions, positions and messages in flight."""
-
-    @abstractmethod
-    def progress_puts(self) -> Puts:
-        """Return the changes that store the messages in flight, and the positions after them."""
-
-    @abstractmethod
-    def subscription_puts(self, names: Iterable[bytes]) -> Puts:
-        """Return the changes that store the subscriptions with these names."""
-
-    def wake(self) -> None:
-        self.idle = 0
-        self.core.deliveries.schedule(self)
+    def close(self) -> None:
+        """Cancel all that was scheduled, because the connection has ended."""
+        self.paused.append(ENDED)
+        self._outbox = None
+        self.due = self.stalled = self.passed_over = NO_ITEMS
+        if self._resending is not None:
+            self.stop_resending()
+        if self.loaded:
+            release_reads(self, self.loaded)
+        self.core.deliveries.cancel(self)
+        self.core.lookups.cancel(self)
 
     def failed(self, error: Exception) -> None:
         """Log an error that occurred for this client, and disconnect it in a later turn of the event loop."""
-        logger.error("client disconnected: internal error", extra=about(client=self.client_id), exc_info=error)
-        if self._end is not None:
-            self._corked += 1  # send nothing more on this connection
+        logger.error("client disconnected: internal error", extra=about(client=self.name), exc_info=error)
+        if ENDED not in self.paused:
+            self.pause(ENDED)
             self.core.scheduler.call_soon(self._end, ReasonCode.UNSPECIFIED_ERROR)
+
+    # Pauses and turns.
+
+    def pause(self, reason: Pause) -> None:
+        """Take no messages until `resume` is called as often with this reason."""
+        self.paused.append(reason)
+
+    def resume(self, reason: Pause) -> None:
+        """End one pause. After the last one, schedule the deliveries that have waited."""
+        paused = self.paused
+        paused.remove(reason)
+        if self._outbox is not None and reason is ANSWER and ANSWER not in paused:
+            self._outbox.answered()
+            self._write_ready()
+        if paused:
+            return
+        session = self.session
+        has_messages = self.due or self.stalled or self.inflight.resend or session.notices.messages
+        if has_messages or session.subscriptions.snapshots or self.lost_rights is not None:
+            self.wake()
+        if self.passed_over:
+            members, self.passed_over = self.passed_over, NO_ITEMS
+            for member in members:
+                if member.subscriptions:  # it hasn't left the group
+                    member.wake_group()
+
+    def wake(self) -> None:
+        """Schedule a delivery, in which each reader that is behind gets a turn."""
+        if self.session.connection is not self:
+            return
+        if self.stalled:
+            self.due |= self.stalled
+            self.stalled.clear()
+        self.core.deliveries.schedule(self)
+
+    def wake_all(self) -> None:
+        """Schedule deliveries to the session and to the groups that it belongs to."""
+        self.wake()
+        for member in self.session.subscriptions.groups.values():
+            member.wake_group()
+
+    def wake_after(self, delay_s: float) -> bool:
+        """Call `wake_all` some time later; return False if that happens earlier anyway."""
+        return self.core.deliveries.call_within(self, delay_s, self.wake_all)
+
+    def acknowledged(self, count: int = 1) -> None:
+        """Continue after messages were acknowledged, which `inflight` has removed."""
+        session = self.session
+        session.dirty = True
+        notices, subscriptions = session.notices, session.subscriptions
+        if notices.gaps or notices.unconfirmed:
+            notices.confirm(self.inflight, count)
+        if self.due or self.stalled or self.inflight.resend or subscriptions.snapshots:
+            self.wake()
+        if subscriptions.groups:
+            for member in subscriptions.groups.values():
+                member.wake_group()
+
+    def may_catch_up(self) -> bool:
+        """Return whether `limits.catchup_bytes` allows more stored messages now; if not, set a timer to continue."""
+        wait_s = self.core.charge_catchup(self.name, 0)
+        if wait_s and self.wake_after(wait_s):
+            self._counters.limited["catchup_bytes"] += 1
+        return not wait_s
 
     # Rights.
 
     def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool | None:
         """Return whether the client may get messages on a topic, or with `selects`, subscribe to a topic filter.
 
-        Returns None while the decision is pending; the session's delivery is scheduled afterwards.
+        Returns None while the decision is pending; a delivery is scheduled afterwards.
         """
-        if self.rights is None or topic.startswith(NOTICE_TOPICS):
+        rights = self.rights
+        if rights is None or topic.startswith(NOTICE_TOPICS):
             return True
-        question = Question(right, topic, selects)
-        verdict = self.rights.verdict(question)
+        verdict = rights.verdict(right, topic, selects=selects)
         if verdict is None:
-            self.rights.ask_once(question, self._decided)
+            rights.ask_once(Question(right, topic, selects), self.recheck)
         return verdict
-
-    def is_known_to_get(self, right: Right, topic_name: bytes) -> bool:
-        """Return whether the client has a right, without asking plugins. An offline client may return with others."""
-        if self.rights is None:
-            return self.link is not None or self.core.settings.acl is None
-        return self.link is not None and bool(self.rights.verdict(Question(right, topic_name)))
-
-    def _decided(self) -> None:
-        """Continue the deliveries that waited for a decision about a topic or filter."""
-        if self.link is not None:
-            self.recheck()
 
     def recheck(self, lost: Iterable[bytes] = ()) -> None:
         """Schedule deliveries, which first pause the subscriptions `lost`, and resume those that are allowed again."""
-        self._lost_rights = {*(self._lost_rights or ()), *lost}
+        self.lost_rights = {*(self.lost_rights or ()), *lost}
         self.wake_all()
 
-    # Notices.
+    def use_rights(self, rights: Rights | None) -> None:
+        self.rights = rights
+        self._skips_logged = _NONE
 
-    def notify(self, topic_name: str, value: dict[str, object], *, unasked: bool = False) -> None:
-        """Send a notice about the client's own subscriptions, if it subscribes to the topic or gets it `unasked`."""
-        if unasked or self.notice_plan(topic_name.encode()).qos >= 0:
-            self.notices.add_message(topic_name, value, unasked=unasked)
-            if self.link is not None:
-                self.wake()
+    def skip(self, reason: str, topic_name: bytes, log: str, offset: int, count: int = 1) -> None:
+        """Count messages that the client will never get; the topic, log and offset are those of the last one.
 
-    def note_gap(self, source: bytes, log: str, gap: Gap, *, is_plain: bool = False) -> None:
-        """Record a gap of the reader `source` for operators, and report it to the client."""
-        self.note_missed(log, gap)
-        value = {"from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason}
-        self.notify(f"$gap/{log}", value, unasked=gets_gap_messages(self.last_version, is_plain=is_plain))
-        if self.version in (V5, 0):  # only MQTT 5 has user properties
-            self.notices.add_gap(source, log, gap)
+        `reason` is a key of `SKIPPED_BECAUSE`. Each reason is logged once for each connection.
+        """
+        self.session.note_skipped(reason, log, offset, count)
+        self._counters.skipped[reason] += count
+        if reason not in self._skips_logged:
+            self._skips_logged |= {reason}
+            subject = about(client=self.name, topic=topic_name, log=log or None)
+            logger.info("messages skipped: %s", SKIPPED_BECAUSE[reason], extra=subject)
+
+    # Messages of earlier connections.
+
+    def resend_loader(self, feed: Feed) -> Loader:
+        """Return the loader that reads unacknowledged messages from a log."""
+        if self._resending is None or self._resending.feed is not feed:
+            self.stop_resending()
+            self._resending = Loader(self, feed)
+        return self._resending
+
+    def stop_resending(self) -> None:
+        if self._resending is not None:
+            self._resending.cancel()
+            self._resending = None
 
     # Sending.
 
-    def is_blocked(self) -> bool:
-        """Return whether nothing can be sent now: offline, before a CONNACK or SUBACK, or with too many unsent bytes."""
-        if self.link is None or self._outbox is None or self._corked:
-            return True
-        return self.link.congested or self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
+    @property
+    def is_backed_up(self) -> bool:
+        """Return whether so many bytes wait for the client that no further ones may be added."""
+        return SOCKET in self.paused or OUTBOX in self.paused or ENDED in self.paused
 
-    def is_outbox_full(self) -> bool:
-        """Return whether a write buffer of packets is held back. The link doesn't know of these."""
-        return self._outbox is not None and self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
+    @property
+    def holds_packets(self) -> bool:
+        """Return whether packets wait in the outbox. Retained messages that wait for this get a delivery afterwards."""
+        return self._outbox is not None
 
     def admit_unlogged(self) -> bool:
         """Return whether a message that no log holds may be sent. It follows a CONNACK or SUBACK that still waits.
 
         A SUBSCRIBE must not interrupt the flow of messages: 5.0 [MQTT-3.8.4-4].
         """
-        if self.link is None or self._outbox is None or self.link.congested:
+        if self.is_backed_up:
             return False
-        if self._corked and self._cork is None:
-            self._cork = self._outbox.hold(b"", 0, 0)
-        return not self.is_outbox_full()
-
-    def has_written_all(self) -> bool:
-        """Return whether no packet waits for the disk; if one does, the session is woken after it."""
-        self._waits_for_outbox = self._outbox is not None and self._outbox.held_bytes > 0
-        return not self._waits_for_outbox
-
-    def may_catch_up(self) -> bool:
-        """Return whether `limits.catchup_bytes` allows more stored messages now; if not, set a timer to continue."""
-        wait_s = self.core.charge_catchup(self.client_id, 0)
-        if wait_s and self.wake_after(wait_s):
-            self.core.counters.limited["catchup_bytes"] += 1
-        return not wait_s
-
-    def wake_after(self, delay_s: float) -> bool:
-        """Schedule deliveries some time later; return False if a timer that ends earlier is set already."""
-        wakes_at = self.core.clock.monotonic() + delay_s
-        if wakes_at >= self._wakes_at:
-            return False
-        self._wakes_at = wakes_at
-        if self._timer is not None:
-            self._timer.cancel()  # a reader that must wait longer asks again
-        self._timer = self.core.scheduler.call_later(delay_s, self._go_on)
+        if self.paused:
+            self._outbox = self._outbox or Outbox()
+            self._outbox.wait_for_answers()
         return True
-
-    def _go_on(self) -> None:
-        self._wakes_at, self._timer = math.inf, None
-        self.wake_all()
 
     def send(self, data: bytes, count: int, payload_bytes: int, *, has_qos_2: bool = False) -> None:
         """Send `count` PUBLISH packets with `payload_bytes` bytes of payload; `has_qos_2` if any begins an exchange."""
-        outbox = self._outbox
-        if outbox is None:
+        if has_qos_2 or self._outbox is not None:
+            self._hold(data, count, payload_bytes, has_qos_2=has_qos_2)
             return
-        if not has_qos_2 or not (self.persistent or self.received):
-            outbox.send(data, count, payload_bytes)
+        self.link.write(data)
+        counters = self._counters
+        counters.publish_sent += count
+        counters.publish_bytes_sent += payload_bytes
+
+    def _hold(self, data: bytes, count: int, payload_bytes: int, *, has_qos_2: bool) -> None:
+        if ENDED in self.paused:
             return
-        release = partial(self._release, outbox, outbox.hold(data, count, payload_bytes))
-        if self.persistent:
-            self.when_stored(release, self._online_progress_puts)
+        session = self.session
+        held = Held(data, count, payload_bytes, is_ready=not has_qos_2 or not (session.persistent or session.received))
+        self._outbox = self._outbox or Outbox()
+        self._outbox.add(held)
+        if held.is_ready:
+            self._write_ready()
+        elif session.persistent:
+            self.when_stored(partial(self._release, held), self._progress_puts)
         else:  # a client gets the PUBREC before its own message
-            self.core.scheduler.call_soon(serve, self, release)
+            self.core.scheduler.call_soon(serve, self, self._release, held)
+        if self._is_outbox_full() and OUTBOX not in self.paused:
+            self.pause(OUTBOX)
 
-    def _online_progress_puts(self) -> Puts:
-        # A session that has gone offline has stored them, or has ended.
-        if not self.persistent or self.link is None:
-            return []
+    def _is_outbox_full(self) -> bool:
+        return self._outbox is not None and self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
+
+    def _release(self, held: Held) -> None:
+        held.is_ready = True
+        self._write_ready()
+        if self._outbox is None and self.session.subscriptions.snapshots:
+            self.wake()
+
+    def _write_ready(self) -> None:
+        outbox = self._outbox
+        if outbox is None or ENDED in self.paused:
+            return  # on a new connection, these messages are among those that are resent
+        for held in outbox.take_ready():
+            self.link.write(held.data)
+            self._counters.publish_sent += held.count
+            self._counters.publish_bytes_sent += held.payload_bytes
+        if outbox.is_empty:
+            self._outbox = None
+        if OUTBOX in self.paused and not self._is_outbox_full():
+            self.resume(OUTBOX)
+
+    def _progress_puts(self) -> Puts:
+        session = self.session
+        if not session.persistent or session.connection is not self:
+            return []  # a session that has gone offline has stored them, or has ended
         try:
-            return self.progress_puts()
+            return session.progress_puts()
         except Exception as error:  # noqa: BLE001  it is logged, and other sessions wait for the same write
-            self._outbox = None  # its packets must not be sent, because their ids aren't stored
-            self.failed(error)
+            self.failed(error)  # so its packets are not sent, whose ids aren't stored
             return []
-
-    def _release(self, outbox: Outbox, held: Held) -> None:
-        if outbox is self._outbox:  # on a new connection, these messages are among those that are resent
-            was_blocked = self.is_blocked()
-            outbox.release(held)
-            if was_blocked or self._waits_for_outbox:
-                self._waits_for_outbox = False
-                self.wake_all()
 
     def when_stored(self, stored: Callable[[], None] | None = None, changes: Callable[[], Puts] = list) -> None:
-        """Call `stored` when `changes` and all earlier ones are durable. Until then, the session resends nothing."""
-        self.resend_waits += 1
+        """Call `stored` when `changes` and all earlier ones are durable. Until then, no connection resends a message."""
+        self.inflight.unsynced_writes += 1
         self.core.syncs.request(partial(serve, self, self._stored, stored), changes)
 
     def _stored(self, stored: Callable[[], None] | None) -> None:
-        self.resend_waits -= 1
+        self.inflight.unsynced_writes -= 1
         if stored is not None:
             stored()
         if self.inflight.resend:
-            self.wake()  # the resend has waited for this
+            self.session.wake()  # the resend has waited for this, perhaps on a later connection

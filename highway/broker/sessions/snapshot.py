@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.topic_tables import TopicMap
 
-from .reader import SessionCursor, SessionReader
+from .reader import SessionReader
 
 
 class Snapshot:
@@ -23,35 +23,34 @@ class Snapshot:
     broker it starts again.
     """
 
-    __slots__ = ("_starts", "_topic_names", "_unread", "order", "plan", "reader", "subscription")
+    __slots__ = ("_starts", "_topic_names", "_unread", "order", "plan", "subscription")
 
-    def __init__(self, reader: SessionReader, subscription: Subscription, feeds: Iterable[Feed]) -> None:
-        self.reader = reader
+    def __init__(self, subscription: Subscription, feeds: Iterable[Feed], order: int) -> None:
+        """`order` is that of the SUBSCRIBE among the messages."""
         self.subscription = subscription
-        (self.order,) = reader.session.core.order.take(1)
+        self.order = order
         self._unread = list(feeds)  # logs of the subscription that may still have older messages for it
         self._starts = {feed.log.name: feed.accepted for feed in self._unread}
         # A message sent for the subscription itself keeps RETAIN: 3.1.1 [MQTT-3.3.1-8].
         self.plan = subscription.plan._replace(retain_as_published=True)
         self._topic_names: list[bytes] | None = None  # those left, in reverse; None before the first message
 
-    def is_due(self) -> bool:
-        """Return whether the reader has got all older messages. If not, it is woken when it can get them."""
-        if self._topic_names is None and self.reader.behind.first_order() < self.order:
+    def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
+        """Return whether the ordinary reader has got all older messages. If not, it is woken when it can get them."""
+        assert reader.online is not None
+        if self._topic_names is None and reader.online.behind.first_order() < self.order:
             return False
         while self._unread:
             feed = self._unread[-1]
-            cursor = self.reader.cursors.get(feed)
+            cursor = reader.cursors.get(feed)
             # With a full disk, accepted messages stay above the high watermark.
             end = min(self._starts[feed.log.name], feed.log.high_watermark)
-            if cursor is not None and cursor.next_offset < end and not self._is_stopped(cursor):
+            is_unread = cursor is not None and cursor.next_offset < end and feed not in stopped_logs
+            if cursor is not None and is_unread and not cursor.loader.is_stopped:
                 feed.waiting.add(cursor)
                 return False
             self._unread.pop()
         return True
-
-    def _is_stopped(self, cursor: SessionCursor) -> bool:
-        return cursor.loader.is_stopped or cursor.feed in self.reader.session.postponed
 
     def next(self, store: TopicMap[Message]) -> Message | None:
         """Return the next message, or None after the last one. Call `advance` when it was handled."""

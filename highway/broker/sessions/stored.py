@@ -19,7 +19,7 @@
                                              length u16, topic, then like r/; no payload if it deletes the retained
                                              message
     e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs`
-    F/<log> NUL <topic>                      a topic beyond `max_logs` whose subscribers may lack a position in this log
+    F/<log> NUL <topic>                      of 0.2.0: a topic beyond `max_logs` whose subscribers may lack a position there
     i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`; P/ in older versions
     a/<log>                                  u64: the offset at which the log of a single topic began
     k/<log> NUL <offset u64>                 a message that sessions wait for, beyond retention: see `logs.kept`

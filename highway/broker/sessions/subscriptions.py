@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from abc import abstractmethod
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from typing import Any, cast
 
 from highway.broker.core import Puts
+from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
@@ -40,64 +41,87 @@ class Membership(SessionReader):
         """Return the positions of the group to store when the member goes offline."""
 
 
-@dataclass(slots=True, eq=False, repr=False)
+# The ordinary reader of all sessions that have ended. Their own one and they would refer to each other for ever.
+_ENDED = SessionReader(cast("Any", None), cast("Any", None), ORDINARY)
+
+
 class Subscriptions:
     """All subscriptions of one session, also shared ones, and its positions in the logs."""
 
-    client_id: str
-    router: Router
-    readers: dict[bytes, SessionReader] = field(default_factory=dict)  # by source
-    groups: dict[bytes, Membership] = field(default_factory=dict)  # memberships, by name of the subscription
-    passed_over: set[Membership] = field(default_factory=set)  # in groups that had a message while it was blocked
-    snapshots: OrderedDict[bytes, Snapshot] = field(default_factory=OrderedDict)  # to send, by name of the subscription
-    _logs_seen: int = -1  # value of `Logs.begun` when cursors were last added for new logs
+    __slots__ = ("_logs_seen", "groups", "ordinary", "replays", "snapshots")
+
+    def __init__(self, ordinary: SessionReader) -> None:
+        self.ordinary = ordinary
+        self.replays: dict[bytes, SessionReader] = NO_ITEMS  # one for each $replay and $log, by source
+        self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
+        self.snapshots: dict[bytes, Snapshot] = NO_ITEMS  # to send, by name of the subscription
+        self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
 
     def __iter__(self) -> Iterator[Subscription]:
-        own = (subscription for reader in self.readers.values() for subscription in reader.subscriptions.values())
+        own = (subscription for reader in self.readers for subscription in reader.subscriptions.values())
         return chain(own, (member.subscriptions[name] for name, member in self.groups.items()))
 
     def __len__(self) -> int:
-        # Each $replay and $log has a reader of its own.
-        ordinary = self.readers.get(ORDINARY)  # None: the session has ended
-        return 0 if ordinary is None else len(self.groups) + len(ordinary.subscriptions) + len(self.readers) - 1
+        return len(self.ordinary.subscriptions) + len(self.replays) + len(self.groups)
 
-    def all_readers(self) -> Iterator[SessionReader]:
-        """Return all readers; a member of a group once for each of its subscriptions."""
-        return chain(self.readers.values(), self.groups.values())
+    @property
+    def router(self) -> Router:
+        return self.ordinary.router
+
+    @property
+    def readers(self) -> Sequence[SessionReader]:
+        """Return the readers that have positions of their own."""
+        return (self.ordinary, *self.replays.values()) if self.replays else (self.ordinary,)
+
+    def reader_with(self, source: bytes) -> SessionReader | None:
+        return self.replays.get(source) if source else self.ordinary
 
     def reader_of(self, name: bytes) -> SessionReader | None:
         """Return the reader that has the subscription with a name, or None."""
-        for source in (ORDINARY, source_of(name)):
-            reader = self.readers.get(source)
-            if reader is not None and name in reader.subscriptions:
-                return reader
-        return self.groups.get(name)
+        if name in self.ordinary.subscriptions:
+            return self.ordinary
+        replay = self.replays.get(source_of(name)) if self.replays else None
+        return replay if replay is not None and name in replay.subscriptions else self.groups.get(name)
 
-    def cursors(self) -> Iterator[SessionCursor]:
+    def add_replay(self, reader: SessionReader) -> None:
+        self.replays = self.replays or {}
+        self.replays[reader.source] = reader
+
+    def add_membership(self, name: bytes, member: Membership) -> None:
+        self.groups = self.groups or {}
+        self.groups[name] = member
+
+    def cursors(self) -> Iterable[SessionCursor]:
         """Return the positions of the session; a group has its own."""
-        for reader in self.readers.values():
-            yield from reader.cursors.values()
+        if not self.replays:
+            return self.ordinary.cursors.values()
+        return [cursor for reader in self.readers for cursor in reader.cursors.values()]
 
     def place_missing(self) -> None:
         """Add cursors for logs that got their first messages for the session since the last call."""
-        for reader in self.readers.values():
+        begun = self.ordinary.router.logs.begun
+        if self._logs_seen == begun:
+            return
+        for reader in self.readers:
             for feed in self.missing_logs(reader):
                 reader.place(feed, feed.origin)
-        self._logs_seen = self.router.logs.begun
+        self._logs_seen = begun
 
     def missing_logs(self, reader: SessionReader) -> list[Feed]:
         """Return the logs in which `place_missing` would give a reader a position."""
         logs = self.router.logs
-        if self._logs_seen == logs.begun:
+        if self._logs_seen == logs.begun or not reader.subscriptions:
             return []
         # Looking up each filter is quicker than comparing it with the logs of thousands of other sensors.
         is_many = logs.begun - self._logs_seen > MANY_SUBSCRIPTIONS * len(reader.subscriptions)
         return reader.missing_logs(None if is_many else logs.begun_since(self._logs_seen))
 
-    def send_retained(self, reader: SessionReader, subscription: Subscription, feeds: Iterable[Feed]) -> None:
-        """Send all retained messages that a subscription selects; see `Snapshot`."""
-        self.snapshots[subscription.name] = Snapshot(reader, subscription, feeds)
-        self.snapshots.move_to_end(subscription.name)
+    def send_retained(self, snapshot: Snapshot) -> None:
+        """Send the retained messages that a subscription selects, after those of earlier subscriptions."""
+        name = snapshot.subscription.name
+        self.snapshots.pop(name, None)
+        self.snapshots = self.snapshots or OrderedDict()
+        self.snapshots[name] = snapshot
 
     def next_snapshot(self) -> Snapshot | None:
         """Return the snapshot whose messages are sent next. Those of paused subscriptions wait."""
@@ -107,26 +131,29 @@ class Subscriptions:
         """End the subscription of a replay; return the changes that delete its positions."""
         for name in list(reader.subscriptions):
             reader.remove(name)
-        self.readers.pop(reader.source, None)
-        reader.session.behind.pop(reader, None)
+        self.replays.pop(reader.source, None)
         reader.session.notices.move(reader.source, None)
-        return [reader.drop(feed) for feed in list(reader.cursors)]
+        puts: Puts = [reader.drop(feed) for feed in list(reader.cursors)]
+        if reader.online is not None:
+            reader.online.end_turns()
+            reader.online = None
+        return puts
 
     def clear(self) -> None:
         """Remove the subscriptions of an ended session.
 
         This also breaks the reference cycles, so that the garbage collector has nothing to do.
         """
-        for reader in self.readers.values():
+        for reader in self.readers:
             for subscription in reader.subscriptions.values():
-                self.router.remove(reader, subscription)
-            reader.cursors.clear()
-        for held in (self.readers, self.snapshots, self.groups):
-            held.clear()
+                reader.router.remove(reader, subscription)
+            reader.cursors = NO_ITEMS
+        self.ordinary = _ENDED
+        self.replays = self.snapshots = self.groups = NO_ITEMS
 
     def is_plain(self, name: bytes, *, default: bool) -> bool:
         """Return whether a replay with this filter is plain. One that replaces another keeps the form of that."""
-        member, reader = self.groups.get(name), self.readers.get(source_of(name))
+        member, reader = self.groups.get(name), self.replays.get(source_of(name))
         if member is not None:
             return member.subscriptions[name].is_plain
         return default if reader is None else reader.is_plain
@@ -135,11 +162,14 @@ class Subscriptions:
 
     def puts(self, names: Iterable[bytes]) -> Puts:
         """Return the changes that store or delete the subscriptions with these names."""
-        return [(subscription_key(self.client_id, name), self._row(name)) for name in names]
+        return [(self._key(name), self._row(name)) for name in names]
+
+    def _key(self, name: bytes) -> bytes:
+        return subscription_key(self.ordinary.session.client_id, name)
 
     def is_stored(self, name: bytes, meta: KeyValues) -> bool:
         """Return whether storage has a subscription with this name and its current QoS."""
-        stored, reader = meta.get(subscription_key(self.client_id, name)), self.reader_of(name)
+        stored, reader = meta.get(self._key(name)), self.reader_of(name)
         if stored is None or reader is None:
             return False
         return bool(json.loads(stored)["qos"] == reader.subscriptions[name].qos)

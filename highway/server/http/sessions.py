@@ -28,7 +28,9 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
     """List every session, the furthest behind first."""
     online = {"true": True, "false": False}.get(request.query.get("online", ""))
     sessions = [
-        session for session in api.broker.sessions.values() if online is None or online == (session.link is not None)
+        session
+        for session in api.broker.sessions.values()
+        if online is None or online == (session.connection is not None)
     ]
     limit = parse_number(request.query.get("limit", str(len(sessions))), "limit")
     search = request.query.get("search", "").casefold()
@@ -82,5 +84,5 @@ async def drop_session(api: Api, request: web.Request) -> web.Response:
 
 def _names_of(session: Session) -> str:
     """Return the names that a search looks at, one per line."""
-    peer = "" if session.link is None else session.link.peer
-    return f"{session.client_id}\n{session.user or ''}\n{peer}"
+    peer = "" if session.connection is None else session.connection.link.peer
+    return f"{session.client_id}\n{administration.user_of(session) or ''}\n{peer}"

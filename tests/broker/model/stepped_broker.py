@@ -20,8 +20,6 @@ BOUNDS = {
     "MAX_READS": ("highway.broker.scheduling", (1, 2)),
     "LONE_SEARCHES": ("highway.broker.logs.refilling", (0, 1)),
     "MANY_RECORDS": ("highway.broker.logs.searching", (1, 4)),
-    "MANY_SESSIONS": ("highway.broker.connections.resting_sessions", (0,)),
-    "REST_INTERVAL_S": ("highway.broker.connections.resting_sessions", (0,)),
     "MAX_BACKLOG": ("highway.broker.logs.backlog", (1, 3, 10)),
     "MAX_ENTRIES": ("highway.broker.logs.backlog", (4, 30)),
     "MAX_RECORD_BYTES": ("highway.broker.logs.backlog", (0, 2000)),

@@ -23,7 +23,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Right, rights_of
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.ending import knows_end
 from highway.broker.delivery.outlet import Outlet, send_message
@@ -34,7 +34,8 @@ from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
 from highway.broker.message import Message
 from highway.broker.sessions.notices import MAX_NOTICES
-from highway.broker.sessions.reader import MAX_PLANS
+from highway.broker.sessions.online_reader import MAX_PLANS, OnlineReader
+from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored import encode_offsets, group_key
 from highway.broker.sessions.subscriptions import Membership
@@ -63,7 +64,7 @@ class Member(Membership):
     session: Session
 
     def __init__(self, session: Session, group: Group) -> None:
-        super().__init__(session, group.source)
+        super().__init__(session, group.router, group.source)
         self.group = group
 
     @property
@@ -82,6 +83,7 @@ class Member(Membership):
 
     def add(self, subscription: Subscription) -> None:
         self.subscriptions.pop(subscription.name, None)  # it becomes the newest one
+        self.subscriptions = self.subscriptions or {}
         self.subscriptions[subscription.name] = subscription
         self._use_newest()
 
@@ -98,56 +100,17 @@ class Member(Membership):
     def matching(self, _topic_name: bytes) -> Sequence[Subscription]:
         return [self.newest]
 
-    def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
-        """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
-        allowed = self.session.may(self.right, topic_name)
-        if allowed:
-            return granted[0].plan
-        selects = allowed if allowed is None else self.session.may(self.right, self.newest.topic_filter, selects=True)
-        if selects is None:
-            return UNDECIDED
-        return DENIED if selects else NOTHING
-
-    def may_replay(self, topic_name: bytes) -> bool:
-        """Return whether the client's rights allow messages on a topic that are older than the group."""
-        return bool(self.session.may(Right.REPLAY, topic_name))
-
-    def can_take(self, *, is_logged: bool = True) -> bool:
-        """Return whether the member can take a message of any QoS now.
-
-        Unacknowledged messages of an earlier connection are resent first.
-        """
-        session = self.session
-        if session.is_blocked() and (is_logged or not session.admit_unlogged()):
-            session.subscriptions.passed_over.add(self)
-            return False
-        if session.inflight.resend:
-            return False
-        return session.inflight.quota > 0 and (self.pace is None or self.may_go_on())
-
-    def is_before_end(self, feed: Feed, offset: int) -> bool:
-        """Return whether a message is known to be before the member's `replay-until`."""
-        return knows_end(self.session, self, self.group.cursors) and offset < self.end_in(feed)
-
-    def has_ended(self) -> bool:
-        """Return whether the group has passed the member's `replay-until` in all logs. If not, it is woken later."""
-        if not knows_end(self.session, self, self.group.cursors) or not self.until:
-            return False
-        unread = [cursor for feed, cursor in self.group.cursors.items() if cursor.first_waiting < self.end_in(feed)]
-        for cursor in unread:
-            cursor.feed.waiting.add(cursor)
-        return not unread
+    def may_later(self, topic_name: bytes) -> bool:
+        """Return whether the access rules may allow a topic when the client returns. Plugins decide only then."""
+        session, rules = self.session, self.group.core.settings.acl
+        user = session.user or session.owner
+        listeners = {"", *(rule.listener or "" for rule in rules or ())}  # it may return at any of them
+        all_rights = [rights_of(rules, user, session.client_id, listener=listener) for listener in listeners]
+        return any(rights is None or rights.may(self.right, topic_name) for rights in all_rights)
 
     def changed(self) -> None:
         super().changed()
         self.group.reconsider()
-
-    def came_online(self) -> None:
-        self.changed()
-        self.group.came_online(self)
-
-    def went_offline(self) -> None:
-        self.group.went_offline(self)
 
     def wake_group(self) -> None:
         self.group.dirty = True
@@ -159,6 +122,63 @@ class Member(Membership):
             if isinstance(cursor, GroupCursor) and isinstance(offset, int):
                 cursor.exact_until = max(cursor.exact_until, offset + 1)
         return self.group.suspend_puts()
+
+
+class OnlineMember(OnlineReader):
+    """A member while its client is connected."""
+
+    __slots__ = ()
+
+    reader: Member
+
+    def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
+        """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
+        allowed = self.recipient.may(self.reader.right, topic_name)
+        if allowed:
+            return granted[0].plan
+        selects = (
+            allowed
+            if allowed is None
+            else self.recipient.may(self.reader.right, self.reader.newest.topic_filter, selects=True)
+        )
+        if selects is None:
+            return UNDECIDED
+        return DENIED if selects else NOTHING
+
+    def may_replay(self, topic_name: bytes) -> bool:
+        """Return whether the client's rights allow messages on a topic that are older than the group."""
+        return bool(self.recipient.may(Right.REPLAY, topic_name))
+
+    def can_take(self, *, is_logged: bool = True) -> bool:
+        """Return whether the member can take a message of any QoS now.
+
+        Unacknowledged messages of an earlier connection are resent first.
+        """
+        recipient = self.recipient
+        if recipient.paused and (is_logged or not recipient.admit_unlogged()):
+            recipient.passed_over = recipient.passed_over or {}
+            recipient.passed_over[self.reader] = None
+            return False
+        if recipient.inflight.resend:
+            return False
+        return recipient.inflight.quota > 0 and (self.pace is None or self.may_go_on())
+
+    def is_before_end(self, feed: Feed, offset: int) -> bool:
+        """Return whether a message is known to be before the member's `replay-until`."""
+        return knows_end(self, self.reader.group.cursors) and offset < self.reader.end_in(feed)
+
+    def has_ended(self) -> bool:
+        """Return whether the group has passed the member's `replay-until` in all logs. If not, it is woken later."""
+        if not knows_end(self, self.reader.group.cursors) or not self.reader.until:
+            return False
+        unread = [
+            cursor
+            for feed, cursor in self.reader.group.cursors.items()
+            if cursor.first_waiting < self.reader.end_in(feed)
+        ]
+        for cursor in unread:
+            cursor.feed.waiting.add(cursor)
+        return not unread
 
 
 class Group(Distributor):
@@ -175,13 +195,13 @@ class Group(Distributor):
         self.loaded: tuple[Loader, ...] = ()  # see `Consumer`
         self.end_membership: Callable[[Member], None] = lambda _: None  # set by `Groups`
         self._filters = frozenset([topic_filter])
-        self._ending: set[Member] = set()  # online members with a `replay-until`
+        self._ending: set[OnlineMember] = set()  # online members with a `replay-until`
         self._has_set_aside = False
         self.routed = Subscription(source, topic_filter, 2)  # the only entry of the group in the router
         self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
-        self._online: OrderedDict[Member, None] = OrderedDict()  # in the order of their turns
-        self._given: dict[Member, Outlet] = {}  # what members get at the end of this turn
+        self._online: OrderedDict[OnlineMember, None] = OrderedDict()  # in the order of their turns
+        self._given: dict[OnlineMember, Outlet] = {}  # what members get at the end of this turn
         self.matches: Remembered[bool] = Remembered(MAX_PLANS, partial(matches, topic_filter))  # by topic name
         self._unreported: list[tuple[str, Gap]] = []  # for the next MQTT 5 member, because there was none
 
@@ -194,7 +214,11 @@ class Group(Distributor):
         logger.error("delivery to shared subscription failed: %s", self.name, exc_info=error)
 
     @property
-    def served(self) -> Group:
+    def owner(self) -> Group:
+        return self
+
+    @property
+    def consumer(self) -> Group:
         return self
 
     def wake(self) -> None:
@@ -312,15 +336,19 @@ class Group(Distributor):
 
     # Members.
 
-    def came_online(self, member: Member) -> None:
-        if self._unreported and member.session.version == V5:
+    def came_online(self, member: Member, recipient: Recipient) -> None:
+        """Give messages to a member from now on. Call this again when its options have changed."""
+        if self._unreported and recipient.version == V5:
             for log, gap in self._unreported:
-                member.session.notices.add_gap(self.source, log, gap)
+                member.session.own_notices().add_gap(self.source, log, gap)
             self._unreported.clear()
+        online = member.online if isinstance(member.online, OnlineMember) else OnlineMember(member, recipient)
+        member.online = online
+        member.changed()
         if member.has_end:
-            self._ending.add(member)
-        if member not in self._online:
-            self._online[member] = None
+            self._ending.add(online)
+        if online not in self._online:
+            self._online[online] = None
             if len(self._online) == 1:
                 self.place_missing()
                 for cursor in self.cursors.values():
@@ -331,10 +359,11 @@ class Group(Distributor):
         self.wake()
 
     def went_offline(self, member: Member) -> None:
-        self._ending.discard(member)
+        online, member.online = member.online, None
         self.reconsider()
-        if member in self._online:
-            del self._online[member]
+        if isinstance(online, OnlineMember):
+            self._ending.discard(online)
+            del self._online[online]
             if not self._online:
                 self.router.add(self, self.routed)
                 for cursor in self.cursors.values():
@@ -348,7 +377,9 @@ class Group(Distributor):
                 cursor.reconsider()
             self.wake()
 
-    def _next_member(self, topic_name: bytes, cursor: GroupCursor | None = None, offset: int = 0) -> Member | None:
+    def _next_member(
+        self, topic_name: bytes, cursor: GroupCursor | None = None, offset: int = 0
+    ) -> OnlineMember | None:
         """Return the next member in turn that may get a message, in a log or not, and can take it now; or None."""
         for _ in range(len(self._online)):
             member = next(iter(self._online))
@@ -357,13 +388,13 @@ class Group(Distributor):
                 continue
             if cursor is None:
                 return member
-            if cursor.feed in member.session.postponed:
+            if cursor.feed in member.recipient.stopped_logs:
                 continue
             if offset < cursor.history_until and not member.may_replay(topic_name):
                 continue
             if member in self._ending and not member.is_before_end(cursor.feed, offset):
                 continue
-            if offset >= cursor.behind_until or member.session.may_catch_up():
+            if offset >= cursor.behind_until or member.recipient.may_catch_up():
                 return member
         return None
 
@@ -372,7 +403,7 @@ class Group(Distributor):
     def deliver_without_log(self, message: Message) -> bool:
         """Give a message that no log holds to one member; return False if no member can take it."""
         member = self._next_member(message.topic_name)
-        return member is not None and send_message(member.session, message, member.plan(message.topic_name))
+        return member is not None and send_message(member.recipient, message, member.plan(message.topic_name))
 
     def deliver_pending(self) -> bool:
         """Give members what they can take now; return True if more can be delivered in the next turn."""
@@ -389,7 +420,7 @@ class Group(Distributor):
             if budget <= 0:
                 return True
         for member in [member for member in self._ending if member.has_ended()]:
-            self.end_membership(member)
+            self.end_membership(member.reader)
         # A cursor may have waited for one in another log.
         return has_moved and any(feed.read_first and not cursor.live for feed, cursor in self.cursors.items())
 
@@ -413,11 +444,11 @@ class Group(Distributor):
             return False
         outlet = self._given.get(member)
         if outlet is None:
-            outlet = self._given[member] = Outlet(member.session)
+            outlet = self._given[member] = Outlet(member.recipient)
         size = outlet.size
         is_given = outlet.add(member, cursor, record)
         if offset < cursor.behind_until:
-            self.core.charge_catchup(member.session.client_id, outlet.size - size)
+            self.core.charge_catchup(member.recipient.name, outlet.size - size)
         return is_given
 
     def _pass_over(self, cursor: GroupCursor, topic_name: bytes, offset: int) -> bool:
@@ -442,13 +473,13 @@ class Group(Distributor):
         if is_awaited:
             self._has_set_aside = True
             return cursor.set_aside(offset)
-        plans[DENIED].session.skip("denied", topic_name, cursor.feed.log.name, offset)
+        plans[DENIED].recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
         return True
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
         """Return whether an absent member may get the messages on a topic; None: the group is woken when that is known."""
-        absent = (member for member in self.members.values() if member not in self._online)
-        return any(member.session.may_later(member.right, topic_name) for member in absent)
+        absent = (member for member in self.members.values() if member.online is None)
+        return any(member.may_later(topic_name) for member in absent)
 
     def flush(self, cursor: GroupCursor) -> None:
         """Send each member the packets of this turn.
@@ -456,8 +487,9 @@ class Group(Distributor):
         Everything that must be stored before is stored atomically.
         """
         given, self._given = self._given, {}
-        self.holders.update(member.session for member in given if member.session.inflight)
-        stored = [outlet.session for outlet in given.values() if outlet.has_qos_2 and outlet.session.persistent]
+        self.holders.update(member.reader.session for member in given if member.recipient.inflight)
+        sessions = [member.reader.session for member, outlet in given.items() if outlet.has_qos_2]
+        stored = [session for session in sessions if session.persistent]
         if stored:
             cursor.exact_until = cursor.next_offset
             puts = [put for session in stored for put in session.progress_puts()]

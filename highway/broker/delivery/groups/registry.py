@@ -30,7 +30,7 @@ class Groups(dict[bytes, Group]):
         if member is None:
             member = group.members[session] = Member(session, group)
         member.add(subscription)
-        session.subscriptions.groups[subscription.name] = member
+        session.subscriptions.add_membership(subscription.name, member)
         return group
 
     def _end_replay(self, member: Member) -> None:
