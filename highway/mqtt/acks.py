@@ -4,8 +4,6 @@ If one of the first four reports success, it has four bytes in every version: th
 packet id. `read_ack_run` and the functions `..._bytes` read and write many of these packets at once.
 """
 
-import sys
-from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
@@ -14,6 +12,7 @@ from highway.errors import MalformedPacketError
 from highway.mqtt.properties import Properties, encode_block, read_properties
 from highway.mqtt.reason_codes import REASON_CODES, V5, PacketType
 from highway.mqtt.wire import FieldReader, packet_bytes
+from highway.speedups import prefer_c
 
 # The first two bytes of an acknowledgement without a reason code.
 PUBACK, PUBREC = b"\x40\x02", b"\x50\x02"
@@ -124,25 +123,21 @@ class DisconnectPacket:
         return packet_bytes(PacketType.DISCONNECT, reason)
 
 
-def read_ack_run(data: bytes, position: int) -> tuple[list[int], int]:
-    """Return the packet ids of the four-byte packets from `position` on, and the position after the last one.
+@prefer_c
+def read_ack_run(data: bytes, position: int, first_byte: int, /) -> tuple[list[int], int]:
+    """Return the ids of the four-byte packets with this first byte from `position` on, and the position after them.
 
-    The first of them must be complete, and the others have the same first byte. Reading stops before a packet id of 0,
-    which the caller has to refuse.
+    Reading stops before a packet id of 0, which the caller has to refuse.
     """
-    count = (len(data) - position) // 4
-    if count == 1:  # what a client with one message in flight sends
+    packet_ids = []
+    last_start = len(data) - 4
+    while position <= last_start and data[position] == first_byte and data[position + 1] == 2:
         packet_id = data[position + 2] << 8 | data[position + 3]
-        return ([packet_id], position + 4) if packet_id else ([], position)
-    types, lengths = data[position : position + 4 * count : 4], data[position + 1 : position + 4 * count : 4]
-    count -= max(len(types.lstrip(types[:1])), len(lengths.lstrip(b"\x02")))
-    numbers = array("H", data[position : position + 4 * count])
-    if sys.byteorder == "little":
-        numbers.byteswap()
-    packet_ids = numbers[1::2].tolist()
-    if 0 in packet_ids:
-        del packet_ids[packet_ids.index(0) :]
-    return packet_ids, position + 4 * len(packet_ids)
+        if not packet_id:
+            break
+        packet_ids.append(packet_id)
+        position += 4
+    return packet_ids, position
 
 
 def ack_bytes(packet_ids: Sequence[bytes], head: bytes = PUBACK, reason_code: int = 0) -> bytes:

@@ -37,11 +37,10 @@ class ClientProtocol:
         self._needed_bytes = 0
         data, position = bytes(self._rest), 0
         while position < len(data):
-            if data.startswith(PUBACK, position) and position + 4 <= len(data):
-                packet_ids, position = read_ack_run(data, position)
-                if packet_ids:
-                    yield PubackPacket(packet_ids)
-                    continue
+            packet_ids, position = read_ack_run(data, position, PUBACK[0])
+            if packet_ids:
+                yield PubackPacket(packet_ids)
+                continue
             header = FieldReader(data, position + 1, position + _MAX_HEADER_BYTES)
             try:
                 end = header.varint() + header.position

@@ -20,6 +20,7 @@ from highway.speedups import prefer_c
 REQUESTS = (b"durability", b"producer", b"sequence", b"original-time")
 MAX_REMAINING = 0x3FFF  # the largest remaining length that has two bytes
 
+_QOS_1 = 0x32  # the first byte, without RETAIN
 _SHORTEST_BYTES = 5  # a packet with a topic name of one byte, and nothing else
 # First byte of a PUBLISH -> flags for `PublishColumns`.
 _FLAGS = bytes(first >> 1 & 3 | (first & 1) << 2 for first in range(0x100))
@@ -89,6 +90,22 @@ def read_plain(
             packet_ids.append(packet_id)
         position = end
     return position
+
+
+@prefer_c
+def read_single(data: bytes, known_topics: dict[bytes, Any], rules: Rules, /) -> tuple[Any, bytes, bytes] | None:
+    """Return the route, the packet id and the payload if `data` is one message: see `PublishDecoder.read_single`."""
+    if len(data) < _SHORTEST_BYTES or data[0] != _QOS_1:
+        return None
+    first_size = 2 + data[1] if data[1] < 0x80 else 3 + (data[1] & 0x7F | data[2] << 7)
+    if first_size != len(data):
+        return None
+    routes: list[Any] = []
+    blocks: list[bytes] = []
+    payloads: list[bytes] = []
+    packet_ids: list[bytes] = []
+    read_plain(data, 0, known_topics, rules, routes, [], blocks, payloads, packet_ids)
+    return (routes[0], packet_ids[0], payloads[0]) if routes and not blocks[0] else None
 
 
 def _is_ascii_pairs(block: bytes, requests: tuple[bytes, ...]) -> bool:

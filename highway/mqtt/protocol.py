@@ -35,7 +35,8 @@ class ServerProtocol:
     Pass received bytes to `receive_data`, then call `next_event` until it returns None. Then either more bytes are
     needed, or `error` is set. `error` is the first protocol error of the client, with the broken rule and the position.
     After an error or a DISCONNECT, `is_closed` is true and all further data is ignored: 3.1.1 [MQTT-3.14.4-2], 5.0
-    [MQTT-3.14.4-1]. `version` is 0 before CONNECT. Only the event loop may use an instance.
+    [MQTT-3.14.4-1]. `version` is 0 before CONNECT. `undecoded_bytes` is the number of received bytes that have not
+    been returned as packets yet. Only the event loop may use an instance.
     """
 
     __slots__ = (
@@ -52,6 +53,7 @@ class ServerProtocol:
         "error",
         "is_closed",
         "publishes",
+        "undecoded_bytes",
         "version",
     )
 
@@ -69,6 +71,7 @@ class ServerProtocol:
         """
         self.version = 0
         self.is_closed = False
+        self.undecoded_bytes = 0
         self.error: MqttError | None = None
         self.publishes: PublishDecoder | None = None  # None before CONNECT
         self._max_packet_bytes = max_packet_bytes
@@ -82,15 +85,11 @@ class ServerProtocol:
         self._held = bytearray()  # the beginning of an incomplete packet
         self._needed_bytes = 0  # the size at which it is decoded again
 
-    @property
-    def undecoded_bytes(self) -> int:
-        """Return the number of received bytes that have not been returned as packets yet."""
-        return len(self._held) + len(self._data) - self._position
-
     def receive_data(self, data: bytes) -> None:
         """Add bytes received from the client. `next_event` returns the packets in them."""
         if self.is_closed:
             return
+        self.undecoded_bytes += len(data)
         if self._held:
             self._held += data
             if len(self._held) >= self._needed_bytes:
@@ -106,7 +105,9 @@ class ServerProtocol:
     def read_publishes(self, columns: PublishColumns, packet_ids: list[bytes]) -> int:
         """Append the next plain messages to `columns`. See `PublishDecoder.read_plain`."""
         if self.publishes is not None:
-            self._position = self.publishes.read_plain(self._data, self._position, columns, packet_ids)
+            end = self.publishes.read_plain(self._data, self._position, columns, packet_ids)
+            self.undecoded_bytes -= end - self._position
+            self._position = end
         return self._position
 
     def next_event(self) -> Packet | None:
@@ -128,8 +129,9 @@ class ServerProtocol:
 
     def receive_eof(self) -> None:
         """Discard all buffered bytes. Call this when the connection has closed."""
-        self._held = bytearray()
-        self._data, self._position = b"", 0
+        self._held.clear()
+        self._data = b""
+        self._position = self.undecoded_bytes = 0
 
     def error_reply(self, *, connack_sent: bool = True) -> bytes:
         """Return the packet that tells the client about `error` before the connection closes, or b"" if there is none.
@@ -159,65 +161,69 @@ class ServerProtocol:
 
     def _read_event(self) -> Packet | None:
         """Return the packet at `_position`. If it is incomplete, store its beginning and return None."""
-        data, position = self._data, self._position
+        data, start = self._data, self._position
         size = len(data)
-        if position >= size:
+        if start == size:
             self._data, self._position = b"", 0
             return None
-        first = data[position]
-        packet_type = self._allowed_types[first]
-        if not packet_type:
+        first = data[start]
+        if not self._allowed_types[first]:
             raise first_byte_error(self.version, first) or ProtocolError(f"first byte {first:#x}")
-        end = position
+        body = end = start + 2
         try:
-            remaining, body = self._read_length(data, position)
-            end = body + remaining
-            if end - position > self._limit:
-                raise ProtocolError(
-                    f"{PacketType(packet_type).name} has {end - position} bytes, but the limit is {self._limit}",
-                    ReasonCode.PACKET_TOO_LARGE,
-                    rule="5.0 [MQTT-3.2.2-15]",
-                    position=1,
-                )
-            if packet_type == _PUBLISH and self.publishes is not None:
-                event: Packet = self.publishes.read(data, position, body, end)
-            elif first in _ACKS and data[position + 1] == 2 and end <= size and data[body:end] != b"\0\0":
-                packet_ids, end = read_ack_run(data, position)
-                event = _ACKS[first](packet_ids)
+            if body <= size and data[start + 1] < 0x80:
+                end += data[start + 1]
             else:
-                event = self._decode(data, position, body, end)
-                if isinstance(event, ConnectPacket):
-                    self._accept(event)
-                elif isinstance(event, DisconnectPacket):
-                    self._close()
-                    return event
+                body, end = self._read_long_length(data, start)
+            if end - start > self._limit:
+                raise self._too_large(first, end - start)
+            event: Packet | None = None
+            if first in USUAL_DECODERS and end <= size:
+                event = USUAL_DECODERS[first](data[body:end], self.version)
+            elif first in _ACKS:
+                packet_ids, end_of_run = read_ack_run(data, start, first)
+                if packet_ids:
+                    event, end = _ACKS[first](packet_ids), end_of_run
+            if event is None:
+                event = self._decode(data, start, body, end)
         except NeedMoreData as missing:
-            self._data, self._position = b"", 0
-            self._held += data[position:]
-            self._needed_bytes = missing.size
-            if len(self._held) >= _DECODE_ALWAYS_BYTES:
-                self._needed_bytes = max(missing.size, min(2 * len(self._held), end - position))
+            self._hold(missing.size, end - start)
             return None
-        self._position = end
         if end == size:
             self.receive_eof()
+        else:
+            self._position, self.undecoded_bytes = end, size - end
+        if type(event) is ConnectPacket:
+            self._accept(event)
+        elif type(event) is DisconnectPacket:
+            self._close()
         return event
 
-    def _read_length(self, data: bytes, position: int) -> tuple[int, int]:
-        """Return the remaining length of the packet at `position`, and the start of its body."""
-        if position + 1 < len(data) and data[position + 1] < 0x80:
-            return data[position + 1], position + 2
-        with FieldReader(data[position : position + 5], 1, 5) as reader:
+    def _read_long_length(self, data: bytes, start: int) -> tuple[int, int]:
+        """Read a remaining length of any size, and return where the body of the packet at `start` begins and ends."""
+        with FieldReader(data[start : start + 5], 1, 5) as reader:
             # 3.1.1 does not require the shortest form, and some devices always write four bytes.
-            return reader.varint(allow_long=self.version != V5), position + reader.position
+            remaining = reader.varint(allow_long=self.version != V5)
+        body = start + reader.position
+        return body, body + remaining
+
+    def _too_large(self, first: int, packet_bytes: int) -> ProtocolError:
+        why = f"{PacketType(first >> 4).name} has {packet_bytes} bytes, but the limit is {self._limit}"
+        return ProtocolError(why, ReasonCode.PACKET_TOO_LARGE, rule="5.0 [MQTT-3.2.2-15]", position=1)
+
+    def _hold(self, needed_bytes: int, packet_bytes: int) -> None:
+        """Keep the incomplete packet at `_position`. Its next field ends after `needed_bytes`."""
+        self._held += self._data[self._position :]
+        self._data, self._position = b"", 0
+        self._needed_bytes = needed_bytes
+        if len(self._held) >= _DECODE_ALWAYS_BYTES:
+            self._needed_bytes = max(needed_bytes, min(2 * len(self._held), packet_bytes))
 
     def _decode(self, data: bytes, start: int, body: int, end: int) -> Packet:
-        """Decode the packet at `start`, whose body is data[body:end]. It has any type except PUBLISH."""
+        """Decode the packet at `start` field by field. Its body is data[body:end], and may be incomplete."""
         first = data[start]
-        if first in USUAL_DECODERS and end <= len(data):
-            usual = USUAL_DECODERS[first](data[body:end], self.version)
-            if usual is not None:
-                return usual
+        if first >> 4 == _PUBLISH and self.publishes is not None:
+            return self.publishes.read(data, start, body, end)
         with FieldReader(data[start:end], body - start, end - start) as reader:
             if not self.version:
                 return self._decode_connect(reader, first)

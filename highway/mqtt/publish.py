@@ -7,13 +7,12 @@ any other PUBLISH in full, and returns it as a `PublishPacket`.
 from typing import Any
 
 from highway.errors import MqttError, ProtocolError
-from highway.mqtt.plain import MAX_REMAINING, Rules, read_plain
+from highway.mqtt.plain import MAX_REMAINING, Rules, read_plain, read_single
 from highway.mqtt.properties import Properties, check_message_properties, decode_properties
 from highway.mqtt.reason_codes import V5, PacketType, ReasonCode
 from highway.mqtt.topics import validate_topic_name
 from highway.mqtt.wire import FieldReader
 
-_QOS_1 = 0x32
 # `read` handles messages with an alias of a longer topic: many of them take far more space in a log than in a read.
 _MAX_ALIASED_TOPIC_BYTES = 256
 
@@ -128,21 +127,10 @@ class PublishDecoder:
     def read_single(self, data: bytes) -> tuple[Any, bytes, bytes] | None:
         """Return the value of `known_topics`, the packet id and the payload if `data` is one plain QoS 1 message.
 
-        For anything else, and for a message with properties, return None. A device that waits for each PUBACK sends
-        nothing but such data.
+        For anything else, and for a message with RETAIN or properties, return None. A device that waits for each
+        PUBACK sends nothing but such data.
         """
-        size = len(data)
-        if size < 3 or data[0] != _QOS_1:
-            return None
-        first_size = 2 + data[1] if data[1] < 0x80 else 3 + (data[1] & 0x7F | data[2] << 7)
-        if first_size != size:
-            return None
-        routes: list[Any] = []
-        blocks: list[bytes] = []
-        payloads: list[bytes] = []
-        packet_ids: list[bytes] = []
-        read_plain(data, 0, self.known_topics, self._rules, routes, [], blocks, payloads, packet_ids)
-        return (routes[0], packet_ids[0], payloads[0]) if routes and not blocks[0] else None
+        return read_single(data, self.known_topics, self._rules)
 
     def read(self, data: bytes, start: int, body: int, end: int) -> PublishPacket:
         """Return the PUBLISH at `start`, whose body is data[body:end]. Raise MqttError if it is invalid.

@@ -6,6 +6,9 @@
 static PyMethodDef functions[] = {
     /* plain.c */
     FUNCTION(read_plain),
+    FUNCTION(read_single),
+    /* acks.c */
+    FUNCTION(read_ack_run),
     /* usual.c */
     FUNCTION(split_connect),
     FUNCTION(split_subscribe),

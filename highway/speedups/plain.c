@@ -201,6 +201,14 @@ static bool append_message(const Lists *lists, PyObject *route, const Message *m
         && (message->qos == 0 || append_new(lists->packet_ids, new_bytes(message->packet_id)));
 }
 
+/* A converter for "O&" in `PyArg_ParseTuple`. */
+static int as_rules(PyObject *tuple, void *result) {
+    Rules *rules = result;
+    return PyArg_ParseTuple(
+        tuple, "pnO!O!:Rules",
+        &rules->has_properties, &rules->max_remaining, &PyDict_Type, &rules->aliases, &PyTuple_Type, &rules->requests);
+}
+
 PyObject *read_plain(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Span data;
     Py_ssize_t position;
@@ -208,9 +216,8 @@ PyObject *read_plain(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Rules rules;
     Lists lists;
     if (!PyArg_ParseTuple(
-            arguments, "y#nO!(pnO!O!)OOOOO:read_plain",
-            &data.start, &data.size, &position, &PyDict_Type, &known_topics,
-            &rules.has_properties, &rules.max_remaining, &PyDict_Type, &rules.aliases, &PyTuple_Type, &rules.requests,
+            arguments, "y#nO!O&OOOOO:read_plain",
+            &data.start, &data.size, &position, &PyDict_Type, &known_topics, as_rules, &rules,
             &lists.routes, &lists.flags, &lists.properties, &lists.payloads, &lists.packet_ids)) {
         return NULL;
     }
@@ -225,4 +232,24 @@ PyObject *read_plain(PyObject *Py_UNUSED(module), PyObject *arguments) {
         position = data.size - rest.size;
     }
     return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(position);
+}
+
+PyObject *read_single(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Span rest;
+    PyObject *known_topics;
+    Rules rules;
+    if (!PyArg_ParseTuple(
+            arguments, "y#O!O&:read_single", &rest.start, &rest.size, &PyDict_Type, &known_topics, as_rules, &rules)) {
+        return NULL;
+    }
+    Message message;
+    bool is_single = take_message(&rest, &rules, &message) && rest.size == 0
+        && message.qos == 1 && !message.retain
+        && message.before_alias.size + message.after_alias.size == 0;
+    PyObject *route = is_single ? look_up(known_topics, new_topic_name(&message, &rules)) : NULL;
+    if (route == NULL) {
+        return PyErr_Occurred() ? NULL : new_none();
+    }
+    return Py_BuildValue(
+        "Ny#y#", route, message.packet_id.start, message.packet_id.size, message.payload.start, message.payload.size);
 }

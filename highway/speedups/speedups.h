@@ -15,6 +15,8 @@
 
 /* The functions that Python calls. Each replaces the Python function of the same name. */
 PyObject *read_plain(PyObject *module, PyObject *arguments);
+PyObject *read_single(PyObject *module, PyObject *arguments);
+PyObject *read_ack_run(PyObject *module, PyObject *arguments);
 PyObject *split_connect(PyObject *module, PyObject *arguments);
 PyObject *split_subscribe(PyObject *module, PyObject *arguments);
 PyObject *publish_bytes(PyObject *module, PyObject *arguments);
@@ -149,6 +151,11 @@ static inline PyObject *finish(Writer *writer) {
 }
 
 /* Python objects. These functions return false or NULL only with an exception. */
+
+/* `Py_RETURN_NONE` of Python 3.12 takes no reference, so a module that is built with it would break Python 3.11. */
+static inline PyObject *new_none(void) {
+    return Py_NewRef(Py_None);
+}
 
 static inline PyObject *new_bytes(Span bytes) {
     return PyBytes_FromStringAndSize(bytes.start, bytes.size);

@@ -38,15 +38,15 @@ def test_an_empty_batch_is_encoded_as_nothing():
 def test_a_run_of_acknowledgements_ends_at_the_next_other_packet(numbers, rest):
     for head in (acks.PUBACK, b"\x62\2"):
         data = ack_bytes([number.to_bytes(2, "big") for number in numbers], head)
-        found, position = read_ack_run(data + b"\xc0\x00" + rest, 0)
+        found, position = read_ack_run(data + b"\xc0\x00" + rest, 0, head[0])
         assert (found, position) == (numbers, len(data))
-        found, position = read_ack_run(b"xx" + data + head + b"\1", 2)
+        found, position = read_ack_run(b"xx" + data + head + b"\1", 2, head[0])
         assert (found, position) == (numbers, len(data) + 2)
 
 
 def test_packet_ids_may_look_like_packet_headers():
     numbers = [0x4002, 0x0240, 0x4040, 0x0202] * 3
-    assert read_ack_run(ack_bytes([number.to_bytes(2, "big") for number in numbers]), 0)[0] == numbers
+    assert read_ack_run(ack_bytes([number.to_bytes(2, "big") for number in numbers]), 0, 0x40)[0] == numbers
 
 
 def test_packet_id_0_in_a_run_is_an_error():

@@ -1,8 +1,7 @@
-import time
-
-from highway.mqtt import PINGRESP, PublishPacket, encode_publish
+from highway.mqtt import PINGRESP, PublishPacket, client, encode_publish
 from highway.mqtt.client import ClientProtocol
 from highway.mqtt.packets import PingrespPacket
+from highway.mqtt.wire import FieldReader
 
 
 def received_in_pieces(data, size):
@@ -23,13 +22,11 @@ def test_packets_may_arrive_in_pieces():
         assert [number for run in acknowledgements for number in run.packet_ids] == [1, 2]
 
 
-def test_the_cost_of_an_incomplete_packet_is_linear_in_its_size():
-    def seconds(size):
-        data = encode_publish(4, b"big", bytes(size))
-        started = time.process_time()
-        assert len(received_in_pieces(data, 1460)) == 1
-        return time.process_time() - started
-
-    small = min(seconds(500_000) for _ in range(3))
-    large = min(seconds(4_000_000) for _ in range(3))
-    assert large < 24 * small  # for 8 times the bytes; quadratic costs would be 64 times as high
+def test_the_cost_of_an_incomplete_packet_is_linear_in_its_size(monkeypatch):
+    decoded = []
+    monkeypatch.setattr(
+        client, "FieldReader", lambda data, *rest: decoded.append(len(data)) or FieldReader(data, *rest)
+    )
+    packet = encode_publish(4, b"big", bytes(500_000))
+    assert len(received_in_pieces(packet, 1460)) == 1
+    assert decoded == [1460, len(packet)]
