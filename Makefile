@@ -15,7 +15,7 @@ BIN := $(VENV)/bin
 ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: run test speedups check lint types types-darwin dist generated bench crash fuzz model mutations clean
+.PHONY: run test speedups check lint types types-darwin dist generated bench crash fuzz fuzz-speedups model mutations clean
 
 run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
@@ -54,6 +54,9 @@ crash: $(VENV)/.installed-test speedups ## Kill the broker under load, and as ro
 DURATION ?= 300
 fuzz: $(VENV)/.installed-test speedups ## Send hostile packets to a running broker for DURATION seconds; SEED=... repeats a run
 	$(BIN)/python -m tests.fuzz.live $(DURATION) $(SEED)
+
+fuzz-speedups: $(VENV)/.installed-test ## Compare the C module with Python under sanitizers for DURATION seconds; SEED=... repeats a run
+	$(BIN)/python -m tests.speedups.fuzzing $(DURATION) $(SEED)
 
 RUNS ?= 2000
 model: $(VENV)/.installed-test speedups ## Check delivery against a model in RUNS random runs; SEED=... RUNS=1 repeats one

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import sysconfig
+import tarfile
+import zipfile
 from importlib.metadata import Distribution, distribution, distributions
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 
-from highway import __version__
+from highway import __version__, speedups
+from highway.speedups.building import missing_tool
 from tests.harness.broker_process import ROOT, BrokerProcess
 
 TEST_PACKAGES = Path(sysconfig.get_path("purelib"))
@@ -33,11 +37,18 @@ def link_dependencies(dependent: Distribution, packages: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of programs of a virtual environment that has only the wheel and what it requires."""
-    dist, venv = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("venv")
-    make = ["make", "-C", ROOT, "dist", f"VENV={sys.prefix}", f"DIST={dist}"]
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder with the wheel and the source archive."""
+    folder = tmp_path_factory.mktemp("dist")
+    make = ["make", "-C", ROOT, "dist", f"VENV={sys.prefix}", f"DIST={folder}"]
     subprocess.run(make, check=True, capture_output=True)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def installed(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of programs of a virtual environment that has only the wheel and what it requires."""
+    venv = tmp_path_factory.mktemp("venv")
     assert len([*dist.glob("highway_mqtt-*.tar.gz")]) == 1
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
     python = venv / "bin" / "python"
@@ -53,6 +64,30 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_the_installed_command_prints_its_version(installed: Path) -> None:
     printed = subprocess.check_output([installed / "highway", "--version"], text=True, cwd="/")
     assert __version__ in printed
+
+
+def modules_in(wheel: Path) -> list[str]:
+    with zipfile.ZipFile(wheel) as archive:
+        return [name for name in archive.namelist() if name.endswith(".so")]
+
+
+@pytest.mark.skipif(bool(speedups.obstacle() or missing_tool()), reason="the C module can't be built")
+def test_the_wheel_has_the_c_module_and_is_marked_for_the_stable_abi(dist: Path, installed: Path) -> None:
+    (wheel,) = dist.glob("*.whl")
+    assert wheel.name.startswith(f"highway_mqtt-{__version__}-cp311-abi3-")
+    assert modules_in(wheel) == [f"highway/speedups/{speedups.file_name()}"]
+    ran = subprocess.run([installed / "highway", "--version"], capture_output=True, text=True, cwd="/", check=True)
+    assert ran.stderr == "C module: in use\n"
+
+
+def test_without_a_compiler_the_source_archive_gives_a_wheel_for_all_platforms(dist: Path, tmp_path: Path) -> None:
+    with tarfile.open(*dist.glob("*.tar.gz")) as archive:
+        assert not [name for name in archive.getnames() if name.endswith(".so")]
+    subprocess.run(["tar", "-xf", *dist.glob("*.tar.gz"), "-C", tmp_path, "--strip-components=1"], check=True)
+    (tmp_path / "highway" / "speedups" / speedups.file_name()).touch()  # as in a folder from another machine
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel"]
+    subprocess.run(build, cwd=tmp_path, env=os.environ | {"CC": "no-such-compiler"}, check=True, capture_output=True)
+    assert modules_in(tmp_path / "dist" / f"highway_mqtt-{__version__}-py3-none-any.whl") == []
 
 
 def test_the_installed_broker_serves_clients(installed: Path, tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from highway.speedups import FOLDER, file_name, load, obstacle
@@ -24,14 +25,25 @@ class BuildError(Exception):
     """The module can't be compiled on this machine."""
 
 
+def _compiler() -> list[str]:
+    return shlex.split(os.environ.get("CC", "")) or ["cc"]
+
+
+def missing_tool() -> str:
+    """Return what this machine lacks to compile the module, or "" if it has everything."""
+    program, headers = _compiler()[0], sysconfig.get_path("include")
+    if shutil.which(program) is None:
+        return f"the C compiler '{program}' is missing (Debian and Ubuntu: apt install gcc python3-dev)"
+    if not Path(headers, "Python.h").exists():
+        return f"{headers}/Python.h is missing (Debian and Ubuntu: apt install python3-dev)"
+    return ""
+
+
 def compile_module(target: Path, more_flags: Sequence[str] = ()) -> None:
     """Compile the module into the file `target`, with `CC` and `CFLAGS` of the environment. Raises BuildError."""
-    compiler = shlex.split(os.environ.get("CC") or "cc")
-    if shutil.which(compiler[0]) is None:
-        raise BuildError(f"the C compiler '{compiler[0]}' is missing (Debian and Ubuntu: apt install gcc python3-dev)")
-    headers = Path(sysconfig.get_path("include"))
-    if not (headers / "Python.h").exists():
-        raise BuildError(f"{headers}/Python.h is missing (Debian and Ubuntu: apt install python3-dev)")
+    if missing := missing_tool():
+        raise BuildError(missing)
+    compiler, headers = _compiler(), sysconfig.get_path("include")
     flags = [*_FLAGS, *_LINKING, f"-I{headers}", *shlex.split(os.environ.get("CFLAGS", "")), *more_flags]
     command = [*compiler, *flags, *map(str, sorted(FOLDER.glob("*.c"))), "-o", str(target)]
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)  # noqa: S603  the user's compiler
@@ -44,7 +56,8 @@ def build(folder: Path) -> Path | None:
     if obstacle():
         return None
     target = folder / file_name()
-    if target.exists():
+    with suppress(ImportError):  # it is missing, or comes from another machine
+        load(target)
         return target
     try:
         # A broker that starts meanwhile must not find half a file.
@@ -56,7 +69,7 @@ def build(folder: Path) -> Path | None:
                 outdated.unlink(missing_ok=True)
             built.replace(target)
     except (BuildError, ImportError, OSError) as error:
-        sys.stderr.write(f"Highway will run without its C module, which is slower: {error}\n")
+        sys.stderr.write(f"Highway will be slower, because it can't build its C module: {error}\n")
         return None
     return target
 

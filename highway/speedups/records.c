@@ -152,7 +152,7 @@ PyObject *split_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     if (create_lists(&columns) && append_records(&columns, data, base_ms)) {
         result = PyTuple_Pack(5, columns.flags, columns.times, columns.topics, columns.properties, columns.payloads);
     } else if (!PyErr_Occurred()) {
-        result = Py_NewRef(Py_None);
+        result = new_none();
     }
     release(&columns);
     return result;
@@ -171,7 +171,7 @@ PyObject *find_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
         Record record;
         if (!take_record(&rest, &record)) {
             Py_DECREF(found);
-            Py_RETURN_NONE;
+            return new_none();
         }
         encoded.size -= rest.size;
         bool is_wanted = are_equal(record.topic, topic);

@@ -140,7 +140,7 @@ static PyObject *borrow_bool(uint32_t bits) {
 /* Return the arguments of `Will`, or None. */
 static PyObject *new_will(const Connect *connect) {
     if (!(connect->flags & WILL)) {
-        Py_RETURN_NONE;
+        return new_none();
     }
     return Py_BuildValue(
         "y#y#IO",
@@ -157,7 +157,7 @@ PyObject *split_connect(PyObject *Py_UNUSED(module), PyObject *arguments) {
     }
     Connect connect = {0};
     if (!take_connect_header(&body, &connect) || !take_connect_payload(&body, &connect) || body.size > 0) {
-        Py_RETURN_NONE;
+        return new_none();
     }
     PyObject *will = new_will(&connect);
     PyObject *properties = will == NULL ? NULL : new_properties(&connect);
@@ -226,7 +226,7 @@ PyObject *split_subscribe(PyObject *Py_UNUSED(module), PyObject *arguments) {
         && take_no_properties(&body, version)
         && body.size > 0;
     if (!is_usual) {
-        Py_RETURN_NONE;
+        return new_none();
     }
     PyObject *subscriptions = PyList_New(0);
     while (subscriptions != NULL && body.size > 0) {
@@ -234,7 +234,7 @@ PyObject *split_subscribe(PyObject *Py_UNUSED(module), PyObject *arguments) {
         uint32_t options;
         if (!take_subscription(&body, version, &topic_filter, &options)) {
             Py_DECREF(subscriptions);
-            Py_RETURN_NONE;
+            return new_none();
         }
         if (!append_new(subscriptions, new_subscription(topic_filter, options))) {
             Py_CLEAR(subscriptions);

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from highway import speedups
 from highway.cli.exits import Exit
 from highway.clock import SystemClock
 from tests.harness import packets5
@@ -51,6 +52,13 @@ def test_status_shows_the_broker(admin):
     assert shown["messages"].startswith("20 received, ")
     found = json.loads(admin("status", "--json").out)
     assert (found["sessions"], found["publish_received"], found["writable"]) == (1, MISSED, True)
+
+
+def test_status_says_whether_the_broker_uses_the_c_module(admin):
+    state = "in use" if speedups.IN_USE else f"not in use, because {speedups.REASON}"
+    assert f"C module       {state}" in admin("status").out.splitlines()
+    found = json.loads(admin("status", "--json").out)
+    assert found["speedups"] == {"in_use": speedups.IN_USE, "reason": speedups.REASON or None}
 
 
 def test_topics_lists_the_logs(admin):

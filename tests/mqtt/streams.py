@@ -1,10 +1,12 @@
-"""Read the packets of a stream like the broker does."""
+"""Read the packets of a stream like the broker does, and damage a stream."""
 
 from __future__ import annotations
 
+import random
+
 from highway.mqtt import Packet, PublishColumns, PublishPacket, ServerProtocol, publish_first_byte
 
-__all__ = ["received"]
+__all__ = ["mutate", "received"]
 
 
 def received(protocol: ServerProtocol, data: bytes, known_topics: dict[bytes, bytes] | None = None) -> list[Packet]:
@@ -40,3 +42,22 @@ def _plain(protocol: ServerProtocol) -> list[Packet]:
             columns.routes, columns.flags, columns.properties, columns.payloads, strict=True
         )
     ]
+
+
+def mutate(data: bytes, rng: random.Random) -> bytes:
+    """Make one to three random changes: replace a byte or bit, or delete, repeat or insert a part."""
+    changed = bytearray(data)
+    for _ in range(rng.randint(1, 3)):
+        place = rng.randrange(len(changed) + 1)
+        kind = rng.randrange(5)
+        if kind == 0 and place < len(changed):
+            changed[place] = rng.choice([0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)])
+        elif kind == 1 and place < len(changed):
+            changed[place] ^= 1 << rng.randrange(8)
+        elif kind == 2:
+            del changed[place : place + rng.randint(1, 8)]
+        elif kind == 3:
+            changed[place:place] = changed[place : place + rng.randint(1, 20)]
+        else:
+            changed[place:place] = rng.randbytes(rng.randint(1, 4))
+    return bytes(changed)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import random
-
 from hypothesis import given, strategies as st
 
 from highway.errors import MalformedPacketError, MqttError, ProtocolError
 from highway.mqtt import ConnectPacket, ServerProtocol
 from highway.mqtt.packets import decode_packet
-from tests.mqtt.streams import received
+from tests.mqtt.streams import mutate, received
 from tests.mqtt.test_protocol import flat, streams
 
 
@@ -58,25 +56,6 @@ def test_any_bytes_are_handled(data):
 @given(streams(), st.randoms(use_true_random=False))
 def test_mutated_streams_are_handled(stream, rng):
     check(mutate(b"".join(stream), rng))
-
-
-def mutate(data: bytes, rng: random.Random) -> bytes:
-    """Make one to three random changes: replace a byte or bit, or delete, repeat or insert a part."""
-    changed = bytearray(data)
-    for _ in range(rng.randint(1, 3)):
-        place = rng.randrange(len(changed) + 1)
-        kind = rng.randrange(5)
-        if kind == 0 and place < len(changed):
-            changed[place] = rng.choice([0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)])
-        elif kind == 1 and place < len(changed):
-            changed[place] ^= 1 << rng.randrange(8)
-        elif kind == 2:
-            del changed[place : place + rng.randint(1, 8)]
-        elif kind == 3:
-            changed[place:place] = changed[place : place + rng.randint(1, 20)]
-        else:
-            changed[place:place] = rng.randbytes(rng.randint(1, 4))
-    return bytes(changed)
 
 
 def test_every_single_changed_byte_of_a_short_stream_is_handled():

@@ -1,0 +1,21 @@
+from __future__ import annotations
+
+import pytest
+
+from highway.speedups import load
+from highway.speedups.building import compile_module, missing_tool
+
+
+@pytest.fixture(scope="session")
+def compiler():
+    """Skip the test if this machine can't compile the C module."""
+    if missing := missing_tool():
+        pytest.skip(missing)
+
+
+@pytest.fixture(scope="session")
+def compiled(compiler, tmp_path_factory):
+    """The C module, also if it is switched off. It must compile without a warning."""
+    path = tmp_path_factory.mktemp("speedups") / "compiled.so"
+    compile_module(path, ["-Wconversion", "-Wshadow", "-Werror"])
+    return load(path)

@@ -1,0 +1,88 @@
+"""The C functions keep no memory and no references, whether they succeed or fail."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from array import array
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from tests.speedups.inputs import ARGUMENTS
+
+REPETITIONS = 50
+WRONG = [None, -1, 2**70, "text", b"", [], (None,), [b"x"], (1,) * 4, {}]
+
+
+def parts_of(value):
+    """Yield an object and all that it contains."""
+    yield value
+    if isinstance(value, tuple | list | dict):
+        for item in [*value, *value.values()] if isinstance(value, dict) else value:
+            yield from parts_of(item)
+
+
+def with_new_lists(arguments):
+    """Copy the lists, because `read_plain` fills them."""
+    return tuple(argument[:] if isinstance(argument, list) else argument for argument in arguments)
+
+
+def call(function, arguments):
+    with suppress(TypeError, ValueError, IndexError, OverflowError, SystemError):
+        function(*with_new_lists(arguments))
+
+
+def assert_nothing_is_kept(action, cases):
+    """Anything that one case keeps, or releases too often, changes a count by REPETITIONS."""
+    watched = [None, True, False, b"", *range(8), *parts_of(cases)]
+    references, blocks = [], []
+    for _ in range(2):  # the first round fills the caches of Python
+        for _ in range(REPETITIONS):
+            for case in cases:
+                action(case)
+        gc.collect()
+        references.append(array("q", map(sys.getrefcount, watched)))  # a list would itself refer to small integers
+        blocks.append(sys.getallocatedblocks())
+    assert max(abs(before - after) for before, after in zip(*references, strict=True)) < REPETITIONS // 2
+    assert blocks[1] - blocks[0] < REPETITIONS // 2
+
+
+@pytest.mark.parametrize("name", ARGUMENTS)
+def test_nearly_valid_input_leaves_nothing(compiled, name):
+    rng = Random(name)
+    cases = [ARGUMENTS[name](rng) for _ in range(300)]
+    assert_nothing_is_kept(lambda case: call(getattr(compiled, name), case), cases)
+
+
+@pytest.mark.parametrize("name", ARGUMENTS)
+def test_arguments_of_a_wrong_type_leave_nothing(compiled, name):
+    rng = Random(name)
+    valid = [ARGUMENTS[name](rng) for _ in range(5)]
+    cases = [(*case[:at], wrong, *case[at + 1 :]) for case in valid for at in range(len(case)) for wrong in WRONG]
+    assert_nothing_is_kept(lambda case: call(getattr(compiled, name), case), cases)
+
+
+@pytest.mark.parametrize("name", ARGUMENTS)
+def test_a_failed_allocation_leaves_nothing(compiled, name):
+    testcapi = pytest.importorskip("_testcapi")
+    function, rng = getattr(compiled, name), Random(name)
+    failed = set()
+
+    def fail_one_allocation(case):
+        number, arguments = case
+        arguments = with_new_lists(arguments)
+        testcapi.set_nomemory(number, number + 1)
+        try:
+            function(*arguments)
+        except MemoryError:
+            failed.add(number)
+        except (ValueError, IndexError):
+            pass
+        finally:
+            testcapi.remove_mem_hooks()
+
+    valid = [ARGUMENTS[name](rng) for _ in range(20)]
+    assert_nothing_is_kept(fail_one_allocation, [(number, case) for case in valid for number in range(25)])
+    assert failed
