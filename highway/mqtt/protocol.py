@@ -25,6 +25,7 @@ MAX_PACKET_BYTES = 5 + MAX_REMAINING_LENGTH
 _DECODE_ALWAYS_BYTES = 1_024
 
 _PUBLISH = int(PacketType.PUBLISH)  # used for each packet, and attributes of an enum are slow
+_PLAIN_FIRST_BYTES = tuple(bytes((first,)) for first in range(0x30, 0x36))
 # Acknowledgements by the usual first byte; 3.1 allows any flags. Those with only a packet id are decoded together.
 _ACKS = {0x40: PubackPacket, 0x50: PubrecPacket, 0x62: PubrelPacket, 0x70: PubcompPacket}
 
@@ -100,7 +101,7 @@ class ServerProtocol:
 
     def is_at_plain(self) -> bool:
         """Return whether the next packet is a PUBLISH without DUP, for `read_publishes`."""
-        return self._position < len(self._data) and 0x30 <= self._data[self._position] < 0x36
+        return self._data.startswith(_PLAIN_FIRST_BYTES, self._position)
 
     def read_publishes(self, columns: PublishColumns, packet_ids: list[bytes]) -> int:
         """Append the next plain messages to `columns`. See `PublishDecoder.read_plain`."""
@@ -189,10 +190,8 @@ class ServerProtocol:
         except NeedMoreData as missing:
             self._hold(missing.size, end - start)
             return None
-        if end == size:
-            self.receive_eof()
-        else:
-            self._position, self.undecoded_bytes = end, size - end
+        self.undecoded_bytes = size - end
+        self._data, self._position = (data, end) if end < size else (b"", 0)
         if type(event) is ConnectPacket:
             self._accept(event)
         elif type(event) is DisconnectPacket:
