@@ -16,6 +16,7 @@ has been recycled the sessions are stored nowhere else.
 
 import logging
 import struct
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
@@ -49,9 +50,8 @@ class Meta:
     __slots__ = ("_kinds",)
 
     def __init__(self, values: dict[bytes, bytes] | None = None) -> None:
-        self._kinds: dict[bytes, dict[bytes, bytes]] = {}
-        for key, value in (values or {}).items():
-            self.apply(key, value)
+        self._kinds: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+        self.update((values or {}).items())
 
     def get(self, key: bytes) -> bytes | None:
         kind = self._kinds.get(key[:_KIND_BYTES])
@@ -75,13 +75,16 @@ class Meta:
 
     def apply(self, key: bytes, value: bytes | None) -> None:
         """Set `key`, or delete it if `value` is None. Only for Storage, which also writes the change to the journal."""
-        kind = self._kinds.get(key[:_KIND_BYTES])
-        if value is not None:
-            if kind is None:
-                kind = self._kinds[key[:_KIND_BYTES]] = {}
-            kind[key] = value
-        elif kind is not None:
-            kind.pop(key, None)
+        self.update([(key, value)])
+
+    def update(self, puts: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Make several changes in order, like `apply`."""
+        for key, value in puts:
+            kind = self._kinds[key[:_KIND_BYTES]]
+            if value is None:
+                kind.pop(key, None)
+            else:
+                kind[key] = value
 
 
 def snapshot_path(directory: Path, entry: int) -> Path:

@@ -11,6 +11,7 @@ from array import array
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import starmap
 from typing import Protocol
 
 from highway.clock import Clock
@@ -114,11 +115,9 @@ class Committer:
 
     def put(self, puts: Sequence[tuple[bytes, bytes | None]]) -> list[bytes]:
         """Change meta, and return the encoded entries. The caller must pass them to the journal next, in one item."""
-        apply = self.meta.apply
         self.last_put = self.entry + 1
-        for key, value in puts:
-            apply(key, value)
-        return [encode_put(key, value) for key, value in puts]
+        self.meta.update(puts)
+        return list(starmap(encode_put, puts))
 
     def hand_over(self, extra: Sequence[bytes]) -> int:
         """Pass encoded entries without a batch to the journal; return the number of the last one."""
