@@ -53,6 +53,9 @@ class PublishingClient(Served, Protocol):
 # durability, number of QoS 1 messages that are acknowledged)
 Answer: TypeAlias = "tuple[PublishingClient, bytes, int, int, Durability, int]"
 
+# The result of an append: the durability that its acknowledgements must wait for, or its error.
+Outcome: TypeAlias = Durability | StorageError
+
 
 class AppendBuffer:
     """The messages of one turn of the event loop, and the answers that wait until they are stored."""
@@ -147,25 +150,22 @@ class AppendBuffer:
         batch, answers = self.batch, self._answers
         if not batch.payloads and not answers:
             return
-        self.batch, self._answers, self._bytes = Batch(), [], 0
-        needed, errors = self._append(batch) if batch.payloads else ({}, {})
+        self._answers, self._bytes = [], 0
+        outcomes = self._append(batch) if batch.payloads else {}
         if self.released:
             released, self.released = self.released, {}
             self._core.store(list(released.items()), Durability.SAFE)
-        is_uniform = not errors and (len(needed) == 1 or len(set(needed.values())) == 1)
-        needed_durability = next(iter(needed.values()), FAST)
+        distinct = set(outcomes.values())
+        common = distinct.pop() if len(distinct) == 1 else None
         waiting: dict[Durability, list[Answer]] = {}
         for answer in answers:
             client, data, begin, end, durability, pubacks = answer
             if begin < end:
-                if not is_uniform:
-                    feeds = {route.feed for route in batch.routes[begin:end]}
-                    error = next((errors[feed] for feed in feeds if feed in errors), None)
-                    if error is not None:
-                        client.end_unstored(error)
-                        continue
-                    needed_durability = max(needed[feed] for feed in feeds)
-                durability = max(durability, needed_durability) if durability else needed_durability
+                outcome = common if common is not None else _worst(outcomes, batch.routes[begin:end])
+                if isinstance(outcome, StorageError):
+                    client.end_unstored(outcome)
+                    continue
+                durability = max(durability, outcome) if durability else outcome
             # Acknowledgements are sent in the order of their messages. One that could be sent at once must not overtake
             # those that wait for the disk. [MQTT-4.6.0-2], [MQTT-4.6.0-3], [MQTT-4.6.0-4]
             if client.held_answers:
@@ -183,25 +183,14 @@ class AppendBuffer:
         for durability, held in sorted(waiting.items()):
             self._core.storage.after(durability, partial(_send_held, held))
 
-    def _append(self, batch: Batch) -> tuple[dict[Feed | None, Durability], dict[Feed | None, StorageError]]:
-        """Append each message to its log.
-
-        Returns the durability that acknowledgements must wait for by log, and the error of each log that failed.
-        """
+    def _append(self, batch: Batch) -> dict[Feed | None, Outcome]:
+        """Begin a new batch, append each message of the old one to its log, and return the outcome for each log."""
+        self.batch = Batch()
         batch.orders = self._core.order.take(len(batch.payloads))
-        feeds = {route.feed for route in batch.routes}
-        if len(feeds) == 1:
-            parts = {feeds.pop(): batch}
-        else:
-            indexes_by_feed: dict[Feed | None, list[int]] = {feed: [] for feed in feeds}
-            for index, route in enumerate(batch.routes):
-                indexes_by_feed[route.feed].append(index)
-            parts = {feed: batch.select(indexes) for feed, indexes in indexes_by_feed.items()}
         requested, self._durability = self._durability, {}
         puts, self._puts = self._puts, {}
-        needed: dict[Feed | None, Durability] = {}
-        errors: dict[Feed | None, StorageError] = {}
-        for feed, part in parts.items():
+        outcomes: dict[Feed | None, Outcome] = {}
+        for feed, part in _by_feed(batch):
             assert feed is not None
             try:
                 if part.retained_by:
@@ -211,12 +200,34 @@ class AppendBuffer:
                 # An error in one log must not prevent the appends to the others.
                 if error is not feed.log.fault:  # storage has logged that once
                     logger.exception("log %s: append failed, %d messages refused", feed.log.name, len(part.payloads))
-                errors[feed] = error if isinstance(error, StorageError) else StorageError(repr(error))
+                outcomes[feed] = error if isinstance(error, StorageError) else StorageError(repr(error))
                 for restore in self.on_append_failed:
                     restore(puts.get(feed, []))
             else:
-                needed[feed] = feed.log.acknowledge_at
-        return needed, errors
+                outcomes[feed] = feed.log.acknowledge_at
+        return outcomes
+
+
+def _by_feed(batch: Batch) -> list[tuple[Feed | None, Batch]]:
+    """Divide a batch into one for each log."""
+    feeds = list(map(_FEED, batch.routes))
+    if feeds.count(feeds[0]) == len(feeds):
+        return [(feeds[0], batch)]
+    indexes_by_feed: dict[Feed | None, list[int]] = {}
+    for index, feed in enumerate(feeds):
+        indexes_by_feed.setdefault(feed, []).append(index)
+    return [(feed, batch.select(indexes)) for feed, indexes in indexes_by_feed.items()]
+
+
+def _worst(outcomes: dict[Feed | None, Outcome], routes: Sequence[Route]) -> Outcome:
+    """Return an error of the logs of some messages; if there is none, the highest durability that they need."""
+    durability = FAST
+    for feed in set(map(_FEED, routes)):
+        outcome = outcomes[feed]
+        if isinstance(outcome, StorageError):
+            return outcome
+        durability = max(durability, outcome)
+    return durability
 
 
 def _send_held(answers: list[Answer], error: StorageError | None) -> None:
