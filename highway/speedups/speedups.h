@@ -13,6 +13,15 @@
 #include <stdint.h>
 #include <string.h>
 
+/* Before Python 3.13, formats with "#" need these two variants. Later headers no longer choose them, so a module that
+ * is built with those would fail in older versions. Both variants are part of the stable ABI. */
+#if PY_VERSION_HEX >= 0x030D0000
+PyAPI_FUNC(int) _PyArg_ParseTuple_SizeT(PyObject *arguments, const char *format, ...);
+PyAPI_FUNC(PyObject *) _Py_BuildValue_SizeT(const char *format, ...);
+#define PyArg_ParseTuple _PyArg_ParseTuple_SizeT
+#define Py_BuildValue _Py_BuildValue_SizeT
+#endif
+
 /* The functions that Python calls. Each replaces the Python function of the same name. */
 PyObject *read_plain(PyObject *module, PyObject *arguments);
 PyObject *read_single(PyObject *module, PyObject *arguments);

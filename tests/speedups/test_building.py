@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -83,3 +84,9 @@ def test_a_module_that_cannot_be_loaded_is_not_used_and_is_replaced(checkout, co
     assert checkout.state().startswith("not in use, because it can't be loaded: ")
     checkout.build()
     assert checkout.state() == "in use"
+
+
+def test_the_module_calls_the_variants_of_functions_that_python_3_11_needs(compiled):
+    code = Path(compiled.__spec__.origin).read_bytes()
+    assert b"_PyArg_ParseTuple_SizeT" in code
+    assert b"_Py_BuildValue_SizeT" in code
