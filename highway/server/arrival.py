@@ -20,9 +20,10 @@ from highway.log_lines import about
 from .connection import Connection, Connections
 from .handshakes import Handshake, HandshakeThreads, explain_failure
 from .limits import ConnectionSlot
+from .poller import Poller
 from .proxies import ProxyHeaderError, parse_header
 from .tls import TlsTransport
-from .transport import Sockets, SocketTransport
+from .transport import SocketTransport
 from .websocket import WebSocketTransport
 
 logger = logging.getLogger("highway.server")
@@ -46,15 +47,15 @@ class Arrival:
 
     __slots__ = ("_accepted_at", "_connections", "_handshake", "_listener", "_slot", "_socket", "_unread")
 
-    def __init__(self, listener: Listener, sockets: Sockets, fd: int, slot: ConnectionSlot, now: float) -> None:
+    def __init__(self, listener: Listener, poller: Poller, fd: int, slot: ConnectionSlot, now: float) -> None:
         """Take over `fd` and `slot`. If this raises OSError, the caller has to free both."""
         self._listener = listener
-        self._connections = listener.connections
+        self._connections = connections = listener.connections
         self._slot = slot
         self._accepted_at = now
         self._unread = b""  # the start of the PROXY header; later, what followed the header
         self._handshake: Handshake | None = None
-        self._socket = SocketTransport(sockets, fd, self)
+        self._socket = SocketTransport(poller, connections.deadlines, fd, self)
         slot.evict = self.abort
         listener.arrivals.add(self)
 

@@ -131,6 +131,7 @@ class Connection:
         "_is_overdue",
         "_keep_alive_s",
         "_login_bytes",
+        "_output",
         "_paused",
         "_shared",
         "_slot",
@@ -158,6 +159,7 @@ class Connection:
         self.client = shared.broker.connect(self, anonymous_at(listener))
         self.peer = slot.peer
         self._transport: Transport | None = None
+        self._output: Transport | None = None  # the transport, until the broker closes the connection
         self.last_received_at = 0.0
         self._keep_alive_s = 0.0
         self._is_overdue = False  # the keep alive had passed at the last check
@@ -179,7 +181,7 @@ class Connection:
 
     def connection_made(self, transport: Transport) -> None:
         shared = self._shared
-        self._transport = transport
+        self._transport = self._output = transport
         self._slot.evict = self.abort
         shared.open.add(self)
         self._counters.connections += 1
@@ -197,7 +199,6 @@ class Connection:
             if shared.queued_bytes > MAX_QUEUED_BYTES:
                 shared.handle_reads()
             return
-        self.last_received_at = self._shared.loop.time()
         self._counters.bytes_received += len(data)
         # If this client takes over a session, handle what the old connection has already sent first.
         self._shared.handle_reads()
@@ -211,9 +212,9 @@ class Connection:
         """Handle the packets in `data`, then decide whether to go on reading from the client."""
         if self._transport is None:
             return
-        self._receive(data)
         client = self.client
         protocol = client.protocol
+        self._receive(data)
         self.can_take_plain = client.session is not None and not (
             self.congested or client.is_waiting or protocol.undecoded_bytes
         )
@@ -234,18 +235,23 @@ class Connection:
             self.pause_if_unread()
 
     def _receive(self, data: bytes) -> None:
-        """Handle the packets in `data`. If the client then exceeds a rate limit, stop reading for some time."""
-        shared, counters = self._shared, self._counters
-        router, before = shared.router, counters.publish_received
+        """Handle the packets in `data`, and count them for the rate limits that apply."""
+        router = self._shared.router
+        messages_before = self._counters.publish_received
         topics_before = router.new_topics
         receive(self.client, data)
-        messages, topics = counters.publish_received - before, router.new_topics - topics_before
-        if self._is_half_open or not (topics or self._core.settings.is_metered):
+        if router.new_topics != topics_before or self._core.settings.is_metered:
+            messages = self._counters.publish_received - messages_before
+            self._charge(messages, len(data), router.new_topics - topics_before)
+
+    def _charge(self, messages: int, size: int, topics: int) -> None:
+        """Count one read. If the client then exceeds a rate limit, stop reading for some time."""
+        if self._is_half_open:
             return
-        client_id, now = self.client.client_id, shared.loop.time()
-        wait_s, limit = shared.rate_limits.charge(client_id, messages, len(data), topics, now)
+        shared = self._shared
+        wait_s, limit = shared.rate_limits.charge(self.client.client_id, messages, size, topics, shared.loop.time())
         if wait_s and self._transport is not None and not self._paused & _THROTTLED:
-            counters.limited[limit] += 1
+            self._counters.limited[limit] += 1
             logger.info("reading is paused: limits.%s is reached", limit, extra=self._about())
             self._pause(_THROTTLED)
             self._throttle_timer = shared.loop.call_later(wait_s, self._end_throttle)
@@ -281,10 +287,10 @@ class Connection:
         self._counters.connections_open = len(self._shared.open)
         if self._throttle_timer is not None:
             self._throttle_timer.cancel()
+            self._throttle_timer = None
         self._shared.slots.release(self._slot)
-        self._transport = None
+        self._transport = self._output = None
         self.can_take_plain = False
-        self._throttle_timer = None
         self._finish()
 
     def _finish(self) -> None:
@@ -369,11 +375,10 @@ class Connection:
             self._deadlines.set_in(self, self._keep_alive_s, self._check_keep_alive)
 
     def write(self, data: bytes) -> None:
-        transport = self._transport
         # Nothing may follow a DISCONNECT, not even an acknowledgement that waited for the disk: 5.0 [MQTT-3.14.4-1].
-        if transport is not None and not transport.is_closing():
+        if self._output is not None:
             self._counters.bytes_sent += len(data)
-            transport.write(data)
+            self._output.write(data)
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()
@@ -384,6 +389,7 @@ class Connection:
             return
         if last:
             self.write(last)
+        self._output = None
         transport.close()
 
     def pause_reading(self) -> None:
@@ -399,9 +405,11 @@ class Connection:
         self._paused |= reason
 
     def _resume(self, reason: int) -> None:
-        was_paused, transport = self._paused, self._transport
-        self._paused &= ~reason
-        if was_paused and not self._paused and transport is not None and not transport.is_closing():
+        if not self._paused & reason:
+            return
+        self._paused ^= reason
+        transport = self._transport
+        if not self._paused and transport is not None and not transport.is_closing():
             self.last_received_at = self._shared.loop.time()  # the keep alive doesn't count the pause
             transport.resume_reading()
 

@@ -11,7 +11,7 @@ Owner: the event loop.
 import ipaddress
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from highway.broker.access.token_bucket import TokenBuckets
@@ -44,22 +44,26 @@ def max_mqtt_connections() -> int:
     return max(1, limit - min(_MAX_SEGMENT_FILES, limit // 4) - max_http_connections() - _OTHER_FILES)
 
 
+def _do_nothing() -> None:
+    pass
+
+
 @dataclass(slots=True, eq=False)
 class ConnectionSlot:
     """The slot of one connection."""
 
     host: str
     peer: str  # address and port, for logs
-    evict: Callable[[], object] = lambda: None  # closes the connection when its slot is needed for another one
     is_proxy: bool = False  # the address is that of a proxy, to which the limits of one address don't apply
+    evict: Callable[[], object] = _do_nothing  # closes the connection when its slot is needed for another one
 
 
 @dataclass(slots=True)
 class _Host:
     """The connections of one IP address."""
 
-    count: int = 0
-    half_open: dict[ConnectionSlot, None] = field(default_factory=dict)  # oldest first
+    count: int
+    half_open: dict[ConnectionSlot, None]  # oldest first
 
 
 class ConnectionSlots:
@@ -82,14 +86,15 @@ class ConnectionSlots:
         `evict` of the slot at once.
         """
         settings = self._core.settings
-        slot = ConnectionSlot(host_of(address), format_address(*address[:2]), is_proxy=is_proxy)
+        slot = ConnectionSlot(host_of(address), format_address(address[0], address[1]), is_proxy)
         if not is_proxy and not self._has_room_at_host(slot):
             return None
-        if len(self._open) >= min(settings.max_connections, self._max_open) and not self._free_slot(
-            "max_connections", slot, self._half_open
-        ):
+        taken = len(self._open)
+        is_full = taken >= settings.max_connections or taken >= self._max_open
+        if is_full and not self._free_slot("max_connections", slot, self._half_open):
             return None
-        self._join_host(slot)
+        if not is_proxy:
+            self._join_host(slot)
         self._open.add(slot)
         self._half_open[slot] = None
         return slot
@@ -110,8 +115,10 @@ class ConnectionSlots:
         return self._free_slot("max_connections_per_address", slot, host.half_open)
 
     def _join_host(self, slot: ConnectionSlot) -> None:
-        if not slot.is_proxy:
-            host = self._hosts.setdefault(slot.host, _Host())
+        host = self._hosts.get(slot.host)
+        if host is None:
+            self._hosts[slot.host] = _Host(1, {slot: None})
+        else:
             host.count += 1
             host.half_open[slot] = None
 
@@ -136,9 +143,9 @@ class ConnectionSlots:
 
     def connect_delay_s(self, slot: ConnectionSlot, now: float) -> float:
         """Return how long to delay a new connection whose address exceeds `connect_rate_per_address`."""
-        if slot.is_proxy:
-            return 0.0
         settings = self._core.settings
+        if slot.is_proxy or settings.connect_rate_per_address is None:
+            return 0.0
         timeout_s = settings.connect_timeout_ms / 1000
         delay_s = self._connect_rates.take(slot.host, settings.connect_rate_per_address, 1, now, timeout_s)
         if delay_s:
@@ -159,6 +166,8 @@ class ConnectionSlots:
 
         Above MAX_HALF_OPEN_BYTES for all of them, this closes the connections that started to buffer first.
         """
+        if not size and slot not in self._buffered:
+            return
         self.buffered_bytes += size - self._buffered.pop(slot, 0)
         if size:
             self._buffered[slot] = size
@@ -171,8 +180,9 @@ class ConnectionSlots:
         if slot in self._half_open:
             del self._half_open[slot]
             if not slot.is_proxy:
-                self._hosts[slot.host].half_open.pop(slot)
-            self.buffered_bytes -= self._buffered.pop(slot, 0)
+                del self._hosts[slot.host].half_open[slot]
+            if slot in self._buffered:
+                self.buffered_bytes -= self._buffered.pop(slot)
 
     def release(self, slot: ConnectionSlot) -> None:
         """Free the slot of a connection that has ended or is about to. Idempotent."""
@@ -180,7 +190,7 @@ class ConnectionSlots:
             return
         self.logged_in(slot)
         self._open.remove(slot)
-        slot.evict = lambda: None  # breaks the reference cycle between connection and slot
+        slot.evict = _do_nothing  # breaks the reference cycle between connection and slot
         if slot.is_proxy:
             return
         host = self._hosts[slot.host]
@@ -214,7 +224,7 @@ class ClientRateLimits:
 
 def host_of(address: tuple[Any, ...]) -> str:
     """Return what counts as one IP address: for IPv6 the /64 network, since one host can use every address in it."""
-    host = str(address[0])
+    host: str = address[0]
     if ":" not in host:
         return host
     return ipaddress.IPv6Address(host.partition("%")[0]).exploded[:19]

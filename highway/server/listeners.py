@@ -30,7 +30,6 @@ from .connection import Connection, Connections
 from .handshakes import HandshakeThreads
 from .limits import ConnectionSlot
 from .poller import READABLE, Poller
-from .transport import Sockets
 from .unix_sockets import SOCKET_MODES, listen_unix
 from .websocket import WebSocketTransport
 
@@ -58,12 +57,11 @@ def load_tls(listeners: Mapping[str, ListenerSection]) -> dict[str, Tls]:
 class OpenListener:
     """One listener and its sockets. A host name with several addresses has a socket for each."""
 
-    def __init__(self, connections: Connections, shared: Sockets, handshakes: HandshakeThreads) -> None:
+    def __init__(self, connections: Connections, poller: Poller, handshakes: HandshakeThreads) -> None:
         self.connections = connections
         self.handshakes = handshakes
         self.arrivals: set[Arrival] = set()
-        self._shared = shared
-        self._poller = shared.poller
+        self._poller = poller
         self._loop = connections.loop
         self._slots = connections.slots
         self._sockets: list[socket.socket] = []
@@ -192,7 +190,7 @@ class OpenListener:
             return
         arrival = None
         try:
-            arrival = Arrival(self, self._shared, fd, slot, self._loop.time())
+            arrival = Arrival(self, self._poller, fd, slot, self._loop.time())
             if proxy is not None and proxy.header == "proxy-protocol":
                 arrival.expect_header()
             else:
@@ -221,7 +219,6 @@ class Listeners:
         self._connections = connections
         self._report = report
         self._poller = Poller(connections.loop, connections.handle_reads, connections.max_read_delay_ms)
-        self._sockets = Sockets(self._poller, connections.deadlines)
         self._handshakes = HandshakeThreads(connections.loop)
         self._open: dict[str, OpenListener] = {}
 
@@ -264,7 +261,7 @@ class Listeners:
         new = [name for name in added if name not in renamed]
         try:
             for name in new:
-                self._open[name] = listener = OpenListener(self._connections, self._sockets, self._handshakes)
+                self._open[name] = listener = OpenListener(self._connections, self._poller, self._handshakes)
                 listener.configure(name, wanted[name], tls.get(name))
                 await listener.open()
                 self._report(f"{listener} ({name})")

@@ -24,8 +24,8 @@ logger = logging.getLogger("highway.server")
 
 # A closed connection has this long to send what is in its write buffer; then the rest is discarded.
 CLOSE_TIMEOUT_S = 5.0
-# The most that is read from one socket in a turn.
-READ_BYTES = 256 * 1024
+# The most that is read from one socket in a turn. From 128 KiB on, malloc would map and unmap pages for each read.
+READ_BYTES = 120 * 1024
 # The limit of the write buffer until the receiver sets one.
 _WRITE_BUFFER_BYTES = 64 * 1024
 
@@ -78,15 +78,6 @@ class Transport(Protocol):
         """Return the `ssl.SSLObject` for the name `ssl_object`; None without TLS."""
 
 
-class Sockets:
-    """What the transports of one broker share."""
-
-    def __init__(self, poller: Poller, deadlines: Deadlines) -> None:
-        self.poller = poller
-        self.deadlines = deadlines
-        self.read_buffer = memoryview(bytearray(READ_BYTES))  # a new one for each read would be mapped and unmapped
-
-
 class SocketTransport:
     """One connected socket. It owns the file descriptor."""
 
@@ -100,17 +91,15 @@ class SocketTransport:
         "_is_paused",
         "_poller",
         "_queued",
-        "_read_buffer",
         "_sending",
         "_unsent_bytes",
         "receiver",
     )
 
-    def __init__(self, sockets: Sockets, fd: int, receiver: Receiver) -> None:
+    def __init__(self, poller: Poller, deadlines: Deadlines, fd: int, receiver: Receiver) -> None:
         """Start to read from `fd`. If this raises OSError, the caller has to close `fd`."""
-        self._poller = sockets.poller
-        self._deadlines = sockets.deadlines
-        self._read_buffer = sockets.read_buffer
+        self._poller = poller
+        self._deadlines = deadlines
         self._fd = fd  # -1 when it is closed
         self.receiver = receiver
         # The write buffer has two parts, so that a large message to many clients isn't copied for each of them.
@@ -119,22 +108,34 @@ class SocketTransport:
         self._unsent_bytes = 0  # of both
         self._high_bytes = _WRITE_BUFFER_BYTES
         self._is_full = False
-        self._is_paused = False
+        self._is_paused = False  # also while it closes
         self._is_closing = False
         self._events = READABLE  # that the poller watches for
         os.set_blocking(fd, False)
-        self._poller.watch(fd, READABLE, self._ready)
+        poller.watch(fd, READABLE, self._ready)
 
     # Reading.
 
     def _ready(self, events: int) -> None:
+        """Read once, and send more if the socket has room again."""
         try:
-            if events != READABLE and self._unsent_bytes:
+            if events != READABLE and self._sending:
                 self._drain()
-            if self._is_paused or self._is_closing:
+            if self._is_paused:
                 self._update_events()  # only now, because most pauses end before the client sends anything
-            elif events != WRITABLE:
-                self._read()
+                return
+            try:
+                data = os.read(self._fd, READ_BYTES)
+            except BlockingIOError:
+                return
+            except OSError as error:
+                self.abort(error)
+                return
+            if data:
+                self.receiver.data_received(data)
+            else:
+                self.receiver.eof_received()
+                self.close()
         except Exception as error:  # noqa: BLE001  it is logged
             self._fail(error)
 
@@ -151,31 +152,17 @@ class SocketTransport:
         logger.error("internal error: closing a connection", exc_info=error)
         self.abort()
 
-    def _read(self) -> None:
-        try:
-            size = os.readv(self._fd, (self._read_buffer,))
-        except BlockingIOError:
-            return
-        except OSError as error:
-            self.abort(error)
-            return
-        if size:
-            self.receiver.data_received(self._read_buffer[:size].tobytes())
-        else:
-            self.receiver.eof_received()
-            self.close()
-
     def pause_reading(self) -> None:
         self._is_paused = True
 
     def resume_reading(self) -> None:
-        self._is_paused = False
+        self._is_paused = self._is_closing
         if not self._events & READABLE:
             self._update_events()
 
     def _update_events(self) -> None:
         events = WRITABLE if self._sending else 0
-        if not (self._is_paused or self._is_closing):
+        if not self._is_paused:
             events |= READABLE
         if events == self._events or self._fd < 0:
             return
@@ -188,7 +175,7 @@ class SocketTransport:
     # Writing.
 
     def write(self, data: bytes) -> None:
-        if self._is_closing:
+        if self._is_closing or not data:
             return
         if not self._unsent_bytes:
             self._poller.defer(self.flush)
@@ -202,11 +189,10 @@ class SocketTransport:
 
     def flush(self) -> None:
         """Send what was written now. The rest follows when the socket has room for it."""
-        if self._sending or not self._queued:
-            return
-        data = b"".join(self._queued)
-        self._queued.clear()
-        self._send(data)
+        if self._queued and not self._sending:
+            data = b"".join(self._queued)
+            self._queued = []
+            self._send(data)
 
     def _send(self, data: bytes | memoryview) -> None:
         """Give the socket as much of `data` as it takes, and keep the rest in `_sending`."""
@@ -218,7 +204,7 @@ class SocketTransport:
             self.abort(error)
             return
         self._unsent_bytes -= sent
-        if sent < len(data):
+        if self._unsent_bytes and sent < len(data):
             self._sending = memoryview(data)[sent:]
             self._update_events()
 
@@ -253,7 +239,7 @@ class SocketTransport:
     def close(self) -> None:
         if self._is_closing:
             return
-        self._is_closing = True
+        self._is_closing = self._is_paused = True
         if self._queued:
             self.flush()
         if self._unsent_bytes:
@@ -271,10 +257,13 @@ class SocketTransport:
         if fd < 0:
             return
         self._fd = -1
-        self._is_closing = True
-        self._sending = b""
-        self._queued.clear()
-        self._unsent_bytes = 0
+        self._is_closing = self._is_paused = True
+        if self._unsent_bytes:
+            self._sending = b""
+            self._queued = []
+            self._unsent_bytes = 0
+        if error is not None:
+            error.__traceback__ = None  # its frames will refer to the deferred call
         self._deadlines.cancel(self)
         self._poller.forget(fd)
         self._poller.defer(partial(self._report_loss, error))

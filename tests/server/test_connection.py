@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,25 +11,9 @@ from highway.broker.access.token_bucket import Rate
 from highway.broker.connections.receiving import receive
 from highway.mqtt import ReasonCode
 from highway.server.connection import MAX_QUEUED_BYTES, Connection, Connections
-from tests.broker.harness import BrokerHarness, ManualScheduler
+from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
-
-
-class Loop(ManualScheduler):
-    """The event loop, and the end of the poller's turn."""
-
-    def after_reads(self) -> None:
-        """Stands for `Connections.handle_reads`, where a test needs it."""
-
-    def run(self) -> bool:
-        self.after_reads()
-        return super().run()
-
-    def time(self) -> float:
-        return self.clock.monotonic()
-
-    def call_at(self, when: float, callback: Callable[..., object], *args: Any) -> Any:
-        return self.call_later(when - self.time(), callback, *args)
+from tests.server.manual_loop import Loop
 
 
 class SlowTransport:
@@ -105,7 +88,7 @@ def test_an_error_after_connect_is_answered_after_connack(tmp_path: Path) -> Non
 def connected(harness: BrokerHarness, keep_alive: int = 60) -> tuple[Connection, SlowTransport, Loop]:
     loop = Loop(harness.clock)
     shared = Connections(harness.broker, loop)  # type: ignore[arg-type]
-    loop.after_reads = shared.handle_reads  # type: ignore[method-assign]
+    loop.after_reads = shared.handle_reads
     connection = accepted(shared)
     transport = SlowTransport()
     connection.connection_made(transport)  # type: ignore[arg-type]

@@ -6,17 +6,19 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import threading
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import uvloop
 
 from highway.broker import Broker, BrokerSettings
+from highway.broker.access.token_bucket import Rate
 from highway.clock import SystemClock
 from highway.config.schema import ListenerSection, TlsSection
 from highway.config.units import format_address
 from highway.errors import CertificateError, HighwayError
-from highway.server import connection, poller, transport
+from highway.server import connection, handshakes, poller, transport
 from highway.server.connection import Connections
 from highway.server.listeners import Listeners, OpenListener
 from highway.storage import LogSettings, Storage, StorageSettings
@@ -26,7 +28,7 @@ from tests.harness.raw_client import RawClient
 from tests.harness.web_socket import CLOSE, WebSocket
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
     from pathlib import Path
 
     from tests.harness.certificates import Authority
@@ -297,5 +299,107 @@ def test_closing_a_listener_cancels_its_handshakes(
             assert len(connections.slots._open) == 0
             with pytest.raises(ConnectionRefusedError):
                 RawClient(port)
+
+    run(test())
+
+
+def secure_listener(authority: Authority) -> Wanted:
+    return listener("secure", "127.0.0.1", 0, tls_section(authority.server().both))
+
+
+@contextlib.contextmanager
+def held_handshakes(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[handshakes.Handshake]]:
+    """Keep the only thread for handshakes in its first step during the block. Yields the steps that have begun."""
+    advance, may_go_on, begun = handshakes.Handshake.advance, threading.Event(), []
+
+    def advance_later(self: handshakes.Handshake) -> None:
+        begun.append(self)
+        assert may_go_on.wait(10)
+        advance(self)
+
+    monkeypatch.setattr(handshakes, "MAX_THREADS", 1)
+    monkeypatch.setattr(handshakes.Handshake, "advance", advance_later)
+    try:
+        yield begun
+    finally:
+        may_go_on.set()
+
+
+def test_clients_are_served_and_evicted_while_a_handshake_is_computed(
+    run: Callable[..., None], tmp_path: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wanted = secure_listener(authority) | listener("plain", "127.0.0.1", 0)
+
+    async def test() -> None:
+        async with serving(tmp_path, wanted, max_connections=1) as ([secure, plain], connections, _):
+            with held_handshakes(monkeypatch) as begun:
+                evicted = RawClient(secure.port)
+                evicted.send(b"\x16")
+                await until(lambda: bool(begun))
+                client = await in_thread(logged_in, plain.port)
+                assert await in_thread(evicted.expect_closed) == []
+            await in_thread(client.ping)
+            assert len(connections.open) == 1
+        assert "handshakes" not in [thread.name for thread in threading.enumerate()]
+
+    run(test())
+
+
+def test_new_connections_wait_in_the_kernel_while_handshakes_are_behind(
+    run: Callable[..., None],
+    tmp_path: Path,
+    authority: Authority,
+    trusting: ssl.SSLContext,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(handshakes, "MAX_WAITING_STEPS", 0)
+    wanted = secure_listener(authority) | listener("plain", "127.0.0.1", 0)
+
+    async def test() -> None:
+        async with serving(tmp_path, wanted) as ([secure, plain], _, _):
+            witness = await in_thread(logged_in, plain.port)
+            with held_handshakes(monkeypatch) as begun:
+                for _ in range(2):
+                    RawClient(secure.port).send(b"\x16")
+                await until(lambda: bool(begun) and secure.handshakes.is_behind)
+                late = RawClient(secure.port)
+                for _ in range(2):
+                    await in_thread(witness.ping)
+                assert len(secure.arrivals) == 2
+            late.socket = await in_thread(trusting.wrap_socket, late.socket, server_hostname="localhost")
+            await in_thread(late.login, "late")
+
+    run(test())
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_a_delayed_client_connects_and_resumes_its_tls_session(
+    run: Callable[..., None], tmp_path: Path, authority: Authority, version: ssl.TLSVersion
+) -> None:
+    context = ssl.create_default_context(cafile=str(authority.cafile))
+    context.maximum_version = version
+
+    def wake(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
+        client = RawClient(port)
+        client.socket = secured = context.wrap_socket(client.socket, server_hostname="localhost", session=session)
+        client.login("wakes")
+        found = secured.session, secured.session_reused
+        client.disconnect()
+        return found
+
+    async def test() -> None:
+        rate = Rate(2, 1)
+        async with serving(tmp_path, secure_listener(authority), connect_rate_per_address=rate) as (
+            [opened],
+            shared,
+            _,
+        ):
+            session, is_resumed = await in_thread(wake, opened.port, None)
+            assert not is_resumed
+            for _ in range(2):
+                RawClient(opened.port)  # these use up the rate
+            _, is_resumed = await in_thread(wake, opened.port, session)
+            assert is_resumed
+            assert shared.core.counters.limited["connect_rate_per_address"]
 
     run(test())

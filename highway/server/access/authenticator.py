@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
@@ -56,7 +56,7 @@ def load_authenticator(
     return ConfiguredAuthenticator(settings, loop, passwords, plugins)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class ConfiguredAuthenticator:
     """The broker's `Authenticator` with one configuration. A reload replaces it."""
 
@@ -73,11 +73,11 @@ class ConfiguredAuthenticator:
         if self.plugins is not None:
             self.plugins.close()
 
-    @property
+    @cached_property
     def accepts_anonymous(self) -> bool:
         return self.settings.accepts_anonymous
 
-    @property
+    @cached_property
     def checks_names(self) -> bool:
         """Whether any listener authenticates users. Then no client may use a name that it only claims."""
         return self.settings.checks_names or self._plugins_check_logins
@@ -91,8 +91,9 @@ class ConfiguredAuthenticator:
             client.identity = replace(client.identity, observer=observer)
 
     def authenticate(self, login: Login, done: Callable[[Answer], None]) -> None:
-        if login.ssl_object is not None:
-            done = partial(_add_certificate, login.ssl_object.getpeercert(binary_form=True), done)
+        certificate = None if login.ssl_object is None else login.ssl_object.getpeercert(binary_form=True)
+        if certificate is not None:
+            done = partial(_add_certificate, certificate, done)
         found = self._check(login)
         if isinstance(found, (Identity, ProtocolError)):
             done(found)
@@ -158,14 +159,17 @@ class ConfiguredAuthenticator:
             return access.anonymous and not self.checks_names
         return identity.by_password and self.passwords.has_user(identity.owner, identity.listener)
 
-    @property
+    @cached_property
     def _plugins_check_logins(self) -> bool:
         return self.plugins is not None and self.plugins.checks_logins
 
-    async def _check_certificate(self, login: Login, name: str, claimed: str | None) -> Answer:
+    def _check_certificate(self, login: Login, name: str, claimed: str | None) -> Answer | Awaitable[Answer]:
         if claimed not in (None, name):
-            return _refusal(f"the certificate belongs to {name!r}, but the user name is {claimed!r}")
-        return await self._ask_plugins(login, Identity(name, name, by_certificate=True), must_accept=False)
+            return _delayed(_refusal(f"the certificate belongs to {name!r}, but the user name is {claimed!r}"))
+        identity = Identity(name, name, by_certificate=True, listener=login.listener)
+        if self._plugins_check_logins:
+            return self._ask_plugins(login, identity, must_accept=False)
+        return self._accept(login, identity)
 
     async def _check_password(self, passwords: PasswordChecker, login: Login, user: str) -> Answer:
         login.is_queued = True
@@ -182,8 +186,7 @@ class ConfiguredAuthenticator:
     async def _ask_plugins(self, login: Login, identity: Identity, *, must_accept: bool) -> Answer:
         """Let plugins refuse the login. With `must_accept`, at least one of them has to accept it."""
         plugins = self.plugins
-        if plugins is None or not plugins.checks_logins:
-            return self._accept(login, identity)
+        assert plugins is not None
         observer = plugins.new_client(login, identity.user)
         verdict = await plugins.check_login(observer, login)
         if verdict or (verdict is None and not must_accept):
@@ -195,9 +198,14 @@ class ConfiguredAuthenticator:
         return identity if plugins is None else replace(identity, observer=plugins.new_client(login, identity.user))
 
 
-def _add_certificate(certificate: bytes | None, done: Callable[[Answer], None], answer: Answer) -> None:
+def _add_certificate(certificate: bytes, done: Callable[[Answer], None], answer: Answer) -> None:
     """Call `done` with an identity that knows its certificate, which may be revoked later."""
     done(replace(answer, certificate=certificate) if isinstance(answer, Identity) else answer)
+
+
+async def _delayed(refusal: ProtocolError) -> Answer:
+    """Return a refusal as an awaitable, so that the client gets it only after FAILURE_DELAY_S."""
+    return refusal
 
 
 def _refusal(why: str) -> ProtocolError:
