@@ -33,7 +33,7 @@ def release_free_memory() -> None:
     with suppress(ImportError, OSError, AttributeError):
         import ctypes  # noqa: PLC0415  some builds of Python lack it
 
-        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+        ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))  # a new CDLL would leave a reference cycle each time
 
 
 def open_file_limit() -> int:

@@ -300,6 +300,7 @@ class Inbound:
         if self._is_open:
             self._is_open = False
             self._client.connection_lost()
+            del self._client  # it refers to this object
 
     # Called by the broker.
 

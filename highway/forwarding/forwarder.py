@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import logging
 import time
+import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -186,6 +187,7 @@ class Forwarder(ABC):
             logger.error("%s %s stopped: %s", self.kind, self.name, error)
         except HighwayError as error:
             self.error = str(error)
+            traceback.clear_frames(error.__traceback__)  # they refer to the tasks, and a task to this error
             return True
         except Exception as error:
             self.error = f"internal error: {error!r}"

@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterable
+from functools import partial
 
 import uvloop
 
@@ -19,6 +20,7 @@ from highway.errors import NodeExpelledError, StorageError
 from highway.log_lines import LogHandler
 from highway.process import open_file_limit, raise_open_file_limit, release_free_memory
 
+from .collector import Collector
 from .limits import max_mqtt_connections
 from .serving import serving
 from .systemd import SystemdNotifier
@@ -28,12 +30,6 @@ logger = logging.getLogger("highway.server")
 EXIT_DISK_FAILED = 74  # EX_IOERR: a sync failed, so the page cache may hold data that never reaches the disk
 _JOIN_AGAIN = -1  # instead of an exit code: the node starts again in the same process
 
-# New objects between two runs of the garbage collector. The default of 700 would run it once for every few messages,
-# over lists and tuples without cycles. With 50,000 one run would take ten milliseconds.
-GC_THRESHOLD = 10_000
-# Runs of each generation before one of the next. The middle one looks at all objects that have survived since its last run,
-# so it runs often: after twenty runs of the youngest, it would take 50 ms. The oldest runs once in ten million objects.
-GC_RUNS = (0, 500)
 # How long a thread may wait for the interpreter. The journal thread needs it briefly after each system call of a
 # commit. With the default of 5 ms, publishers would wait several times that long for their acknowledgements.
 SWITCH_INTERVAL_S = 0.0001
@@ -53,7 +49,6 @@ def run(settings: Settings, source: Source) -> int:
     log_handler = LogHandler(with_time="JOURNAL_STREAM" not in os.environ)  # systemd's journal adds the time itself
     log_handler.configure(settings.file.logging.format, settings.file.logging.level)
     log_handler.install()
-    gc.set_threshold(GC_THRESHOLD, *GC_RUNS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     _raise_open_file_limit(settings.broker.max_connections)
     while True:
@@ -88,8 +83,6 @@ def _raise_open_file_limit(max_connections: int) -> None:
 
 def _announce_ready(commands: Iterable[str], log_handler: LogHandler) -> None:
     """Print the commands to try, and the line that scripts wait for."""
-    gc.freeze()  # the objects made so far live as long as the process; the collector needn't look at them again
-    gc.enable()
     for word, command in zip(("try", "and"), commands, strict=False):
         log_handler.announce(f"{word}: {command}")
     log_handler.announce("ready", plain=True)
@@ -98,6 +91,12 @@ def _announce_ready(commands: Iterable[str], log_handler: LogHandler) -> None:
 def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
     loop.call_later(RELEASE_INTERVAL_S, _release_memory, loop)
     release_free_memory()
+
+
+def _count_clients(broker: Broker) -> int:
+    """Return the number of sessions plus that of connections."""
+    counters = broker.core.counters
+    return counters.clients_connected + counters.clients_disconnected + counters.connections_open
 
 
 def _status_line(broker: Broker) -> str:
@@ -141,6 +140,7 @@ async def _serve(settings: Settings, source: Source, log_handler: LogHandler) ->
         async with serving(settings, source, storage_failed, log_handler, handle_signals) as (reloader, _):
             broker = reloader.broker
             loop.add_signal_handler(signal.SIGHUP, reloader.schedule)
+            Collector(loop, partial(_count_clients, broker)).start()
             _announce_ready(reloader.listeners.commands_to_try(), log_handler)
             systemd.notify("READY=1", f"STATUS={_status_line(broker)}", f"MAINPID={os.getpid()}")
             systemd.feed_watchdog(loop, broker.core.storage.pulse, lambda: _status_line(broker))

@@ -104,6 +104,9 @@ class WebSocketTransport:
 
     def connection_lost(self, error: OSError | None) -> None:
         self._closing = True
+        # The parser, and the tracebacks of its errors, refer to the object that holds them.
+        self._websocket.parser.close()
+        self._websocket.parser_exc = self._websocket.handshake_exc = None
         self._connection.connection_lost(error)
 
     # Called by the `Connection`.

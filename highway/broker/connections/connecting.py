@@ -159,7 +159,7 @@ def _authenticate(client: Client, packet: ConnectPacket) -> Steps[None]:
         if authenticator is registry.authenticator:  # after a reload, the new passwords decide
             break
     if isinstance(answer, ProtocolError):
-        raise answer
+        raise ProtocolError(answer.detail, answer.reason_code)  # `answer` would form a cycle with its traceback
     listener = client.identity.listener
     client.identity = answer if answer.listener == listener else replace(answer, listener=listener)
     if answer.observer is None:

@@ -53,9 +53,9 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
     try:
         return await handler(request)
     except Problem as error:
-        problem = error
         if error.status == HTTPStatus.UNAUTHORIZED:
             headers = {"WWW-Authenticate": "Bearer"}
+        return error.answer(headers)  # in a variable, it would form a cycle with its traceback
     except OffsetError as error:
         start, end = error.log_start_offset, error.high_watermark
         problem = Problem(404, error.status, str(error), log_start_offset=start, high_watermark=end)
@@ -66,6 +66,7 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
     except HighwayError as error:
         problem = Problem(404, "not found", str(error))
     except web.HTTPError as error:
+        error.__traceback__ = None  # its frames refer to the request, and aiohttp keeps a 404 there
         headers = {name: value for name, value in error.headers.items() if name == "Allow"}
         problem = Problem(error.status, error.reason, f"{request.method} {request.path}")
     return problem.answer(headers)

@@ -1,0 +1,319 @@
+"""No load leaves reference cycles, so the broker needs no full garbage collections: see `highway/server/collector.py`."""
+
+import contextlib
+import json
+import signal
+import socket
+import ssl
+import sys
+from pathlib import Path
+
+import pytest
+
+from highway.config.passwords import change_users, hash_password
+from tests.harness import packets, packets5
+from tests.harness.access import SiteBroker, add_users, return_code
+from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.http import request
+from tests.harness.raw_client import CONNACK, SUBACK, RawClient, close_all
+from tests.harness.raw_client5 import RawClient5
+from tests.harness.web_socket import WebSocket, frame
+
+KINDS = ("local", "secure", "web", "webs", "proxied")
+PROXY_HEADER = b"PROXY TCP4 192.0.2.1 192.0.2.2 4000 1883\r\n"
+TEXT_FRAME = 1
+LIMITS = {"connect_timeout": "2s", "write_buffer": "16KiB"}
+ACL = [
+    {"deny": ["publish", "subscribe"], "topic": "secret/#"},
+    {"allow": ["publish", "subscribe", "replay", "fetch"], "topic": "#"},
+    {"allow": "subscribe", "topic": "$SYS/#"},
+]
+
+
+class Site(SiteBroker):
+    """A broker with a listener of every kind, which reports its cycles."""
+
+    def __init__(self, directory, authority, trusting):
+        self.trusting = trusting
+        self.authority = authority
+        passwords = directory / "passwords"
+        self.users = add_users(passwords, "device")
+        change_users(passwords, {"person": hash_password(b"typed")})
+        self.auth = {"anonymous": True, "password_file": str(passwords), "acl": ACL}
+        tls = {"certfile": str(authority.server("cycles").both), "cafile": str(authority.cafile)}
+        self.listeners = {
+            "local": {},
+            "secure": {"tls": tls},
+            "web": {"websocket": "/mqtt"},
+            "webs": {"tls": tls, "websocket": "/mqtt"},
+            "proxied": {"proxy": {"trusted": ["127.0.0.1"]}},
+        }
+        topics = [{"topic": "safe/#", "log": "safe", "durability": "SAFE"}]
+        super().__init__(directory, self.listeners, auth=self.auth, limits=LIMITS, topics=topics, insecure=True)
+        self.program = [sys.executable, str(Path(__file__).with_name("cycle_finder.py"))]
+
+    def open(self, kind, **settings):
+        """Return a client that may send its CONNECT."""
+        client = self.dial(kind, tls=self.trusting if kind in ("secure", "webs") else None, **settings)
+        if kind.startswith("web"):
+            client.socket = WebSocket(client.socket)
+        if kind == "proxied":
+            client.send(PROXY_HEADER)
+        return client
+
+    def cycles(self):
+        """End all clients, and return the names of the objects in the cycles since the last call."""
+        close_all()
+        last = self.client("last", clean=False)
+        last.publish("safe/last", b"")  # after this sync, the broker waits for nothing that the clients have caused
+        last.disconnect()
+        mark = len(self.stderr)
+        self.process.send_signal(signal.SIGUSR1)
+        self.client("wakes-the-event-loop").disconnect()
+        return json.loads(self.wait_for_line("^cycles: ", since=mark).removeprefix("cycles: "))
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory, authority, trusting):
+    with Site(tmp_path_factory.mktemp("cycles"), authority, trusting) as running:
+        request(running.data / "admin.sock", "/metrics")
+        running.cycles()  # those of the start, and of the imports for the first request
+        yield running
+    assert not running.lines("Traceback")
+
+
+def wakes(site):
+    for kind in KINDS:
+        for leave in (RawClient.disconnect, RawClient.close):
+            client = site.open(kind)
+            client.login(f"sensor-{kind}", clean=False, will=("gone", b"", 1, False), **site.users["device"])
+            client.subscribe((f"commands/{kind}/#", 1))
+            for qos in (0, 1, 2):
+                client.publish(f"safe/{kind}", b"1", qos=qos, retain=qos == 1)
+            leave(client)
+
+
+def clients_that_do_not_wait(site):
+    for number, leave in enumerate((RawClient.close, RawClient.reset)):
+        for login in ({}, {"username": "person", "password": b"typed"}, {"username": "nobody", "password": b"x"}):
+            client = site.dial()
+            connect = packets.connect(f"hasty-{number}-{len(login)}", clean=False, **login)
+            client.send(connect + packets.subscribe(1, ("$replay/-1/safe/#", 1)) + packets.publish("safe/a", b"1"))
+            leave(client)
+    assert return_code(site.dial(), username="nobody", password=b"x") == 4  # after the answers to the others
+
+
+def returns(site):
+    sensor = site.client("returns", clean=False)
+    sensor.subscribe(("missed/#", 2))
+    sensor.disconnect()
+    service = site.client("service")
+    for qos in (1, 2, 1):
+        service.publish("missed/a", b"1", qos=qos)
+    for acknowledges in (False, True):
+        sensor = site.client("returns", clean=False)
+        sensor.auto_ack = acknowledges
+        sensor.messages(3)
+        sensor.close()
+    site.client("returns").disconnect()  # ends the session
+
+
+def takeovers(site):
+    for clean in (False, False, True, False, True):
+        client = RawClient5.connected(site.port, "twin", clean_start=clean, session_expiry_interval=60)
+        client.subscribe(("twin/#", packets5.option(1, no_local=True)), subscription_identifier=7)
+        client.publish("twin/a", b"1", topic_alias=1, user_property=[("a", "b")])
+    client.unsubscribe("twin/#")
+    client.leave(session_expiry_interval=0)
+
+
+def certificates(site):
+    own = site.authority.client("gateway")
+    context = ssl.create_default_context(cafile=str(site.authority.cafile))
+    context.load_cert_chain(own.certfile, own.keyfile)
+    site.dial("secure", tls=context).login("gateway")
+
+
+def failed_handshakes(site):
+    with pytest.raises(ssl.SSLCertVerificationError):
+        site.dial("secure", tls=ssl.create_default_context())
+    for kind in ("secure", "web", "proxied"):
+        for start in (packets.connect("wrong"), b"GET /elsewhere HTTP/1.1\r\n\r\n", b"GET \0\r\n\r\n"):
+            client = site.dial(kind)
+            client.send(start)
+            with contextlib.suppress(ConnectionResetError):
+                while client.socket.recv(1000):
+                    pass
+        for leave in (RawClient.close, RawClient.reset):
+            client = site.dial(kind)
+            client.send({"secure": b"\x16\x03", "web": b"GET", "proxied": b"PROXY"}[kind])
+            leave(client)
+
+
+def timeouts(site):
+    silent = [site.dial(kind) for kind in KINDS] + [site.open(kind) for kind in KINDS]
+    for kind in KINDS:
+        silent.append(site.open(kind))
+        silent[-1].login(f"silent-{kind}", keep_alive=1)
+    for client in silent:
+        client.expect_closed(within=20)
+
+
+def refusals(site):
+    refused = [site.dial() for _ in range(3)]
+    refused[0].send(packets.connect("a", username="device", password=b"wrong"))
+    refused[1].send(packets.connect("b", will=("secret/will", b"", 0, False)))
+    refused[2].send(packets.connect("c" * 600))
+    assert all(client.expect(CONNACK)[1] for client in refused)
+    client = RawClient5.connected(site.port, "denied")
+    assert client.subscribe(("secret/#", 1)) == [0x87]
+    client.send(packets5.publish("secret/a", b"1", qos=1, packet_id=1))
+    assert client.expect_ack(0x40).reason_code == 0x87
+
+
+def protocol_errors(site):
+    for kind in KINDS:
+        for bad in (b"\xf0\0", packets.publish("a/#", b""), packets.publish(b"\xff", b""), b"\x30\xff\xff\xff\x7f"):
+            for start in (b"", packets.connect("breaks", will=("gone", b"", 0, False))):
+                client = site.open(kind)
+                client.send(start + bad)
+                client.expect_closed()
+    for bad in (frame(TEXT_FRAME, b"text"), frame(2, b"\xc0\0", masked=False)):
+        client = site.open("web")
+        client.socket.send_raw(bad)
+        client.expect_closed()
+    client = site.open("secure")
+    socket.socket.sendall(client.socket, b"\x17\x03\x03\0\x20" + bytes(32))  # a record that can't be decrypted
+
+
+def slow_readers(site):
+    for kind in KINDS:
+        reader = site.open(kind, receive_buffer=4096)
+        reader.login(f"slow-{kind}")
+        reader.subscribe(("large", 0))
+    publisher = site.client("publisher")
+    for _ in range(12):
+        publisher.publish("large", bytes(500_000))
+
+
+def replays(site):
+    client = RawClient5.connected(site.port, "replays")
+    client.publish("history/a", b"1", retain=True)
+    for topic_filter in ("$replay/earliest/history/#", "$replay/-1/history/#", "$replay/1h/history/a", "history/#"):
+        assert client.subscribe((topic_filter, 1)) == [1]
+        client.message()
+    client.unsubscribe("$replay/earliest/history/#")
+    client.send(packets5.subscribe(9, ("$range/history/a", 0), ("$fetch/0/history/a", 1), ("$SYS/#", 0)))
+    client.expect(SUBACK)
+
+
+def groups(site):
+    members = [site.client(f"member-{number}", clean=not number) for number in range(3)]
+    for member in members:
+        member.subscribe(("$share/workers/jobs/#", 1))
+    publisher = site.client("publisher")
+    for _ in range(6):
+        publisher.publish("jobs/a", b"1")
+    members[0].close()
+    members[1].unsubscribe("$share/workers/jobs/#")
+    for number in (1, 2):
+        site.client(f"member-{number}").disconnect()
+
+
+def http_requests(site):
+    client = site.client("watched", clean=False)
+    client.subscribe(("safe/#", 1))
+    paths = [
+        "status",
+        "sessions",
+        "sessions/watched",
+        "sessions/none",
+        "topics",
+        "tree",
+        "devices",
+        "retained",
+        "config",
+    ]
+    for path in (*paths, "logs/safe", "logs/safe/records", "logs/safe/records/x", "history?topic=safe/%23", "none"):
+        request(site.data / "admin.sock", f"/api/v1/{path}")
+    request(site.data / "admin.sock", "/metrics")
+    assert request(site.data / "admin.sock", "/api/v1/sessions/watched", method="DELETE").status < 300
+
+
+def reloads(site):
+    site.client("stays").subscribe(("safe/#", 1))
+    listeners = {**site.listeners, "added": site.listeners["secure"]}
+    site.reload(listeners=listeners, auth={**site.auth, "acl": ACL[1:]}, limits={**LIMITS, "publish_rate": "1/s"})
+    site.dial("added", tls=site.trusting).login("ends")
+    site.dial("added")
+    site.client("throttled").send(packets.publish("a", b"1") * 100)
+    site.reload(listeners=site.listeners, auth=site.auth, limits=LIMITS)
+    site.config.write_text("{wrong")
+    assert site.run("reload").code != 0
+    site.edit()
+
+
+def plugins(site):
+    site.reload(auth={**site.auth, "plugins": {"tests.harness.plugins.OnePassword": {"word": "sesame"}}})
+    assert return_code(site.dial(), "known", username="guest", password=b"sesame") == 0
+    assert return_code(site.dial(), "unknown", username="guest", password=b"wrong") == 4
+    site.reload(auth=site.auth)
+
+
+def bridges(site):
+    directory = site.directory / "central"
+    directory.mkdir()
+    with BrokerProcess(directory) as central:
+        far, near = central.client("far"), site.client("near")
+        far.subscribe(("up/#", 1))
+        near.subscribe(("down/#", 1))
+        far.publish("down/a", b"1", retain=True)
+        topics = [{"from": "up/#"}, {"direction": "in", "from": "down/#"}]
+        site.reload(bridges={"central": {"addresses": [f"127.0.0.1:{central.port}"], "topics": topics}})
+        near.message()
+        near.publish("up/a", b"1")
+        far.message()
+        mark = len(site.stderr)
+    wait_until(lambda: len(site.lines("bridge central.*next attempt", since=mark)) > 1, what="two failures")
+
+
+def sinks(site):
+    mark = len(site.stderr)
+    away = {"topics": ["safe/#"], "influxdb": {"url": f"http://127.0.0.1:{free_port()}/write?db=plant"}}
+    site.reload(sinks={"away": away})
+    site.client("publisher").publish("safe/a", b'{"speed": 1}')
+    site.wait_for_line("sink away.*next attempt", since=mark)
+
+
+def known_cycle(load, objects):
+    return pytest.param(load, marks=pytest.mark.xfail(reason=f"still a cycle: {objects}", strict=True))
+
+
+CLIENT_LOADS = [
+    wakes,
+    known_cycle(clients_that_do_not_wait, "a SubscribeOperation whose client has left, and its lookups"),
+    known_cycle(returns, "a Session that has ended, and its parts"),
+    takeovers,
+    certificates,
+    failed_handshakes,
+    timeouts,
+    refusals,
+    protocol_errors,
+    slow_readers,
+    known_cycle(replays, "the error of a $fetch, and its traceback"),
+    known_cycle(groups, "a Group that has ended, and its cursors"),
+]
+
+
+@pytest.mark.parametrize("load", CLIENT_LOADS)
+def test_clients_leave_no_cycles(site, load):
+    load(site)
+    cycles = site.cycles()
+    assert not cycles, " ".join(cycles)
+
+
+@pytest.mark.parametrize("load", [http_requests, reloads, plugins, bridges, sinks])
+def test_operations_leave_only_cycles_of_libraries(site, load):
+    load(site)
+    cycles = site.cycles()
+    assert not any(name.startswith("highway.") for name in cycles), " ".join(cycles)
