@@ -5,10 +5,9 @@ range.
 """
 
 from dataclasses import dataclass, field
-from weakref import WeakValueDictionary
 
 from .access.authentication import Identity
-from .access.authorisation import AclRule, Rights, RuleIndex, rights_of
+from .access.authorisation import AclRule, Right, Rights, RuleIndex
 from .access.token_bucket import Rate
 
 # Topic aliases that a client may set. A sensor has a handful of topics, and each alias keeps a name in memory.
@@ -17,8 +16,6 @@ TOPIC_ALIAS_MAXIMUM = 10
 
 _DAY_MS = 24 * 60 * 60 * 1000
 _CONNECTS, _RECONNECTS, _NEW_TOPICS = Rate(60_000, 60), Rate(300, 60), Rate(200_000, 60)
-# Clients choose their names, and rights that many of them share outlive each one.
-_MAX_KNOWN_RIGHTS, _MAX_NAME_CHARS = 32_768, 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,14 +74,10 @@ class BrokerSettings:
     max_read_delay_ms: int = 2  # how long a busy broker may gather packets before it reads them; 0: not at all
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
     _rules: RuleIndex = field(init=False, compare=False, repr=False)
-    # By (user, client id, listener), while a session has them: a sensor that wakes up needs no rule filled in again.
-    _rights: WeakValueDictionary[tuple[str | None, str, str], Rights] = field(
-        default_factory=WeakValueDictionary, init=False, compare=False, repr=False
-    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "is_metered", self.publish_rate is not None or self.publish_bytes is not None)
-        object.__setattr__(self, "_rules", RuleIndex(self.acl or ()))
+        object.__setattr__(self, "_rules", RuleIndex(self.acl or (), grants_wide=self.acl_grants_wide))
 
     @property
     def rules_name_listeners(self) -> bool:
@@ -98,17 +91,11 @@ class BrokerSettings:
         # The identity may be older than these settings.
         user = None if self.checks_names and identity.owner is None else identity.user
         authoriser = None if identity.observer is None else identity.observer.authoriser
-        if authoriser is None and self.acl is None:
-            return None
-        key = user, client_id, identity.listener
-        if authoriser is None and (known := self._rights.get(key)):
-            return known
-        rules = None if self.acl is None else self._rules.about(user, client_id)
-        rights = rights_of(
-            rules, user, client_id, authoriser, listener=identity.listener, grants_wide=self.acl_grants_wide
-        )
-        if authoriser is None and rights is not None and len(user or "") + len(client_id) <= _MAX_NAME_CHARS:
-            if len(self._rights) >= _MAX_KNOWN_RIGHTS:
-                self._rights.clear()
-            self._rights[key] = rights
-        return rights
+        if self.acl is None:
+            return None if authoriser is None else Rights(None, authoriser)
+        return self._rules.rights_of(user, client_id, identity.listener, authoriser)
+
+    def may_allow(self, user: str | None, client_id: str, right: Right, topic: bytes) -> bool:
+        """Return whether the access rules allow a topic to a client at any listener."""
+        listeners = self._rules.listeners
+        return self.acl is None or any(self._rules.rights_of(user, client_id, at).may(right, topic) for at in listeners)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from highway.broker.access.authentication import Identity, Login
-from highway.broker.access.authorisation import AclRule, Right, rights_of
+from highway.broker.access.authorisation import AclRule, Right, RuleIndex, RuleSet
 from highway.mqtt.topics import matches
 from tests.broker.harness import BrokerHarness, FakeClient, FakeClient5
 from tests.harness import packets, packets5
@@ -187,7 +187,7 @@ def test_report_63_a_deny_rule_covers_all_names_if_the_client_s_own_name_is_not_
         ("a/b", [b"dev/a/secret", b"dev/b/secret"]),
         ("+", [b"dev/a/secret"]),
     ):
-        rights = rights_of(rules, None, client_id)
+        rights = RuleIndex(rules).rights_of(None, client_id)
         assert rights is not None
         assert [name for name in denied if rights.may(Right.PUBLISH, name)] == []
         assert rights.may(Right.PUBLISH, b"dev/a/open")
@@ -200,7 +200,7 @@ def test_the_first_rule_for_the_right_and_the_client_decides() -> None:
         rule("deny", "a/#", "fetch"),
         rule("allow", "only", "publish", user="u", client="c"),
     ]
-    u, other = rights_of(rules, "u", "c"), rights_of(rules, None, "c")
+    u, other = RuleIndex(rules).rights_of("u", "c"), RuleIndex, RuleSet(rules).rights_of(None, "c")
     assert u is not None
     assert other is not None
     assert not u.may(Right.PUBLISH, b"a/b")
@@ -210,7 +210,6 @@ def test_the_first_rule_for_the_right_and_the_client_decides() -> None:
     assert not u.may(Right.SUBSCRIBE, b"a/b")
     assert u.may(Right.PUBLISH, b"only")
     assert not other.may(Right.PUBLISH, b"only")
-    assert rights_of(None, "u", "c") is None
 
 
 def test_everything_is_denied_without_a_rule(tmp_path: Path) -> None:
@@ -465,7 +464,7 @@ def test_the_decision_about_a_topic_is_cached(make: Make, monkeypatch: pytest.Mo
     )
     peer = harness.connect("c")
     peer.send(packets.publish("t/1", b"x"))
-    monkeypatch.delattr("highway.broker.access.authorisation.levels_cover")
+    monkeypatch.delattr("highway.broker.access.authorisation.matches")
     peer.send(packets.publish("t/1", b"x") * 3)
     assert harness.storage.logs["other"].log_end_offset == 4
     harness.connect("has equal rights").send(packets.publish("t/1", b"x"))
@@ -490,10 +489,8 @@ def test_rights_are_checked_once_for_each_topic_and_not_for_each_subscriber(
     harness = make(rule("deny", "t/3", "subscribe"), rule("allow", "#", "publish", "subscribe"))
     peers = [harness.connect(f"s{number}").send(packets.subscribe(1, ("t/+", 0))) for number in range(20)]
     publisher = harness.connect("p")
-    asked = []
-    monkeypatch.setattr(
-        "highway.broker.access.authorisation.split_levels", lambda topic: asked.append(topic) or topic.split(b"/")
-    )
+    asked, deciding = [], RuleSet.deciding
+    monkeypatch.setattr(RuleSet, "deciding", lambda *args: asked.append(args[2]) or deciding(*args))
     publisher.send(b"".join(packets.publish(f"t/{number}", b"x") for number in range(5)))
     assert [[m.topic for m in peer.messages()] for peer in peers] == [["t/0", "t/1", "t/2", "t/4"]] * 20
     # One decision is for the publisher, one for all subscribers. For the denied topic, the subscriptions are checked.
@@ -505,7 +502,7 @@ def test_rights_are_checked_once_for_each_topic_and_not_for_each_subscriber(
 )
 def test_an_allowed_filter_matches_only_allowed_topics(pattern: str, tail: str) -> None:
     allowed = pattern + tail
-    rights = rights_of([rule("allow", allowed)], None, "b")
+    rights = RuleIndex([rule("allow", allowed)]).rights_of(None, "b")
     assert rights is not None
     names = [f"{x}{y}{z}" for x in "ab" for y in ("", "/a", "/b") for z in ("", "/a", "/b")]
     for narrow in ("a", "a/b", "+", "+/b", "a/+", "a/#", "#", "+/+", "a/+/b", "+/#"):
@@ -560,11 +557,11 @@ def test_a_replay_gets_no_messages_that_a_rule_denies_to_subscriptions(make: Mak
 )
 def test_a_denied_subscription_hides_stored_messages_unless_a_rule_grants_just_these(written, is_allowed, right):
     rules = [rule(*words.split()) for words in written.replace("RIGHT", right).split(",")]
-    assert rights_of(rules, None, "c").may(Right[right.upper()], b"t/a") is is_allowed
+    assert RuleIndex(rules).rights_of(None, "c").may(Right[right.upper()], b"t/a") is is_allowed
 
 
 @pytest.mark.parametrize(("user", "is_logged"), [(None, False), ("a/b", True)])
 def test_a_rule_for_user_names_is_logged_as_ignored_only_if_there_is_a_name(caplog, user, is_logged):
     with caplog.at_level("INFO", "highway.broker"):
-        rights_of([rule("allow", "devices/%u/#")], user, "c")
+        RuleIndex([rule("allow", "devices/%u/#")]).rights_of(user, "c")
     assert ("access rule ignored" in caplog.text) == is_logged

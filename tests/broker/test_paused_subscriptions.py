@@ -498,13 +498,13 @@ class TopicAuthoriser:
 @pytest.fixture
 def authoriser(harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> TopicAuthoriser:
     """Return the authoriser of client `s`."""
-    from highway.broker.access.authorisation import rights_of
+    from highway.broker.access.authorisation import Rights
 
     found = TopicAuthoriser()
     monkeypatch.setattr(
         type(harness.broker.sessions),
         "rights_for",
-        lambda _, client: rights_of(None, None, client.client_id, found if client.client_id == "s" else None),
+        lambda _, client: Rights(None, found) if client.client_id == "s" else None,
     )
     return found
 

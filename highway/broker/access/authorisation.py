@@ -10,7 +10,7 @@ allowed, and a check costs one attribute look-up. With rules, each decision is c
 `Rights` and in the plans of subscribers. So the cost of a message does not depend on the number of rules.
 
 Replays and fetches reach new messages too. So a rule that denies `subscribe` also holds against later rules that allow
-these, see `_deciding`.
+these, see `RuleSet.deciding`.
 
 A rule allows or denies a topic filter only if it covers all topics that match the filter. A rule that denies only some
 of these topics does not affect the subscription. It applies to the messages, which are checked again before they are
@@ -26,21 +26,23 @@ from __future__ import annotations
 import enum
 import logging
 import re
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from highway.broker.topic_tables import MAX_NAME_BYTES, Remembered
+from highway.broker.empty import NO_ITEMS
+from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
-from highway.mqtt.topics import levels_cover, split_levels
+from highway.mqtt.topics import matches, split_levels
 
 logger = logging.getLogger("highway.broker")
 
 CLIENT_ID, USERNAME = b"%c", b"%u"
 _PLACEHOLDER = re.compile(rb"%[cu]")
+_FIXED_START = re.compile(rb"[^+#%]*")
+_FITS_ANY_LEVEL = re.compile(rb"[^$+#/\0][^+#/\0]*")
 _NOT_IN_LEVELS = re.compile(rb"[+#/\0]")
 
 # Topics of the broker's own messages and of requests to it. No client can publish on them, whatever its rights.
@@ -58,6 +60,9 @@ RESERVED = (
 
 # Decisions that a connection caches for each right.
 MAX_REMEMBERED = 4096
+# Rules in all cached `RuleSet`s, 150 bytes each. The set itself counts as a few.
+MAX_CACHED_RULES = 100_000
+_RULES_OF_A_SET = 2
 
 
 class Right(enum.IntEnum):
@@ -67,6 +72,9 @@ class Right(enum.IntEnum):
     SUBSCRIBE = 1
     REPLAY = 2
     FETCH = 3
+
+
+_LIVE_RIGHTS = frozenset({Right.PUBLISH, Right.SUBSCRIBE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,25 +91,131 @@ class AclRule:
     anonymous: bool | None = None  # only clients without a user name, or only those with one
 
 
+Names = dict[bytes, bytes]  # the client id under b"c", and the user name under b"u"
+
+
+class _Pattern(NamedTuple):
+    """A rule in the form in which it is compared with topics."""
+
+    rule: AclRule
+    template: bytes  # `template % names` is its filter
+    start: bytes  # of all topics that it covers, whatever the names are
+
+    @classmethod
+    def of(cls, rule: AclRule, filled: bytes | None = None) -> _Pattern:
+        """Return the pattern of a rule; with `filled`, for that filter, which has no placeholders any more."""
+        topic_filter = rule.topic_filter if filled is None else filled
+        pieces = _PLACEHOLDER.split(topic_filter) if filled is None else [topic_filter]
+        template = pieces[0].replace(b"%", b"%%")
+        for placeholder, piece in zip(_PLACEHOLDER.findall(topic_filter), pieces[1:], strict=False):
+            template += b"%%(%b)b%b" % (placeholder[1:], piece.replace(b"%", b"%%"))
+        start = _FIXED_START.match(topic_filter)
+        return cls(rule, template, b"" if start is None else start[0].removesuffix(b"/"))
+
+
+class RuleSet:
+    """The rules for some clients, in their order. A whole fleet shares one, and each client has its names beside it."""
+
+    __slots__ = ("patterns", "uses_client_id", "uses_user")
+
+    def __init__(self, patterns: Iterable[_Pattern]) -> None:
+        self.patterns = tuple(patterns)
+        self.uses_client_id = any(CLIENT_ID in pattern.rule.topic_filter for pattern in self.patterns)
+        self.uses_user = any(USERNAME in pattern.rule.topic_filter for pattern in self.patterns)
+
+    def for_names(self, names: Names) -> RuleSet:
+        """Return the rules for a client: these, unless one of its names may not be a topic level."""
+        is_client_id_fit = not self.uses_client_id or _FITS_ANY_LEVEL.fullmatch(names[b"c"])
+        if is_client_id_fit and (not self.uses_user or _FITS_ANY_LEVEL.fullmatch(names[b"u"])):
+            return self
+        rules = [pattern.rule for pattern in self.patterns]
+        return RuleSet(_Pattern.of(rule, filled) for rule in rules for filled in _fill_in(rule, names))
+
+    def deciding(self, right: Right, topic: bytes, names: Names) -> AclRule | None:
+        """Return the rule that decides about a topic or topic filter, or None."""
+        found = _first_covering(self.patterns, right, topic, names)
+        if found is None:
+            return None
+        rule = found.rule
+        if not rule.allow or right in _LIVE_RIGHTS:
+            return rule
+        earlier = _first_covering(self.patterns[: self.patterns.index(found)], Right.SUBSCRIBE, topic, names)
+        if earlier is None:
+            return rule
+        # Such a rule grants nothing but stored messages of the denied topics, so that is what the operator means.
+        is_exception = Right.SUBSCRIBE not in rule.rights and matches(earlier.template % names, found.template % names)
+        return rule if earlier.rule.allow or is_exception else earlier.rule
+
+
+def _first_covering(patterns: Iterable[_Pattern], right: Right, topic: bytes, names: Names) -> _Pattern | None:
+    """Return the first rule for a right that covers a topic or topic filter, or None."""
+    for pattern in patterns:
+        rule, template, start = pattern
+        if topic.startswith(start) and right in rule.rights and matches(template % names, topic):
+            return pattern
+    return None
+
+
 class RuleIndex:
     """A list of rules by user and client id, so that a login doesn't read the rules of a whole fleet."""
 
-    def __init__(self, rules: Sequence[AclRule]) -> None:
-        self.names_listeners = any(rule.listener is not None for rule in rules)
-        self._rules = rules
+    def __init__(self, rules: Iterable[AclRule], *, grants_wide: bool = False) -> None:
+        self._rules = list(rules)
+        self._grants_wide = grants_wide
+        self.listeners = {"", *(rule.listener or "" for rule in self._rules)}  # "" stands for the others
+        self.names_listeners = len(self.listeners) > 1
         self._numbers: dict[tuple[str | None, str | None], list[int]] = {}
-        for number, rule in enumerate(rules):
+        for number, rule in enumerate(self._rules):
             self._numbers.setdefault((rule.user, rule.client), []).append(number)
+        self._users = {user for user, _ in self._numbers}
+        self._clients = {client_id for _, client_id in self._numbers}
+        # Its keys have only names that rules have, so clients can't fill it.
+        self._sets: dict[tuple[str | None, str | None, bool, str], RuleSet] = {}
+        self._cached_rules = 0
+        self._shared: WeakValueDictionary[tuple[RuleSet, str | None], Rights] = WeakValueDictionary()
 
-    def about(self, user: str | None, client_id: str) -> list[AclRule]:
-        """Return the rules that are not for another user or client id, in their order."""
-        keys = {(None, None), (user, None), (None, client_id), (user, client_id)}
-        numbers = [number for key in keys for number in self._numbers.get(key, ())]
-        return [self._rules[number] for number in sorted(numbers)]
+    def rights_of(
+        self, user: str | None, client_id: str, listener: str = "", authoriser: TopicAuthoriser | None = None
+    ) -> Rights:
+        """Return the rights of a client."""
+        names = {b"c": client_id.encode(), b"u": (user or "").encode()}
+        rules = self._about(user, client_id, listener).for_names(names)
+        if authoriser is not None or rules.uses_client_id:
+            return Rights(rules, authoriser, names, grants_wide=self._grants_wide)
+        key = rules, user if rules.uses_user else None
+        rights = self._shared.get(key)
+        if rights is None:
+            rights = self._shared[key] = Rights(rules, None, names, grants_wide=self._grants_wide)
+        return rights
+
+    def _about(self, user: str | None, client_id: str, listener: str) -> RuleSet:
+        """Return the rules for a client, with their placeholders."""
+        named_user = user if user in self._users else None
+        named_client = client_id if client_id in self._clients else None
+        key = named_user, named_client, user is None, listener if self.names_listeners else ""
+        found = self._sets.get(key)
+        if found is None:
+            owners = {(None, None), (named_user, None), (None, named_client), (named_user, named_client)}
+            numbers = sorted(number for owner in owners for number in self._numbers.get(owner, ()))
+            rules = [self._rules[number] for number in numbers]
+            found = RuleSet(_Pattern.of(rule) for rule in rules if _applies(rule, user, listener))
+            self._cached_rules += _RULES_OF_A_SET + len(found.patterns)
+            if self._cached_rules > MAX_CACHED_RULES:
+                self._sets, self._cached_rules = {}, 0
+            self._sets[key] = found
+        return found
 
 
-# The rules for one client, with the levels of their filters, in which names are filled in.
-Rules: TypeAlias = tuple[tuple[AclRule, tuple[bytes, ...]], ...]
+def _applies(rule: AclRule, user: str | None, listener: str) -> bool:
+    """Return whether a rule that names no other user or client id is for a client.
+
+    If the listener is not known, the rules of single listeners apply only if they deny access.
+    """
+    if rule.anonymous not in (None, user is None):
+        return False
+    if rule.allow and user is None and USERNAME in rule.topic_filter:
+        return False
+    return rule.listener in (None, listener) or not (listener or rule.allow)
 
 
 class TopicAuthoriser(Protocol):
@@ -133,26 +247,27 @@ class Rights:
     Clients with equal rules and no authoriser share one object, and so the cached decisions.
     """
 
-    __slots__ = ("__weakref__", "_asked", "_authoriser", "_grants_wide", "_known", "_rules")
+    __slots__ = ("__weakref__", "_asked", "_authoriser", "_grants_wide", "_known", "_names", "_rules", "has_authoriser")
 
     def __init__(
-        self, rules: Rules | None, authoriser: TopicAuthoriser | None = None, *, grants_wide: bool = False
+        self,
+        rules: RuleSet | None,
+        authoriser: TopicAuthoriser | None = None,
+        names: Names = NO_ITEMS,
+        *,
+        grants_wide: bool = False,
     ) -> None:
-        """Create the rights that follow from the rules for a client; None allows everything.
+        """Create the rights that follow from the rules for a client with these names; None allows everything.
 
         With `grants_wide`, the rules allow to subscribe to every filter, and decide only about its messages.
         """
         self._grants_wide = grants_wide
         self._rules = rules
+        self._names = names
         self._authoriser = authoriser
-        # By (right, `Question.selects`).
-        self._known: dict[tuple[Right, bool], Remembered[bool]] = defaultdict(lambda: Remembered(MAX_REMEMBERED))
-        self._asked: dict[Question, list[Callable[[], None]]] = {}
-
-    @property
-    def has_authoriser(self) -> bool:
-        """Return whether decisions may take time."""
-        return self._authoriser is not None
+        self.has_authoriser = authoriser is not None  # whether decisions may take time
+        self._known: dict[tuple[Right, bool], dict[bytes, bool]] = {}  # by (right, `Question.selects`)
+        self._asked: dict[Question, list[Callable[[], None]]] = NO_ITEMS if authoriser is None else {}
 
     def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool:
         """Return the answer to a `Question`. Raises Undecided if the authoriser must decide first."""
@@ -161,24 +276,35 @@ class Rights:
             raise Undecided(self, Question(right, topic, selects))
         return verdict
 
+    def deciding_rule(self, right: Right, topic: bytes) -> AclRule | None:
+        return None if self._rules is None else self._rules.deciding(right, topic, self._names)
+
     def answer(self, question: Question) -> bool | None:
         return self.verdict(question.right, question.topic, selects=question.selects)
 
     def verdict(self, right: Right, topic: bytes, *, selects: bool = False) -> bool | None:
         """Return the answer to a `Question`, or None if the authoriser must decide first."""
-        known = self._known[right, selects]
-        verdict = known.get(topic)
-        if verdict is None:
-            verdict = True
-            is_granted = self._grants_wide and selects and right is Right.SUBSCRIBE
-            if self._rules is not None and not is_granted:
-                rule = _deciding(self._rules, right, topic)
-                verdict = rule is not None and rule.allow
-            if verdict and self._authoriser is not None:
-                # Deny topics that are too long for the cache, because each message would need a new decision.
-                return None if len(topic) <= MAX_NAME_BYTES else False
-            known.remember(topic, verdict)
+        known = self._known.get((right, selects))
+        if known is not None and topic in known:
+            return known[topic]
+        verdict = True
+        is_granted = self._grants_wide and selects and right is Right.SUBSCRIBE
+        if self._rules is not None and not is_granted:
+            rule = self._rules.deciding(right, topic, self._names)
+            verdict = rule is not None and rule.allow
+        if len(topic) > MAX_NAME_BYTES:
+            # It is too long for the cache, and the authoriser would have to decide about each message.
+            return verdict and not self.has_authoriser
+        if verdict and self.has_authoriser:
+            return None
+        self._remember(right, topic, selects=selects, verdict=verdict)
         return verdict
+
+    def _remember(self, right: Right, topic: bytes, *, selects: bool, verdict: bool) -> None:
+        known = self._known.setdefault((right, selects), {})
+        if len(known) >= MAX_REMEMBERED:
+            known.clear()
+        known[topic] = verdict
 
     def ask(self, questions: Iterable[Question], done: Callable[[], None]) -> None:
         """Ask the authoriser to decide, and call `done` when all answers are cached."""
@@ -208,96 +334,21 @@ class Rights:
             # The question is about stored messages. They would be lost if they were skipped now, so they wait until the
             # rights are computed again. `ask_once` does not repeat the question before.
             return
-        self._known[question.right, question.selects].remember(question.topic, bool(verdict))
+        self._remember(question.right, question.topic, selects=question.selects, verdict=bool(verdict))
         del self._asked[question]
         for done in waiting:
             done()
-
-
-def rights_of(
-    rules: Sequence[AclRule] | None,
-    user: str | None,
-    client_id: str,
-    authoriser: TopicAuthoriser | None = None,
-    *,
-    listener: str = "",
-    grants_wide: bool = False,
-) -> Rights | None:
-    """Return the rights of a client of `user`, or None if everything is allowed."""
-    mine = None if rules is None else _rules_about(rules, user, client_id, listener)
-    if authoriser is not None:
-        return Rights(mine, authoriser, grants_wide=grants_wide)
-    if mine is None:
-        return None
-    key = mine, grants_wide
-    return _shared.get(key) or _shared.setdefault(key, Rights(mine, grants_wide=grants_wide))
-
-
-_shared: WeakValueDictionary[tuple[Rules, bool], Rights] = WeakValueDictionary()
-
-
-def _rules_about(rules: Iterable[AclRule], user: str | None, client_id: str, listener: str) -> Rules:
-    """Return the rules for one client, with the levels of their filters after names were filled in.
-
-    If the listener is not known, the rules of single listeners apply only if they deny access.
-    """
-    names = {CLIENT_ID: client_id.encode(), USERNAME: (user or "").encode()}
-    mine: list[tuple[AclRule, tuple[bytes, ...]]] = []
-    for rule in rules:
-        if rule.user not in (None, user) or rule.client not in (None, client_id):
-            continue
-        if rule.anonymous not in (None, user is None):
-            continue
-        if rule.listener not in (None, listener) and (listener or rule.allow):
-            continue
-        filters = _fill_in(rule, names)
-        mine += [(rule, levels) for levels in filters]
-        lacks_user = user is None and USERNAME in rule.topic_filter  # normal for each anonymous client beside users
-        if not filters and not lacks_user:
-            logger.info(
-                "access rule ignored, the client id or user name can't be a topic level: user=%r filter=%r",
-                user,
-                rule.topic_filter.decode(),
-                extra=about(client=client_id),
-            )
-    return tuple(mine)
 
 
 def deciding_rule(
     rules: Iterable[AclRule], user: str | None, client_id: str, right: Right, topic: bytes, *, listener: str = ""
 ) -> AclRule | None:
     """Return the rule that decides about a topic or topic filter, or None if no rule matches and access is denied."""
-    return _deciding(_rules_about(rules, user, client_id, listener), right, topic)
+    return RuleIndex(rules).rights_of(user, client_id, listener).deciding_rule(right, topic)
 
 
-def _deciding(rules: Rules, right: Right, topic: bytes) -> AclRule | None:
-    """Return the rule that decides about a topic or topic filter, or None."""
-    levels = split_levels(topic)
-    number = _first_covering(rules, right, levels)
-    if number is None:
-        return None
-    rule, granted = rules[number]
-    if not rule.allow or right in (Right.PUBLISH, Right.SUBSCRIBE):
-        return rule
-    earlier = _first_covering(rules[:number], Right.SUBSCRIBE, levels)
-    if earlier is None:
-        return rule
-    subscribing, covered = rules[earlier]
-    # Such a rule grants nothing but stored messages of the denied topics, so that is what the operator means.
-    is_exception = Right.SUBSCRIBE not in rule.rights and levels_cover(covered, granted)
-    return rule if subscribing.allow or is_exception else subscribing
-
-
-def _first_covering(rules: Rules, right: Right, levels: Sequence[bytes]) -> int | None:
-    """Return the index of the first rule for a right that covers a topic or topic filter, or None."""
-    for number, (rule, wide) in enumerate(rules):
-        if right in rule.rights and levels_cover(wide, levels):
-            return number
-    return None
-
-
-def _fill_in(rule: AclRule, names: dict[bytes, bytes]) -> list[tuple[bytes, ...]]:
-    """Return the levels of the filters that a rule stands for with these names: usually one.
+def _fill_in(rule: AclRule, names: Names) -> list[bytes]:
+    """Return the filters that a rule stands for with these names: usually one.
 
     If a name can't be a level, a rule that allows access has none. A rule that denies it applies to all names, and to
     the topics that contain this name as several levels.
@@ -306,24 +357,26 @@ def _fill_in(rule: AclRule, names: dict[bytes, bytes]) -> list[tuple[bytes, ...]
     filled, for_all = list(written), list(written)
     is_valid = True
     for depth, level in enumerate(written):
-        if level in names:  # the usual form, which needs no search
-            used = [names[level]]
-            filled[depth] = for_all[depth] = names[level]
-        elif b"%" in level:
-            used = [names[placeholder] for placeholder in _PLACEHOLDER.findall(level)]
-            filled[depth] = for_all[depth] = _PLACEHOLDER.sub(lambda match: names[match[0]], level)
-        else:
+        used = [names[placeholder[1:]] for placeholder in _PLACEHOLDER.findall(level)]
+        if not used:
             continue
+        filled[depth] = for_all[depth] = _PLACEHOLDER.sub(lambda match: names[match[0][1:]], level)
         gains_dollar = depth == 0 and filled[0].startswith(b"$") and not level.startswith(b"$")
         if gains_dollar or not all(used) or _NOT_IN_LEVELS.search(filled[depth]):
             for_all[depth], is_valid = b"+", False
+    literal = b"/".join(filled)
     if is_valid:
-        return [tuple(filled)]
+        return [literal]
     if rule.allow:
+        logger.info(
+            "access rule ignored, the client id or user name can't be a topic level: user=%r filter=%r",
+            names[b"u"].decode() or None,
+            rule.topic_filter.decode(),
+            extra=about(client=names[b"c"].decode()),
+        )
         return []
-    literal = split_levels(b"/".join(filled))
-    gains_wildcard = literal.count(b"#") > written.count(b"#")
-    return [tuple(for_all)] if gains_wildcard else [tuple(for_all), tuple(literal)]
+    gains_wildcard = split_levels(literal).count(b"#") > written.count(b"#")
+    return [b"/".join(for_all)] if gains_wildcard else [b"/".join(for_all), literal]
 
 
 def is_reserved(topic_name: bytes) -> bool:

@@ -35,11 +35,16 @@ class TokenBucket:
         self._left = self._burst if left is None else left
         self._at = now
 
-    def take(self, amount: float, now: float) -> float:
-        """Take `amount`, even if less is left; return the seconds until the debt is paid, 0 without debt."""
-        self._left = self.left(now) - amount
-        self._at = now
-        return -self._left / self._per_s if self._left < 0 else 0.0
+    def take(self, amount: float, now: float, max_wait_s: float = math.inf) -> float:
+        """Take `amount`, even if less is left; return the seconds until the debt is paid, 0 without debt.
+
+        Nothing is taken if the existing debt takes longer than `max_wait_s`.
+        """
+        left = self.left(now)
+        if -left <= max_wait_s * self._per_s:
+            left -= amount
+        self._left, self._at = left, now
+        return -left / self._per_s if left < 0 else 0.0
 
     def wait_s(self, amount: float, now: float) -> float:
         """Return the seconds until `amount` is left."""
@@ -47,7 +52,8 @@ class TokenBucket:
 
     def left(self, now: float) -> float:
         """Return the amount that is left now; negative if the bucket is in debt."""
-        return min(self._burst, self._left + (now - self._at) * self._per_s)
+        left = self._left + (now - self._at) * self._per_s
+        return left if left < self._burst else self._burst  # noqa: FURB136  `min` takes five times as long
 
 
 class TokenBuckets:
@@ -71,8 +77,7 @@ class TokenBuckets:
         if len(self._known) >= self._limit:
             self._forget(now)
         self._known[name] = bucket
-        owed_s = bucket.wait_s(0, now)
-        return owed_s if owed_s > max_wait_s else bucket.take(amount, now)
+        return bucket.take(amount, now, max_wait_s)
 
     def _forget(self, now: float) -> None:
         """Remove the full buckets, and if too many are left, the least recently used ones too."""

@@ -23,7 +23,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
-from highway.broker.access.authorisation import Right, rights_of
+from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.ending import knows_end
 from highway.broker.delivery.outlet import Outlet, send_message
@@ -102,11 +102,8 @@ class Member(Membership):
 
     def may_later(self, topic_name: bytes) -> bool:
         """Return whether the access rules may allow a topic when the client returns. Plugins decide only then."""
-        session, rules = self.session, self.group.core.settings.acl
-        user = session.user or session.owner
-        listeners = {"", *(rule.listener or "" for rule in rules or ())}  # it may return at any of them
-        all_rights = [rights_of(rules, user, session.client_id, listener=listener) for listener in listeners]
-        return any(rights is None or rights.may(self.right, topic_name) for rights in all_rights)
+        session, settings = self.session, self.group.core.settings
+        return settings.may_allow(session.user or session.owner, session.client_id, self.right, topic_name)
 
     def changed(self) -> None:
         super().changed()
