@@ -36,15 +36,21 @@ def is_sign_of_life(flags: int, payload: bytes) -> bool:
     return bool(payload) or not flags & FLAG_RETAIN
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Device:
     """The messages of one topic."""
 
-    last_ms: int
-    client_id: str  # of the last publisher; "" if it isn't known
-    sample_ms: int  # when the current sample began
+    topic_name: bytes
+    last_ms: int = 0
+    client_id: str = ""  # of the last publisher; "" if it isn't known
+    sample_ms: int = 0  # when the current sample began
     count: int = 0  # messages since then
     packed_intervals: bytes = b""  # a third of the memory of a tuple
+
+    def take(self, other: "Device") -> None:
+        """Copy what another record of the topic knows about its messages."""
+        self.last_ms, self.client_id, self.sample_ms = other.last_ms, other.client_id, other.sample_ms
+        self.count, self.packed_intervals = other.count, other.packed_intervals
 
     @property
     def intervals_ms(self) -> tuple[int, ...]:
@@ -81,7 +87,7 @@ class Devices:
     """The topics and the refusals of a broker."""
 
     def __init__(self) -> None:
-        self.topics: dict[bytes, Device] = {}
+        self.topics: dict[bytes, Device] = {}  # with the router's record of each topic that it has seen
         self.refusals: OrderedDict[str, Refusal] = OrderedDict()  # by client id or address, the oldest first
         self.has_changed = False  # since they were stored
         # Routes whose plain messages aren't noted again within `resolution_s`. Noting all would slow them by an eighth.
@@ -100,15 +106,13 @@ class Devices:
     def is_full(self) -> bool:
         return len(self.topics) >= MAX_TOPICS
 
-    def note_messages(self, topic_names: Iterable[bytes], client_id: str, time_ms: int) -> None:
-        """Note a message on each of these topics."""
+    def note_messages(self, devices: Iterable[Device], client_id: str, time_ms: int) -> None:
+        """Note a message in each of these records, which stand for their topics in the list from now on."""
         topics = self.topics
         self.has_changed = True
-        for topic_name in topic_names:
-            try:
-                device = topics[topic_name]
-            except KeyError:
-                self.merge(topic_name, Device(time_ms, client_id, time_ms))
+        for device in devices:
+            if topics.get(device.topic_name) is not device and not self._take_over(device):
+                self._begin(device, client_id, time_ms)
                 continue
             device.count += 1
             device.client_id = client_id
@@ -121,6 +125,21 @@ class Devices:
             elif elapsed_ms < 0:  # the clock was set back
                 device.sample_ms, device.count = time_ms, 0
 
+    def _take_over(self, device: Device) -> bool:
+        """Put a record in the place of another one of its topic; return False if there is none."""
+        known = self.topics.pop(device.topic_name, None)
+        if known is None:
+            return False
+        self.topics[device.topic_name] = device
+        device.take(known)
+        return True
+
+    def _begin(self, device: Device, client_id: str, time_ms: int) -> None:
+        if len(device.topic_name) <= MAX_TOPIC_BYTES and not self.is_full:
+            self.topics[device.topic_name] = device
+            device.last_ms = device.sample_ms = time_ms
+            device.client_id, device.count, device.packed_intervals = client_id, 0, b""
+
     def note_dated(self, topic_name: bytes, client_id: str, time_ms: int, count: int = 1) -> None:
         """Note `count` messages up to a time, unless a newer one is known: a gateway may send its backlog last."""
         known = self.topics.get(topic_name)
@@ -128,7 +147,7 @@ class Devices:
             if known.last_ms > time_ms:
                 return
             known.count += count - 1
-        self.note_messages((topic_name,), client_id, time_ms)
+        self.note_messages((known or Device(topic_name),), client_id, time_ms)
 
     @property
     def has_bundles(self) -> bool:
@@ -158,8 +177,9 @@ class Devices:
             for topic_name, block in last_blocks.items():
                 yield topic_name, client_id, min(original_time_ms(0, block) or now_ms, now_ms), counts[topic_name]
 
-    def merge(self, topic_name: bytes, other: Device) -> None:
+    def merge(self, other: Device) -> None:
         """Add what is known of a topic from another period."""
+        topic_name = other.topic_name
         known = self.topics.get(topic_name)
         if known is None:
             if len(topic_name) <= MAX_TOPIC_BYTES and not self.is_full:
@@ -170,7 +190,7 @@ class Devices:
         latest = newer.samples_ms or ((gap_ms,) if gap_ms >= _SAME_MESSAGE_MS else ())
         newer.intervals_ms = (*older.samples_ms, *latest)[-SAMPLES:]
         newer.client_id = newer.client_id or older.client_id
-        self.topics[topic_name] = newer
+        known.take(newer)
 
     def note_refusal(self, client_id: str, refusal: Refusal) -> None:
         """Note why a client was refused. Without an id, such as in a TLS handshake, its address stands for it."""

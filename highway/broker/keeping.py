@@ -17,6 +17,7 @@ from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
 
 from .connections.registry import Registry
 from .delivery.groups.group import Group
+from .logs.backlog import offset_of, unpack
 from .logs.cursor import Reader, cursors_among
 from .logs.feed import NO_LIMIT, Feed
 from .logs.kept import Copy
@@ -124,7 +125,7 @@ class Keeper:
         backlog = self._router.filters.backlogs.find(subscribers.topic_filter, feed)
         if backlog is None:
             return start < feed.routed_from and subscribers.may_read(feed, self._router.logs)
-        unsent = {offset for offset, _, _ in backlog.entries if start <= offset < end}
+        unsent = set(map(offset_of, backlog.between(start, end)))
         return start < backlog.start or not unsent.issubset(self._kept.offsets(feed, [subscribers.topic_filter], start))
 
     def _has_small_backlog(self, reader: Reader, feed: Feed) -> bool:
@@ -141,7 +142,7 @@ class Keeper:
             return {}
         starts = [skip_gaps(log.gaps, max(start, log.log_start_offset)) for start in _positions(subscribers, feed)]
         start = min((start for start in starts if start >= backlog.start), default=end)
-        return {offset: record for offset, _, record in backlog.entries if start <= offset < end}
+        return {offset: record for offset, _, record in map(unpack, backlog.between(start, end))}
 
     def _unacknowledged(self, feed: Feed) -> Iterator[tuple[list[int], set[Reader]]]:
         """Yield the offsets in a log that each session or group may have to send again, with their readers."""

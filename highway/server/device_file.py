@@ -75,7 +75,8 @@ def _read(path: Path) -> StoredDevices:
         for line in map(json.loads, file):
             for name, last, client_id, intervals_ms in line.get("topics", ()):
                 last_ms = int(last)
-                device = stored.topics[name.encode()] = Device(last_ms, sys.intern(str(client_id)), last_ms)
+                device = Device(name.encode(), last_ms, sys.intern(str(client_id)), last_ms)
+                stored.topics[device.topic_name] = device
                 device.intervals_ms = tuple(map(int, intervals_ms))
             for name, when_ms, reason, peer in line.get("refusals", ()):
                 stored.refusals[str(name)] = Refusal(int(when_ms), str(reason), str(peer))

@@ -268,8 +268,8 @@ class DeviceWatch:
         return device is not None and device.last_ms >= time_ms and len(device.intervals_ms) == SAMPLES
 
     async def _merge(self, topics: dict[bytes, Device]) -> None:
-        for number, (name, device) in enumerate(topics.items(), 1):
-            self._devices.merge(name, device)
+        for number, device in enumerate(topics.values(), 1):
+            self._devices.merge(device)
             if not number % _STEP_TOPICS:
                 await asyncio.sleep(0)
 

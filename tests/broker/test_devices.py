@@ -3,8 +3,11 @@
 import pytest
 
 from highway.broker import devices
-from highway.broker.devices import Devices, Refusal
+from highway.broker.devices import Device, Devices, Refusal
 from highway.broker.extensions.bridging import Trail
+from highway.broker.logs import routing
+from tests.broker.harness import BrokerHarness
+from tests.harness import packets
 
 
 @pytest.mark.parametrize(
@@ -21,7 +24,7 @@ from highway.broker.extensions.bridging import Trail
 def test_the_usual_interval_ignores_outages_repetitions_and_a_clock_that_is_set_back(seconds, interval_ms):
     known = Devices()
     for second in seconds:
-        known.note_messages([b"a"], "probe", round(second * 1000))
+        known.note_messages([Device(b"a")], "probe", round(second * 1000))
     assert known.topics[b"a"].interval_ms == interval_ms
 
 
@@ -38,7 +41,24 @@ def test_invented_names_do_not_grow_the_tables(monkeypatch):
     monkeypatch.setattr(devices, "MAX_TOPICS", 2)
     monkeypatch.setattr(devices, "MAX_REFUSALS", 2)
     known = Devices()
-    known.note_messages([b"x" * 1000, b"a", b"b", b"c"], "probe", 0)
+    known.note_messages(map(Device, [b"x" * 1000, b"a", b"b", b"c"]), "probe", 0)
     for client_id in ("a", "b", "a", ""):
         known.note_refusal(client_id, Refusal(0, "banned", "192.0.2.1:5"))
     assert (list(known.topics), list(known.refusals)) == ([b"a", b"b"], ["a", "192.0.2.1"])
+
+
+def test_routing_and_the_list_share_one_record_that_outlasts_the_table_of_routes(tmp_path, monkeypatch):
+    harness = BrokerHarness(tmp_path)
+    router, known = harness.broker.router, harness.broker.core.devices
+    known.merge(Device(b"a", harness.clock.now_ms() - 60_000, "earlier", harness.clock.now_ms() - 60_000))
+    harness.connect("probe").send(packets.publish("a", b"1"))
+    record = router.route(b"a")
+    assert known.topics[b"a"] is record
+    assert (record.client_id, record.interval_ms) == ("probe", 60_000)
+    router.clear()
+    assert record.feed is None
+    assert router.route(b"a") is record
+    monkeypatch.setattr(routing, "MAX_ROUTE_BYTES", 0)
+    unlisted = router.route(b"b")
+    router.route(b"c")
+    assert (router.checked_route(b"a"), router.checked_route(unlisted.topic_name)) == (record, None)

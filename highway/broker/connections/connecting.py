@@ -8,7 +8,7 @@ import logging
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from highway.broker.access.authentication import Answer, Login, owns
@@ -23,7 +23,7 @@ from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import V5, ConnackPacket, ConnectPacket, Properties, ReasonCode, Will, encode_within
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
-from highway.storage import Durability
+from highway.storage import BALANCED, FAST
 
 from .attaching import attach
 from .registry import Client, ReceiveWindow
@@ -67,20 +67,17 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
         client.link.write(ConnackPacket(reason_code=refusal.reason_code).encode(client.version))
         client.link.close()
         return
-    connack, is_changed = _attach(client, packet, rights)
+    recipient, connack, is_changed = _attach(client, packet, rights)
     if is_changed:
-        error: StorageError | None = yield partial(client.core.after, Durability.BALANCED, client)
+        error: StorageError | None = yield partial(client.core.after, BALANCED, client)
         if error is not None:
             # Clients may connect while the disk is full or fails. Those that only read lose nothing.
             logger.warning("session could not be stored: %s", error, extra=_about(client, packet))
-    recipient = client.recipient
-    assert recipient is not None  # otherwise the client would not have waited
-    data = encode_within(connack, client.version, recipient.max_packet_bytes)
-    if not data:
+    if not connack:
         client.end(ReasonCode.PACKET_TOO_LARGE)  # the client can't even receive the CONNACK
         return
-    client.link.established(_keep_alive_s(client, packet))
-    client.link.write(data)  # 3.1.1 [MQTT-3.1.4-4], 5.0 [MQTT-3.1.4-5]
+    client.link.established(_keep_alive_s(client, packet) if client.version == V5 else packet.keep_alive)
+    client.link.write(connack)  # 3.1.1 [MQTT-3.1.4-4], 5.0 [MQTT-3.1.4-5]
     client.core.counters.control_sent += 1
     client.connack_sent = True
     recipient.resume(ANSWER)
@@ -89,7 +86,7 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
 def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
     """Authenticate a client, and return its rights. Raises ProtocolError if it is refused."""
     registry, core = client.registry, client.core
-    if packet.properties.authentication_method is not None:  # 5.0 [MQTT-4.12.0-1]
+    if packet.properties and packet.properties.authentication_method is not None:  # 5.0 [MQTT-4.12.0-1]
         raise ProtocolError("enhanced authentication is not supported", ReasonCode.BAD_AUTHENTICATION_METHOD)
     if len(packet.client_id.encode()) > MAX_CLIENT_ID_BYTES:  # MQTT requires 23 bytes: [MQTT-3.1.3-5]
         why = f"the client id is longer than {MAX_CLIENT_ID_BYTES} bytes"
@@ -99,8 +96,9 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
     if wait_s := registry.reconnect_delay_s(packet.client_id):
         logger.info("connect delayed: limits.reconnect_rate is reached", extra=_about(client, packet))
         yield partial(core.scheduler.call_later, wait_s)
-    _check_bans(client)  # a banned user must not close a connection at another node
-    yield from _take_from_peers(client)
+    if core.peers.may_take_sessions:
+        _check_bans(client)  # a banned user must not close a connection at another node
+        yield from _take_from_peers(client)
     settings, rights = core.settings, registry.rights_for(client)
     while True:
         _check_bans(client)
@@ -108,7 +106,7 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
         if settings is not core.settings:
             settings, rights = core.settings, registry.rights_for(client)
         try:
-            packet.will = _allowed_will(client, packet.will, rights)
+            packet.will = packet.will and _allowed_will(client, packet.will, rights)
         except Undecided as undecided:
             yield undecided.ask  # then check everything again, because sessions and rules may have changed
             yield from _take_from_peers(client)
@@ -193,19 +191,17 @@ def _find_room(client: Client, packet: ConnectPacket) -> None:
     """Raise ProtocolError if there are too many sessions. This is the last check, because it may end another session."""
     registry, core = client.registry, client.core
     session = registry.get(client.client_id)
-    # A session that ends with its connection was not counted when it began.
-    is_new = session is None or not session.persistent
+    if session is not None and session.persistent:  # one that ends with its connection was not counted when it began
+        return
     others = len(registry) - (session is not None)
-    needs_room = is_new and packet.session_expiry_interval and others >= core.settings.max_sessions
+    needs_room = packet.session_expiry_interval and others >= core.settings.max_sessions
     if needs_room and not registry.make_room(client.identity.owner):
         core.counters.limited["max_sessions"] += 1
         raise ProtocolError("limits.max_sessions is reached", ReasonCode.QUOTA_EXCEEDED)
 
 
-def _allowed_will(client: Client, will: Will | None, rights: Rights | None) -> Will | None:
+def _allowed_will(client: Client, will: Will, rights: Rights | None) -> Will | None:
     """Return the will to store. Raises ProtocolError if the client is refused because of it."""
-    if will is None:
-        return None
     allowed = rights is None or rights.may(Right.PUBLISH, will.topic_name)
     if not allowed or is_reserved(will.topic_name):
         why = f"no right to publish the will on {will.topic_name.decode()!r}"
@@ -219,51 +215,60 @@ def _allowed_will(client: Client, will: Will | None, rights: Rights | None) -> W
     return will
 
 
-def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tuple[ConnackPacket, bool]:
-    """Create or take over the session of a client; return the CONNACK, and whether it must wait for the disk."""
+def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tuple[Recipient, bytes, bool]:
+    """Create or take over the session of a client.
+
+    Returns its recipient, the CONNACK or b"" if that is too large for the client, and whether it must wait for the disk.
+    """
     registry, core, client_id = client.registry, client.core, client.client_id
-    registry.take_over(client, clean_start=packet.clean_start)
+    if client_id in registry.clients:
+        registry.take_over(client, clean_start=packet.clean_start)
     session, present, puts = registry.session_for(client, clean_start=packet.clean_start)
     will = packet.will
     if will is not None and packet.properties.session_expiry_interval == 0:
         # The session ends with its connection, and the will delay can't be longer.
         will = replace(will, delay_interval=0)
     puts += registry.wills.set_puts(client_id, will, client.identity)
-    client.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
+    if packet.is_bridge or packet.properties:
+        client.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
     client.client_id = session.client_id  # equal, but the session has it anyway
     session.owner, session.user = client.identity.owner, client.identity.user
     expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
     client.session = session
-    client.recipient = Recipient(session, client.link, client.end, packet, rights, client.bridge)
-    attach(client.recipient, core.storage.time.now_ms())
+    recipient = client.recipient = Recipient(session, client.link, client.end, packet, rights, client.bridge)
+    attach(recipient, core.storage.time.now_ms())
     if session.persistent:
         puts.append(session.put())
     elif dropped := session.drop_puts():  # the session must end with this connection, even if the broker crashes
         puts += dropped
         for group in groups_held(session):  # its messages go to other members after a crash
             puts += group.puts()
-    core.store(puts, Durability.FAST)  # the caller has them written
-    if client.version == V5:
-        client.ack_offsets = packet.properties.first_user_property("ack-offsets") == "1"
-        client.wants_reasons = packet.properties.request_problem_information != 0
-        client.window = ReceiveWindow(core.settings.receive_maximum)
+    core.store(puts, FAST)  # the caller has them written
     registry.connected(client)
-    client.choose_topics()
-    return ConnackPacket(present, 0, _granted(client, packet, expiry_s)), bool(puts)
+    if client.version != V5:
+        return recipient, _connack_before_5(client.version, present), bool(puts)
+    client.ack_offsets = packet.properties.first_user_property("ack-offsets") == "1"
+    client.wants_reasons = packet.properties.request_problem_information != 0
+    client.window = ReceiveWindow(core.settings.receive_maximum)
+    connack = ConnackPacket(present, 0, _granted(client, packet, expiry_s))
+    return recipient, encode_within(connack, V5, recipient.max_packet_bytes), bool(puts)
+
+
+@cache
+def _connack_before_5(version: int, is_present: bool) -> bytes:  # noqa: FBT001  keywords make the cache slow
+    return ConnackPacket(is_present).encode(version)
 
 
 def _keep_alive_s(client: Client, packet: ConnectPacket) -> int:
-    """Return the keep alive that applies; 0: none."""
+    """Return the keep alive that applies in MQTT 5, where the broker may shorten it; 0: none."""
     asked_s, limit_s = packet.keep_alive, (client.core.settings.max_keep_alive_ms or 0) // 1000
-    is_limited = limit_s and client.version == V5 and not 0 < asked_s <= limit_s
+    is_limited = limit_s and not 0 < asked_s <= limit_s
     return limit_s if is_limited else asked_s
 
 
 def _granted(client: Client, packet: ConnectPacket, expiry_s: int) -> Properties:
     """Return the properties of the CONNACK: the limits of the broker, and options that differ from the request."""
     settings, granted = client.core.settings, Properties()
-    if client.version != V5:
-        return granted
     # The CONNACK never has an Authentication Method, because the client sent none (5.0 [MQTT-4.12.0-6]). It never has
     # Response Information either, which is optional (5.0 [MQTT-3.1.2-28]): clients choose their own response topics.
     granted.topic_alias_maximum = TOPIC_ALIAS_MAXIMUM

@@ -14,7 +14,8 @@ class IdleSessions:
 
     def add(self, session: Session) -> None:
         self._by_owner.setdefault(session.owner, {})[session] = None
-        self._compare_with_limit(session.owner)
+        if self._limit is not None:
+            self._compare_with_limit(session.owner, self._limit)
 
     def remove(self, session: Session) -> None:
         """Remove a session that has resumed or ended, if it was offline."""
@@ -22,13 +23,14 @@ class IdleSessions:
         idle.pop(session, None)
         if not idle:
             self._by_owner.pop(session.owner, None)
-        self._compare_with_limit(session.owner)
+        if self._limit is not None:
+            self._compare_with_limit(session.owner, self._limit)
 
     def _count(self, owner: str | None) -> int:
         return len(self._by_owner.get(owner, ()))
 
-    def _compare_with_limit(self, owner: str | None) -> None:
-        if self._limit is not None and self._count(owner) > self._limit:
+    def _compare_with_limit(self, owner: str | None, limit: int) -> None:
+        if self._count(owner) > limit:
             self._above_limit.add(owner)
         else:
             self._above_limit.discard(owner)

@@ -47,6 +47,7 @@ from highway.mqtt import (
     UnsubscribePacket,
     ack_bytes,
 )
+from highway.mqtt.publish import topic_name_in
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN, Durability
 
 from .connecting import on_connect
@@ -56,6 +57,7 @@ from .unsubscribing import on_unsubscribe
 
 logger = logging.getLogger("highway.broker")
 
+_PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 
 
@@ -119,11 +121,25 @@ def take_plain(client: Client, data: bytes) -> int:
         return _take_puback(client, data[2] << 8 | data[3])
     publishes = client.protocol.publishes
     assert publishes is not None
+    if not publishes.known_topics and data < PUBACK:
+        _know_first_topic(client, data)
     single = publishes.read_single(data)
     if single is None:
         return _take_plain(client, partial(publishes.read_plain, data, 0))
     _take_single(client, *single)
     return len(data)
+
+
+def _know_first_topic(client: Client, data: bytes) -> None:
+    """Let the first message of a connection be plain if only the client's right to its topic has to be checked.
+
+    It is the only message of most sensors, and earlier ones have brought the topic through all other checks.
+    """
+    recipient, route = client.recipient, client.router.checked_route(topic_name_in(data))
+    if recipient is None or route is None:
+        return
+    if recipient.rights is None or recipient.rights.verdict(_PUBLISH, route.topic_name):
+        client.know_topic(route)
 
 
 def _take_puback(client: Client, packet_id: int) -> int:
@@ -203,7 +219,7 @@ def _note_devices(client: Client, routes: Collection[Route]) -> None:
     if not devices.just_noted:
         core.scheduler.call_later(devices.resolution_s, devices.just_noted.clear)
     devices.just_noted.update(routes)
-    devices.note_messages([route.topic_name for route in routes], client.client_id, core.clock.now_ms())
+    devices.note_messages(routes, client.client_id, core.clock.now_ms())
 
 
 def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
@@ -587,11 +603,12 @@ def on_disconnect(client: Client, recipient: Recipient, packet: DisconnectPacket
     This deletes the will: 3.1.1 [MQTT-3.1.2-10], [MQTT-3.14.4-3]. With MQTT 5, it does so only with reason code 0, so
     that the will is published when a client disconnects because of an error: 5.0 [MQTT-3.1.2-10], [MQTT-3.14.4-3].
     """
-    if packet.reason_code == ReasonCode.SUCCESS:
+    if not packet.reason_code:
         client.registry.wills.forget(client.client_id)
     session = recipient.session
-    session.notices.connection_ended(is_orderly=True)
-    expiry_s = packet.properties.session_expiry_interval
+    if session.notices.unconfirmed:
+        session.notices.connection_ended(is_orderly=True)
+    expiry_s = packet.properties.session_expiry_interval if packet.properties else None
     if expiry_s is not None:
         session.set_expiry(expiry_s, client.core.settings.session_expiry_ms)
     client.link.close()

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from functools import partial
 
 from highway.broker.access.authentication import Authenticator, Identity, Login
@@ -34,14 +33,14 @@ from highway.broker.publishing.wills import Wills
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.history import Events
 from highway.broker.sessions.link import Link
-from highway.broker.sessions.recipient import SOCKET, Recipient
+from highway.broker.sessions.recipient import ANSWER, SOCKET, Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import Remembered
 from highway.errors import StorageError
 from highway.log_lines import about
-from highway.mqtt import V5, DisconnectPacket, ReasonCode, ServerProtocol
-from highway.storage import Durability
+from highway.mqtt import V5, DisconnectPacket, ReasonCode, ServerProtocol, SubackPacket, SubscribePacket, encode_within
+from highway.storage import FAST, Durability
 
 from .attaching import detach
 
@@ -49,6 +48,7 @@ logger = logging.getLogger("highway.broker")
 
 # Ended sessions whose history is remembered, mostly half a kilobyte each.
 MAX_HISTORIES = 5000
+_NO_BRIDGE = BridgeKind.NONE  # attributes of an enum are slow
 _CONNECTED, _DISCONNECTED = b"$SYS/highway/connections/connected", b"$SYS/highway/connections/disconnected"
 
 
@@ -86,58 +86,80 @@ class ReceiveWindow:
         self._unacknowledged -= count
 
 
-@dataclass(slots=True, eq=False, weakref_slot=True)
 class Client:
     """A connected client, with its session, and the answers that wait to be sent.
 
-    `receiving` handles its packets.
+    `receiving` handles its packets, and its `Recipient` gets the messages.
     """
 
-    registry: Registry
-    link: Link
-    identity: Identity = field(default_factory=Identity)
-    core: Core = field(init=False)
-    router: Router = field(init=False)
-    buffer: AppendBuffer = field(init=False)
-    protocol: ServerProtocol = field(init=False)
-    has_more: bool = False  # received packets wait for the next turn of the event loop
-    # What the client does after its current wait; None if it does not wait. The protocol object keeps its packets in
-    # the meantime.
-    _go_on: Callable[..., None] | None = None
-    _is_lost: bool = False  # the connection is lost, and the packets that arrived before are handled after the wait
-    session: Session | None = None  # from its accepted CONNECT until the end of the connection
-    recipient: Recipient | None = None  # likewise
-    version: int = 0  # of the protocol; 0 before CONNECT
-    client_id: str = ""
-    connack_sent: bool = False  # with success; before that, the broker must not send DISCONNECT
-    login: Login | None = None  # without its password once it is accepted, unless a plugin needs it
-    leaves_will: bool = False  # another node publishes the will, or this one later
-    ack_offsets: bool = False  # whether PUBACK and PUBREC contain the offset of the message
-    bridge: BridgeKind = BridgeKind.NONE
-    wants_reasons: bool = True  # whether acknowledgements may have a reason string
-    # For each SUBSCRIBE that is not answered yet: a function that cancels one of its filters after an UNSUBSCRIBE, and
-    # returns False if the SUBSCRIBE does not wait for it.
-    withdrawals: list[Callable[[bytes], bool]] = field(default_factory=list)
-    has_published: bool = False  # since its reading was last paused because storage was behind
-    window: ReceiveWindow | None = None  # for MQTT 5 only
-    held_answers: int = 0  # answers that wait for the disk
-    held_until: Durability = Durability.FAST  # the durability that the last of them waits for
+    __slots__ = (
+        "__weakref__",
+        "_go_on",
+        "_is_lost",
+        "_known_topics",
+        "ack_offsets",
+        "bridge",
+        "buffer",
+        "client_id",
+        "connack_sent",
+        "core",
+        "has_more",
+        "has_published",
+        "held_answers",
+        "held_until",
+        "identity",
+        "is_waiting",
+        "leaves_will",
+        "link",
+        "login",
+        "protocol",
+        "recipient",
+        "registry",
+        "router",
+        "session",
+        "version",
+        "wants_reasons",
+        "window",
+        "withdrawals",
+    )
 
-    def __post_init__(self) -> None:
-        self.core, self.router = self.registry.core, self.registry.router
-        self.buffer = self.registry.dispatcher.buffer
+    def __init__(self, registry: Registry, link: Link, identity: Identity) -> None:
+        self.registry = registry
+        self.core = registry.core
+        self.router = registry.router
+        self.buffer: AppendBuffer = registry.dispatcher.buffer
+        self.link = link
+        self.identity = identity
         settings = self.core.settings
         self.protocol = ServerProtocol(
             max_packet_bytes=settings.max_packet_bytes,
             max_connect_bytes=settings.max_connect_packet_bytes,
             topic_alias_maximum=TOPIC_ALIAS_MAXIMUM,
         )
+        self.has_more = False  # received packets wait for the next turn of the event loop
+        self.is_waiting = False  # no packet is handled; the protocol object keeps them in the meantime
+        self._go_on: Callable[..., None] | None = None  # what the client does after its wait
+        self._is_lost = False  # the connection is lost, and the packets that arrived before are handled after the wait
+        self.session: Session | None = None  # from its accepted CONNECT until the end of the connection
+        self.recipient: Recipient | None = None  # likewise
+        self.version = 0  # of the protocol; 0 before CONNECT
+        self.client_id = ""
+        self.connack_sent = False  # with success; before that, the broker must not send DISCONNECT
+        self.login: Login | None = None  # without its password once it is accepted, unless a plugin needs it
+        self.leaves_will = False  # another node publishes the will, or this one later
+        self.ack_offsets = False  # whether PUBACK and PUBREC contain the offset of the message
+        self.bridge = _NO_BRIDGE
+        self.wants_reasons = True  # whether acknowledgements may have a reason string
+        # For each SUBSCRIBE that is not answered yet: a function that cancels one of its filters after an UNSUBSCRIBE,
+        # and returns False if the SUBSCRIBE does not wait for it.
+        self.withdrawals: list[Callable[[bytes], bool]] = []
+        self._known_topics: dict[bytes, Route] | None = None  # that of `protocol`, from its first topic on
+        self.has_published = False  # since its reading was last paused because storage was behind
+        self.window: ReceiveWindow | None = None  # for MQTT 5 only
+        self.held_answers = 0  # answers that wait for the disk
+        self.held_until = FAST  # the durability that the last of them waits for
 
     # Waiting.
-
-    @property
-    def is_waiting(self) -> bool:
-        return self._go_on is not None
 
     @property
     def is_logging_in(self) -> bool:
@@ -145,7 +167,7 @@ class Client:
 
     def wait(self, go_on: Callable[..., None]) -> Callable[..., None]:
         """Handle no further packets until the returned function is called, which passes its arguments to `go_on`."""
-        self._go_on = go_on
+        self._go_on, self.is_waiting = go_on, True
         self.link.pause_reading()
         return partial(self._resume, go_on)
 
@@ -168,7 +190,7 @@ class Client:
         """
         if self._go_on is not go_on:
             return
-        self._go_on = None
+        self._go_on, self.is_waiting = None, False
         go_on(*args)
         if not self.is_waiting and self.session is not None:
             self.link.resume_reading()
@@ -212,7 +234,7 @@ class Client:
     def _ended(self) -> None:
         if self.is_logging_in and self.login is not None:
             self.login.is_abandoned, self.login.password = True, None
-        self._go_on = None
+        self._go_on, self.is_waiting = None, False
         recipient, self.recipient, self.session = self.recipient, None, None
         if recipient is not None:
             self.registry.disconnected(self, recipient)
@@ -252,6 +274,18 @@ class Client:
         if pubacks and self.window is not None:
             self.window.written(pubacks)
 
+    def send_suback(self, packet: SubscribePacket, suback: SubackPacket) -> None:
+        """Answer a SUBSCRIBE, and end its pause."""
+        recipient, observer = self.recipient, self.identity.observer
+        assert recipient is not None
+        self.core.counters.control_sent += 1
+        self.link.write(encode_within(suback, self.version, recipient.max_packet_bytes))
+        recipient.resume(ANSWER)
+        if observer is not None:
+            for request, code in zip(packet.subscriptions, suback.reason_codes, strict=True):
+                if code < ReasonCode.UNSPECIFIED_ERROR:
+                    observer.subscribed(request.topic_filter, code)
+
     def end_unstored(self, error: StorageError) -> None:
         """Close the connection, because a message could not be stored and so must not be acknowledged."""
         if self.session is not None:
@@ -261,24 +295,28 @@ class Client:
 
     # Topics that need no checks for each message.
 
-    def choose_topics(self) -> None:
-        """Choose again which topics need no checks for each message, after rights or subscriptions have changed."""
-        recipient, publishes = self.recipient, self.protocol.publishes
-        if recipient is None or publishes is None:
-            return
-        is_special = recipient.session.uses_no_local or self.ack_offsets or self.bridge
-        publishes.known_topics = self.router.known_topics(self if is_special else recipient.rights)
-        if is_special:
-            publishes.known_topics.clear()
+    def forget_topics(self) -> None:
+        """Check the next message on each topic again, because rights or subscriptions have changed."""
+        self._known_topics = None
+        if self.protocol.publishes is not None:
+            self.protocol.publishes.known_topics = {}
 
     def know_topic(self, route: Route) -> None:
-        """Remember that messages on a topic need no checks, if this is the case."""
+        """Remember that the client may publish on a topic, so that its next messages there are plain if they can be."""
         recipient, publishes = self.recipient, self.protocol.publishes
         if recipient is None or publishes is None or self.ack_offsets or self.bridge or route.feed is None:
             return
-        has_authoriser = recipient.rights is not None and recipient.rights.has_authoriser
-        if not has_authoriser and not recipient.session.has_no_local(route.topic_name):
-            self.router.know_topic(publishes.known_topics, route)
+        rights, session = recipient.rights, recipient.session
+        if rights is not None and rights.has_authoriser:
+            return
+        if session.uses_no_local and session.has_no_local(route.topic_name):
+            return
+        if self._known_topics is None:
+            self._known_topics = self.router.known_topics(self if session.uses_no_local else rights)
+            if session.uses_no_local:
+                self._known_topics.clear()
+            publishes.known_topics = self._known_topics
+        self.router.know_topic(self._known_topics, route)
 
     def pause_publishing(self) -> None:
         """Stop reading from the client until storage has caught up, if it has published since the last call."""
@@ -295,7 +333,7 @@ class Client:
         if self.recipient is not None:
             change_rights(self.recipient, self.registry.rights_for(self))
             self.registry.wills.note_listener(self.client_id, self.identity)
-            self.choose_topics()
+            self.forget_topics()
 
 
 class Registry(dict[str, Session]):
@@ -333,19 +371,19 @@ class Registry(dict[str, Session]):
 
     # Connections.
 
-    def _log_event(self, event: str, client: Client) -> None:
-        """Log what happens to each connection, only at the level `debug`, because a fleet may reconnect at once."""
+    def _announce(self, event: str, topic_name: bytes, client: Client) -> None:
+        """Tell the subscribers of a `$SYS` topic about a client, after the change of its session is complete.
+
+        It is logged only at the level `debug`, because a fleet may reconnect at once.
+        """
         if logger.isEnabledFor(logging.DEBUG):
             subject = about(client=client.client_id, peer=client.link.peer, user=client.identity.user)
             logger.debug(event, extra=subject)
-
-    def _announce(self, topic_name: bytes, client: Client) -> None:
-        """Tell the subscribers of a `$SYS` topic about a client, after the change of its session is complete."""
-        if self._is_closing or not self.router.audience(self.router.route(topic_name)).topic_filters:
+        if self._is_closing or not self.router.has_filters(topic_name):
             return
         now_ms = self.core.clock.now_ms()
-        event = {"client": client.client_id, "user": client.identity.user, "peer": client.link.peer, "time_ms": now_ms}
-        message = Message(topic_name, json.dumps(event).encode(), 0, False, b"")
+        value = {"client": client.client_id, "user": client.identity.user, "peer": client.link.peer, "time_ms": now_ms}
+        message = Message(topic_name, json.dumps(value).encode(), 0, False, b"")
         self.core.scheduler.call_soon(self.dispatcher.send_without_log, message)
 
     def reconnect_delay_s(self, client_id: str) -> float:
@@ -393,10 +431,7 @@ class Registry(dict[str, Session]):
 
         The new client gets its answer afterwards: 3.1.1 [MQTT-3.1.4-2], 5.0 [MQTT-3.1.4-3].
         """
-        before = self.clients.get(client.client_id)
-        if before is None:
-            return
-        session, peer = self[client.client_id], client.link.peer
+        before, session, peer = self.clients[client.client_id], self[client.client_id], client.link.peer
         what = "session taken over by a new connection from %s; the one before was from %s"
         session.note(logging.INFO, what, _host(peer), _host(before.link.peer), peer=peer)
         before.end(ReasonCode.SESSION_TAKEN_OVER)
@@ -425,8 +460,7 @@ class Registry(dict[str, Session]):
 
     def connected(self, client: Client) -> None:
         self.clients[client.client_id] = client
-        self._log_event("client connected", client)
-        self._announce(_CONNECTED, client)
+        self._announce("client connected", _CONNECTED, client)
         self._count()
         self.core.counters.connects["accepted"] += 1
         if client.identity.observer is not None:
@@ -435,8 +469,7 @@ class Registry(dict[str, Session]):
     def disconnected(self, client: Client, recipient: Recipient) -> None:
         """Suspend or end the session of a client, and publish its will or schedule it."""
         core, session, observer = self.core, recipient.session, client.identity.observer
-        self._log_event("client disconnected", client)
-        self._announce(_DISCONNECTED, client)
+        self._announce("client disconnected", _DISCONNECTED, client)
         if observer is not None:
             observer.disconnected()
         del self.clients[client.client_id]
@@ -462,8 +495,9 @@ class Registry(dict[str, Session]):
     def find(self, client_id: str) -> Session | None:
         """Return the session of a client; if it has expired, end it."""
         session = self.get(client_id)
-        if session is not None:
-            self._end_if_expired(session)
+        if session is None or not session.has_expired:
+            return session
+        self._end_if_expired(session)
         return self.get(client_id)
 
     def add_offline(self, session: Session) -> None:
@@ -537,4 +571,5 @@ class Registry(dict[str, Session]):
         counters, online = self.core.counters, len(self.clients)
         counters.clients_connected = online
         counters.clients_disconnected = len(self) - online
-        counters.clients_maximum = max(counters.clients_maximum, online)
+        if online > counters.clients_maximum:  # noqa: PLR1730  `max` takes five times as long
+            counters.clients_maximum = online

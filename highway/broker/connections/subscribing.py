@@ -55,7 +55,6 @@ from highway.mqtt import (
     SubackPacket,
     SubscribePacket,
     Subscription as Request,
-    encode_within,
     parse_shared,
 )
 from highway.mqtt.reason_codes import REASON_CODES, PacketType
@@ -63,7 +62,7 @@ from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
 
 from .attaching import attach_reader
 from .registry import Client
-from .repeating import changes_nothing, may_have_retained
+from .repeating import changes_nothing, grant_again, may_have_retained
 from .unsubscribing import drop_unneeded, on_unsubscribe as on_unsubscribe  # noqa: PLC0414  0.1.0 has it here
 
 logger = logging.getLogger("highway.broker")
@@ -81,7 +80,8 @@ MAX_POSITIONS = 100_000
 
 def on_subscribe(client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
     """Start the operation that answers a SUBSCRIBE, once all decisions about rights are known."""
-    packet = as_meant_by(client.bridge, packet)
+    if client.bridge:
+        packet = as_meant_by(client.bridge, packet)
     rights = recipient.rights
     if rights is not None and rights.has_authoriser:
         questions = _open_questions(recipient.session, packet, rights, client.core.clock.now_ms())
@@ -91,6 +91,9 @@ def on_subscribe(client: Client, recipient: Recipient, packet: SubscribePacket) 
             return
         if questions:
             raise Undecided(rights, *questions)
+    if changes_nothing(client, recipient, packet):
+        grant_again(client, recipient, packet)
+        return
     operation = SubscribeOperation(client, recipient, packet)
     if client.core.peers.may_publish:
         # The offsets of messages that were accepted before are unknown until they are stored.
@@ -136,10 +139,6 @@ class SubscribeOperation:
         """Start the operation. If no data from the log is needed, the SUBACK follows in this turn of the event loop."""
         core, recipient = self._core, self._recipient
         recipient.pause(ANSWER)
-        if changes_nothing(self._client, recipient, self._packet):
-            self._codes = [request.qos for request in self._packet.subscriptions]
-            core.after(self._due, self._client, self._finish)
-            return
         lookups: list[Steps[None]] = []
         room = core.settings.max_subscriptions - core.lookups.waiting(recipient)
         for index, request in enumerate(self._packet.subscriptions):
@@ -193,7 +192,7 @@ class SubscribeOperation:
         else:
             self._codes[index] = request.qos
             if request.no_local:
-                self._client.choose_topics()
+                self._client.forget_topics()
 
     def _request(self, index: int, request: Request) -> Steps[None]:
         name, now_ms = request.topic_filter, self._core.clock.now_ms()
@@ -506,14 +505,7 @@ class SubscribeOperation:
         suback = SubackPacket(self._packet.packet_id, codes)
         if self._reason and client.wants_reasons and recipient.version == V5:  # 5.0 [MQTT-3.1.2-29]
             suback.properties.reason_string = self._reason
-        self._core.counters.control_sent += 1
-        client.link.write(encode_within(suback, recipient.version, recipient.max_packet_bytes))
-        recipient.resume(ANSWER)
-        observer = client.identity.observer
-        if observer is not None:
-            for request, code in zip(self._packet.subscriptions, codes, strict=True):
-                if code < REFUSED:
-                    observer.subscribed(request.topic_filter, code)
+        client.send_suback(self._packet, suback)
         for message in replies:
             # A client that asks for one message gets it even if it has expired.
             reply = message._replace(stored_ms=self._core.storage.time.now_ms())

@@ -43,20 +43,28 @@ def deliver_live(feed: Feed, batch: Batch, router: Router) -> None:
     indexes_of = router.distribute(batch.routes)
     if not indexes_of:
         return
-    matched: dict[Reader, list[Subscribers]] = {}
+    matched: dict[Reader, Matched] = {}
+    several: dict[Reader, list[Subscribers]] = {}
     for subscribers in indexes_of:
         for reader in subscribers.online:
-            matched.setdefault(reader, []).append(subscribers)
-    delivery = _Delivery(feed, batch, router, indexes_of)
+            if reader in matched:
+                several.setdefault(reader, []).append(subscribers)
+            else:
+                matched[reader] = (subscribers,)
+    for reader, further in several.items():
+        matched[reader] += tuple(further)
     waiting: set[Subscribers] = set()
-    for reader, filters in matched.items():
-        if not delivery.send(reader, tuple(filters)):
-            waiting.update(filters)
+    if matched:
+        send = _Delivery(feed, batch, router, indexes_of).send
+        for reader, filters in matched.items():
+            if not send(reader, filters):
+                waiting.update(filters)
+    pass_by = router.filters.backlogs.pass_by
     for subscribers, indexes in indexes_of.items():
         if subscribers.offline or subscribers in waiting:
             router.filters.keep(subscribers, feed, batch, indexes)
         else:
-            router.filters.pass_by(subscribers.topic_filter, feed)
+            pass_by(subscribers.topic_filter, feed)
 
 
 class _Delivery:
@@ -67,7 +75,8 @@ class _Delivery:
         self._batch = batch
         self._router = router
         self._indexes_of = indexes_of
-        self._examining_ends = feed.core.clock.monotonic() + EXAMINING_S
+        self._monotonic = feed.core.clock.monotonic
+        self._examining_ends = self._monotonic() + EXAMINING_S
         self._may_expire = feed.is_delayed and any(batch.properties)
         self._allowed: dict[tuple[Rights, Right, Matched], bool] = {}
         self._slices: dict[tuple[_Kind, Matched] | EncodingKey, Slice | None] = {}
@@ -86,9 +95,11 @@ class _Delivery:
             return False
         # A group chooses a member for each message. A reader that is behind in another log gets older messages first.
         online = reader.online
-        is_ready = isinstance(online, OnlineReader) and not online.behind and not online.recipient.paused
-        if is_ready and cursor.takes_live(reached):
-            assert isinstance(online, OnlineReader)
+        if (
+            isinstance(online, OnlineReader)
+            and not (online.behind or online.recipient.paused)
+            and cursor.takes_live(reached)
+        ):
             try:
                 reached = self._send(online, cursor, matched)
             except Exception as error:  # noqa: BLE001  it is logged
@@ -103,23 +114,21 @@ class _Delivery:
         indexes = self._indexes_of[matched[0]]
         if len(matched) > 1:
             indexes = sorted(set(chain.from_iterable(map(self._indexes_of.__getitem__, matched))))
+        recipient = online.recipient
+        recipient.session.dirty = True
         is_many = len(indexes) * len(matched[0].online) > FEW_DELIVERIES
         shared = self._slice(online, matched, indexes) if is_many and online.shares_packets() else None
-        if shared is not None and not shared.fits(online):
-            shared = None
-        online.recipient.session.dirty = True
-        if shared is not None and send_whole(online.recipient, shared):
-            return end
-        outlet = Outlet(online.recipient)
-        if shared is None and len(indexes) == 1:
-            record = batch.record(indexes[0])
-            reached = end if outlet.add(online, cursor, record) else record[0]
-        elif shared is None:
+        if shared is None or not shared.fits(online):
+            outlet = Outlet(recipient)
             reached = self._send_each(outlet, online, cursor, indexes)
+        elif send_whole(recipient, shared):
+            return end
         elif len(indexes) == 1 and shared.packets is not None:  # a broadcast
+            outlet = Outlet(recipient)
             (offset,), (index,) = shared.offsets, shared.indexes
             reached = end if outlet.add_shared(cursor, shared.packets, index, offset) else offset
         else:
+            outlet = Outlet(recipient)
             reached = outlet.add_slice(cursor, shared, batch.base_offset, end)
         outlet.flush()
         if online.reader.since and reached == end:
@@ -127,9 +136,9 @@ class _Delivery:
         return reached
 
     def _send_each(self, outlet: Outlet, online: OnlineReader, cursor: Cursor, indexes: Sequence[int]) -> int:
-        batch, monotonic = self._batch, self._feed.core.clock.monotonic
+        batch = self._batch
         for count, index in enumerate(indexes):
-            is_late = count >= MIN_RECORDS and monotonic() >= self._examining_ends
+            is_late = count >= MIN_RECORDS and self._monotonic() >= self._examining_ends
             if is_late or not outlet.add(online, cursor, batch.record(index)):
                 return batch.base_offset + index
         return self._feed.visible

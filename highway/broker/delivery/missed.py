@@ -21,6 +21,7 @@ from .outlet import Outlet
 # Bytes that one reader may send in one turn of the event loop. With 64 KiB, a turn with ten busy sessions takes about a
 # millisecond.
 TURN_BYTES = 64 * 1024
+_UNTIMED_RECORDS = 8  # that take less time than it is worth to read the clock for
 _EXAMINED_RECORDS = 256  # that are copied out of a batch at a time
 
 
@@ -30,6 +31,9 @@ class _Step(enum.Enum):
     SAME_LOG = enum.auto()
     OTHER_LOG = enum.auto()  # the cursor is LIVE, has ended, is queued for later, or stays aside
     WAIT = enum.auto()  # for an acknowledgement, the disk, a decision about rights or a timer, which wakes the session
+
+
+_SAME_LOG, _OTHER_LOG, _WAIT = _Step  # attributes of an enum are slow
 
 
 class Turn:
@@ -67,13 +71,13 @@ class Turn:
         while cursor := behind.take(before):
             last = min(before - 1, behind.first_order())
             step = self._step(cursor, last)
-            while step is _Step.SAME_LOG and not self._is_over():
+            while step is _SAME_LOG and not self._is_over():
                 step = self._step(cursor, last)
-            if step is not _Step.OTHER_LOG:
+            if step is not _OTHER_LOG:
                 behind.add(cursor, INTERRUPTED)
             if session.notices.messages:
                 self._outlet.add_notices()
-            if step is _Step.WAIT:
+            if step is _WAIT:
                 return False
             if behind.is_queued and self._is_over():
                 return True
@@ -87,26 +91,26 @@ class Turn:
         """Send the next messages of one log whose order is at most `last`, or cross a range without any."""
         reader, feed, start = self._reader, cursor.feed, cursor.next_offset
         if feed in self._recipient.stopped_logs:
-            return _Step.OTHER_LOG
+            return _OTHER_LOG
         end = min(feed.visible, reader.end_in(feed))
         if start >= end:
             self._at_end(cursor)
-            return _Step.OTHER_LOG
+            return _OTHER_LOG
         sent = self._outlet.count
         found = find_next(cursor, end, reader.router, logs=len(self._online.behind))
         if found is not None:
             step = self._send(cursor, found, end, last)
-            if step is not _Step.SAME_LOG and isinstance(found, RecordBatch):
+            if step is not _SAME_LOG and isinstance(found, RecordBatch):
                 keep_next(cursor, found)
         elif cursor.next_offset > start:
-            step = _Step.SAME_LOG
+            step = _SAME_LOG
         else:
-            step = _Step.OTHER_LOG if cursor.loader.has_failed else _Step.WAIT
+            step = _OTHER_LOG if cursor.loader.has_failed else _WAIT
         feed.counts.replayed += self._outlet.count - sent
         self._online.behind.has_moved |= cursor.next_offset > start
-        if step is _Step.SAME_LOG and cursor.next_offset >= end:
+        if step is _SAME_LOG and cursor.next_offset >= end:
             self._at_end(cursor)
-            return _Step.OTHER_LOG
+            return _OTHER_LOG
         return step
 
     def _at_end(self, cursor: Cursor) -> None:
@@ -127,10 +131,10 @@ class Turn:
             order = feed.order_at(found.columns().times[found.index_of(cursor.next_offset)])
         if order > last:
             self._online.behind.add(cursor, order)
-            return _Step.OTHER_LOG
+            return _OTHER_LOG
         end = min(end, cursor.limit() if feed.read_first else NO_LIMIT)
         if cursor.next_offset >= end:
-            return _Step.OTHER_LOG
+            return _OTHER_LOG
         if isinstance(found, Found):
             return self._send_each(cursor, found.entries, min(end, found.end), last)
         return self._send_batch(cursor, found, end, last)
@@ -149,16 +153,17 @@ class Turn:
         if shared is None:
             return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, last)
         cursor.handed_over(outlet.add_slice(cursor, shared, cursor.next_offset, end, self._budget - outlet.size))
-        return _Step.SAME_LOG if cursor.next_offset == end or self._recipient.inflight.free_id() else _Step.WAIT
+        return _SAME_LOG if cursor.next_offset == end or self._recipient.inflight.free_id() else _WAIT
 
     def _send_each(self, cursor: Cursor, entries: Iterable[Listed], end: int, last: int) -> _Step:
-        online, outlet, step = self._online, self._outlet, _Step.SAME_LOG
+        online, outlet, step = self._online, self._outlet, _SAME_LOG
         for count, (offset, order, record) in enumerate(entries):
-            if offset >= end or record is None or order > last or (count and self._is_over()):
+            is_over = outlet.size >= self._budget or (count >= _UNTIMED_RECORDS and self._is_over())
+            if offset >= end or record is None or order > last or (count and is_over):
                 end = min(end, offset)
                 break
             if not outlet.add(online, cursor, record):
-                end, step = offset, _Step.WAIT
+                end, step = offset, _WAIT
                 break
         cursor.handed_over(end)
         return step

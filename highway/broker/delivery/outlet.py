@@ -14,10 +14,12 @@ from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
 from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.recipient import Recipient
+from highway.mqtt import V5
+from highway.mqtt.encoding import publish_bytes
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
 from .encoding import Slice, encode_packet
-from .packets import Packets
+from .packets import Packets, first_bytes_for
 
 _HEADER_BYTES = 32  # of a typical packet, in addition to its payload
 
@@ -49,9 +51,33 @@ class Outlet:
     def add(self, online: OnlineReader, cursor: Cursor, record: Record) -> bool:
         """Send a record of a log, skip it for good, or ignore it if it doesn't match; return False if it must wait."""
         recipient = self.recipient
-        offset, flags, stored_ms, topic_name, stored, payload = record
+        offset, flags, _, topic_name, stored, payload = record
         plan = online.plans.get(topic_name) or online.make_plan(topic_name)
-        if online.is_examined and online.reader.since:
+        max_qos, identifiers, retain_as_published, _ = plan
+        if stored or max_qos < 0 or online.reader.prefix or not online.shares_packets():
+            return self._add_examined(online, cursor, record, plan)
+        # The plan alone decides about the packet, as for those of a slice.
+        first_byte = first_bytes_for(max_qos, retain_as_published)[flags]
+        qos, packet_id = first_byte >> 1 & 3, 0
+        if qos and not (packet_id := recipient.inflight.free_id()):
+            return False
+        packet = publish_bytes(
+            first_byte, topic_name, packet_id, identifiers if recipient.version == V5 else None, payload
+        )
+        if len(packet) > recipient.max_packet_bytes:
+            return self._add_examined(online, cursor, record, plan)
+        if qos:
+            recipient.inflight.take_one(packet_id, cursor, offset, qos)
+            if qos == 2:
+                self.has_qos_2 = True
+        self._append(packet, 1, len(payload))
+        return True
+
+    def _add_examined(self, online: OnlineReader, cursor: Cursor, record: Record, plan: Plan) -> bool:
+        """Like `add`, for a message or reader with any option; `plan` is that of the topic."""
+        recipient = self.recipient
+        offset, flags, stored_ms, topic_name, stored, payload = record
+        if online.reader.since:
             plan = online.plan_at(plan, cursor.feed, record)
         if stored:
             plan, stored = self._without_publisher(plan, record)
@@ -63,9 +89,7 @@ class Outlet:
             self.add_notices()
         if online.pace and not online.may_go_on():
             return False
-        qos = flags & FLAG_QOS_MASK
-        if qos > plan.qos:  # noqa: PLR1730  `min` takes five times as long
-            qos = plan.qos  # 5.0 [MQTT-4.8.2-3]
+        qos = min(flags & FLAG_QOS_MASK, plan.qos)  # 5.0 [MQTT-4.8.2-3]
         packet_id = recipient.inflight.free_id() if qos else 0
         properties = stored and remaining(stored, stored_ms, recipient.core.storage.time.age_ms)
         if properties is None:

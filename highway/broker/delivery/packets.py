@@ -109,18 +109,18 @@ def pack(
     first_bytes: Sequence[int]
     if len(plans) == 1:
         (plan,) = plans
-        first_bytes = bytes(flags).translate(_first_bytes(plan.qos, plan.retain_as_published))
+        first_bytes = bytes(flags).translate(first_bytes_for(plan.qos, plan.retain_as_published))
         if plan.identifiers:
             properties = [plan.identifiers + block for block in properties]
     else:
-        tables = [_first_bytes(plan.qos, plan.retain_as_published) for plan in plans]
+        tables = [first_bytes_for(plan.qos, plan.retain_as_published) for plan in plans]
         first_bytes = [table[flag] for table, flag in zip(tables, flags, strict=True)]
         properties = [plan.identifiers + block for plan, block in zip(plans, properties, strict=True)]
     return Packets(first_bytes, topic_names, properties if is_mqtt_5 else None, payloads)
 
 
 @cache
-def _first_bytes(max_qos: int, retain_as_published: bool) -> bytes:  # noqa: FBT001  keywords make the cache slow
+def first_bytes_for(max_qos: int, retain_as_published: bool) -> bytes:  # noqa: FBT001  keywords make the cache slow
     """Return a table with the first byte of a packet for all flags that a record can have.
 
     The QoS is the lower one of the message and the subscription: 3.1.1 [MQTT-3.8.4-6], 5.0 [MQTT-3.8.4-8]. RETAIN is 0

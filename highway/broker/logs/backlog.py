@@ -5,29 +5,68 @@ its messages there, and never searches the log. Readers with equal filters share
 
 Backlogs are a cache. They are not stored, and the start of each may move up at any time. A reader below the start reads
 the log instead, which costs only time.
+
+An entry is one `bytes` object, because the tuples and numbers of a record would take three times the memory:
+
+    offset u64, order of arrival after the commit time i64, commit time ms u64, flags u8,
+    end of the topic u32 (0: the entry has no record), end of the properties u32, topic, properties, payload
 """
 
+import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
+from highway.broker.empty import NO_ITEMS
+from highway.broker.order import COUNTER_BITS
+
 from .feed import Feed, Listed
 
 # Messages in one backlog. A reader that has missed more gets them about as fast from the log, in batches.
 MAX_BACKLOG = 1000
-# Messages in all backlogs, 130 bytes each without their records.
+# Messages in all backlogs, 80 bytes each without their records.
 MAX_ENTRIES = 1_000_000
 # Memory for the records of all backlogs, and of one. Further messages are listed without their records.
 MAX_RECORD_BYTES = 64 * 1024 * 1024
 MAX_BACKLOG_BYTES = 1024 * 1024
-_RECORD_BYTES = 130  # of a record in addition to its topic name, properties and payload
+
+_HEAD = struct.Struct(">QqQBII")
+_HEAD_BYTES = _HEAD.size
+_OFFSET_BYTES = 8
 
 
-def record_bytes(entries: Iterable[Listed]) -> int:
-    """Return the memory that the records of some entries take."""
-    records = [record for _, _, record in entries if record is not None]
-    return sum([_RECORD_BYTES + len(topic) + len(block) + len(payload) for _, _, _, topic, block, payload in records])
+def _pack(listed: Listed, room: int) -> bytes:
+    """Return an entry; with its record if that has no more than `room` bytes."""
+    offset, order, record = listed
+    if record is not None:
+        _, flags, commit_ms, topic_name, properties, payload = record
+        topic_end = _HEAD_BYTES + len(topic_name)
+        properties_end = topic_end + len(properties)
+        if properties_end + len(payload) - _HEAD_BYTES <= room:
+            head = _HEAD.pack(offset, order - (commit_ms << COUNTER_BITS), commit_ms, flags, topic_end, properties_end)
+            return b"".join((head, topic_name, properties, payload))
+    commit_ms, counter = divmod(order, 1 << COUNTER_BITS)
+    return _HEAD.pack(offset, counter, commit_ms, 0, 0, 0)
+
+
+def unpack(entry: bytes) -> Listed:
+    """Return the message of an entry."""
+    offset, later, commit_ms, flags, topic_end, properties_end = _HEAD.unpack_from(entry)
+    order = (commit_ms << COUNTER_BITS) + later
+    if not topic_end:
+        return offset, order, None
+    topic_name, properties = entry[_HEAD_BYTES:topic_end], entry[topic_end:properties_end]
+    return offset, order, (offset, flags, commit_ms, topic_name, properties, entry[properties_end:])
+
+
+def offset_of(entry: bytes) -> int:
+    """Return the offset of an entry."""
+    return int.from_bytes(entry[:_OFFSET_BYTES], "big")
+
+
+def _record_bytes(entries: Sequence[bytes]) -> int:
+    return sum(map(len, entries)) - _HEAD_BYTES * len(entries)
 
 
 @dataclass(slots=True, eq=False)
@@ -38,12 +77,16 @@ class Backlog:
     routed_from: int  # that of the feed. If it changes there, messages became visible that aren't listed here
     # Readers below this offset have missed too much for a backlog, so no entries are kept or searched for them.
     floor: int = 0
-    entries: list[Listed] = field(default_factory=list)  # by offset, none below `start`
-    held_bytes: int = 0
+    entries: list[bytes] = field(default_factory=list)  # by offset, none below `start`
+    held_bytes: int = 0  # of their records
 
     def index_of(self, offset: int) -> int:
         """Return the index of the first entry at or above an offset."""
-        return bisect_left(self.entries, (offset,))
+        return bisect_left(self.entries, offset.to_bytes(_OFFSET_BYTES, "big"))
+
+    def between(self, start: int, end: int) -> list[bytes]:
+        """Return the entries in [start, end)."""
+        return self.entries[self.index_of(start) : self.index_of(end)]
 
 
 class Backlogs:
@@ -98,13 +141,14 @@ class Backlogs:
         if entries and entries[0][0] < backlog.start:
             # The readers took a part of the batch live. `prepend` would list these messages a second time.
             entries = entries[bisect_left(entries, (backlog.start,)) :]
-        size = record_bytes(entries)
-        if self.held_bytes + size > MAX_RECORD_BYTES or backlog.held_bytes + size > MAX_BACKLOG_BYTES:
-            entries, size = [(offset, order, None) for offset, order, _ in entries], 0
-        backlog.entries += entries
-        backlog.held_bytes += size
+        before = room = min(MAX_RECORD_BYTES - self.held_bytes, MAX_BACKLOG_BYTES - backlog.held_bytes)
+        for listed in entries:
+            entry = _pack(listed, room)
+            room -= len(entry) - _HEAD_BYTES
+            backlog.entries.append(entry)
+        backlog.held_bytes += before - room
+        self.held_bytes += before - room
         self.entries += len(entries)
-        self.held_bytes += size
         self._keep_limits(backlog)
 
     def prepend(self, backlog: Backlog, earlier: Backlog) -> None:
@@ -123,6 +167,14 @@ class Backlogs:
             if backlog.entries:
                 self._drop(backlog, backlog.index_of(offset))
 
+    def pass_by(self, topic_filter: bytes, feed: Feed) -> None:
+        """Note that a batch had messages of a filter, and that all its readers have got them."""
+        backlog = self._by_feed.get(feed, NO_ITEMS).get(topic_filter)
+        if backlog is None or backlog.entries or backlog.routed_from != feed.routed_from:
+            self.trim(self.of(topic_filter, feed), feed.visible)
+        else:
+            backlog.start = feed.visible
+
     def give_up(self, backlog: Backlog, offset: int) -> None:
         """Leave the readers below an offset to the log."""
         self.trim(backlog, offset)
@@ -134,7 +186,7 @@ class Backlogs:
 
     def _drop(self, backlog: Backlog, count: int) -> None:
         is_all = count == len(backlog.entries)
-        size = backlog.held_bytes if is_all else record_bytes(backlog.entries[:count])
+        size = backlog.held_bytes if is_all else _record_bytes(backlog.entries[:count])
         del backlog.entries[:count]
         backlog.held_bytes -= size
         self.held_bytes -= size
@@ -147,8 +199,7 @@ class Backlogs:
             self._drop_largest()
 
     def _keep_last(self, backlog: Backlog, count: int) -> None:
-        last_dropped, _, _ = backlog.entries[-count - 1]
-        self.give_up(backlog, last_dropped + 1)
+        self.give_up(backlog, offset_of(backlog.entries[-count - 1]) + 1)
 
     def _drop_largest(self) -> None:
         """Free a quarter of the budget, so that this search through all backlogs is rare."""

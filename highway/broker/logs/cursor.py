@@ -183,7 +183,9 @@ class Cursor:
         `lost_nothing` says that retention is known to have deleted only messages for other readers there.
         """
         assert searched.start == self._offset
-        self.report_gap(*searched, lost_nothing=lost_nothing)
+        log = self.feed.log
+        if log.gaps or searched.start < log.log_start_offset:
+            self.report_gap(*searched, lost_nothing=lost_nothing)
         self.handed_over(searched.end)
 
     def seek(self, offset: int) -> None:

@@ -20,7 +20,7 @@ from highway.log_lines import about
 from highway.storage import CORRUPTION, RecordBatch
 
 from . import backlog as limits
-from .backlog import Backlog
+from .backlog import Backlog, offset_of
 from .cursor import Cursor
 from .feed import Feed
 from .subscribers import Filters, Subscribers
@@ -155,7 +155,7 @@ class _Pass:
         # `Backlogs` can free only the backlogs in use, so large parts must not take its whole budget.
         is_large = len(found.entries) * len(self._parts) > limits.MAX_ENTRIES // 2
         if is_large and self._backlogs.entries > limits.MAX_ENTRIES // 2:
-            self._backlogs.give_up(found, found.entries[-1][0] + 1)
+            self._backlogs.give_up(found, offset_of(found.entries[-1]) + 1)
         if found.floor:
             served = bisect_left(part.positions, found.floor)
             self._backlogs.give_up(found, part.positions[served] if served < len(part.positions) else part.end)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from highway.matching import FilterSet, join_names
 from highway.storage import RecordBatch, skip_gaps
 
-from .backlog import Backlog
+from .backlog import Backlog, offset_of, unpack
 from .cursor import Cursor, Found, Reader
 from .feed import Feed, Listed
 from .loader import Searched
@@ -84,8 +84,10 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> Found | Reco
         is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible - offset
         if not is_dense:
             # A gap ends the result, so that it is reported before the messages that follow it.
-            end = min([end, *(gap.from_offset for gap in feed.log.gaps if gap.from_offset > offset)])
-            return Found(merged(tails, end), end, cursor.reader.filters)
+            for gap in feed.log.gaps:
+                if offset < gap.from_offset < end:
+                    end = gap.from_offset
+            return _unpacked(merged(tails, end), end, cursor.reader.filters, logs)
     elif _may_share(cursor, router) and not router.refills.admit(cursor):
         return None
     return _search_log(cursor, end, logs)
@@ -108,11 +110,11 @@ def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tu
     topic_filters = filters_in(reader, feed)
     if topic_filters is None:
         return None
-    starts = reader.starts_in(feed)
+    starts, find = reader.starts_in(feed), router.filters.backlogs.find
     tails = []
     for topic_filter in topic_filters:
-        backlog = router.filters.backlogs.find(topic_filter, feed)
-        start = max(offset, starts.get(topic_filter, 0))
+        backlog = find(topic_filter, feed)
+        start = max(offset, starts.get(topic_filter, 0)) if starts else offset
         if start < (feed.routed_from if backlog is None else backlog.start):
             return None
         if backlog is not None and (index := backlog.index_of(start)) < len(backlog.entries):
@@ -120,13 +122,25 @@ def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tu
     return tails
 
 
-def merged(tails: list[tuple[Backlog, int]], end: int) -> list[Listed]:
+def merged(tails: list[tuple[Backlog, int]], end: int) -> list[bytes]:
     """Return the entries below `end` by offset; once each, even if several filters match a message."""
     parts = [backlog.entries[index : backlog.index_of(end)] for backlog, index in tails]
     if len(parts) == 1:
         return parts[0]
-    by_offset = {entry[0]: entry for part in parts for entry in part}
+    by_offset = {offset_of(entry): entry for part in parts for entry in part}
     return sorted(by_offset.values())
+
+
+def _unpacked(entries: list[bytes], end: int, filters: frozenset[bytes], logs: int) -> Found:
+    """Return as many of the entries below `end` as a reader may hold."""
+    room = _room(logs)
+    if sum(map(len, entries)) + _ENTRY_BYTES * len(entries) > room:
+        for count, entry in enumerate(entries):
+            if room <= 0:
+                entries, end = entries[:count], offset_of(entry)
+                break
+            room -= _ENTRY_BYTES + len(entry)
+    return Found(list(map(unpack, entries)), end, filters)
 
 
 def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bool:
@@ -136,7 +150,7 @@ def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bo
         reader = cursor.reader
         names = [*reader.filters, own_exception(reader.owner.name)]
         return reader.has_only_waited(cursor.feed, start) and router.lossless.covers(cursor.feed, names, start, end)
-    waiting = {offset for offset, _, _ in merged(tails, end)}
+    waiting = set(map(offset_of, merged(tails, end)))
     return not waiting or waiting.issubset(router.kept.offsets(cursor.feed, cursor.reader.filters, start))
 
 
@@ -155,7 +169,8 @@ def go_live_if_nothing_waits(cursor: Cursor, router: Router) -> bool:
     offset, feed = cursor.next_offset, cursor.feed
     if not feed.log.log_start_offset <= offset <= feed.visible or tails_of(cursor.reader, feed, offset, router) != []:
         return False
-    cursor.cross(Searched(offset, feed.visible))
+    if offset < feed.visible:
+        cursor.cross(Searched(offset, feed.visible))
     feed.cursors.add(cursor)
     cursor.go_live()
     return True

@@ -88,10 +88,6 @@ class Filters(TopicMap[Subscribers]):
         else:
             self.backlogs.add(backlog, batch.listed(indexes))
 
-    def pass_by(self, topic_filter: bytes, feed: Feed) -> None:
-        """Note that a batch had messages of a filter, and that all its readers have got them."""
-        self.backlogs.trim(self.backlogs.of(topic_filter, feed), feed.visible)
-
     def tidy(self, topic_filter: bytes, feed: Feed) -> None:
         """Free the entries that all readers of a filter have got, if these are few."""
         backlog, subscribers = self.backlogs.find(topic_filter, feed), self[topic_filter]

@@ -168,6 +168,7 @@ class Logs:
                 self._open(log)
         self.entries = entries
         self._numbers = TopicMap()
+        self._matching_entries = Shapes([entry.topic_filter for entry in entries], self._search_entries)
         for number, entry in enumerate(entries):
             self._numbers.set(entry.topic_filter, [*self._numbers.get(entry.topic_filter, ()), number])
             if entry.per_topic:
@@ -227,6 +228,9 @@ class Logs:
 
     def _matching(self, topic_filter: bytes) -> list[int]:
         """Return the indexes of all entries that match any topic of a filter, in their order."""
+        return self._matching_entries.result_for(topic_filter)
+
+    def _search_entries(self, topic_filter: bytes) -> list[int]:
         return sorted(chain.from_iterable(self._numbers.match(topic_filter)))
 
     def _logs_of(self, entry: TopicEntry, topic_filter: bytes) -> list[tuple[Feed, bytes]]:

@@ -7,6 +7,7 @@ upper bound.
 from typing import NamedTuple
 
 from highway.broker.delivery.groups.group import Group, Member
+from highway.broker.logs.backlog import offset_of, unpack
 from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.routing import Router
@@ -81,11 +82,13 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     if not tails:
         return Lag(0, is_upper_bound=False, first_offset=offset)
     count = sum(len(backlog.entries) - index for backlog, index in tails)
-    first_offset = min((backlog.entries[index][0] for backlog, index in tails), default=offset)
+    first_offset = min((offset_of(backlog.entries[index]) for backlog, index in tails), default=offset)
     if count > MAX_EXAMINED:
         return Lag(min(count, stored), is_upper_bound=True, first_offset=first_offset)
     entries = merged(tails, end)
-    return Lag(len(entries), not all(_is_certain(reader, feed, record) for _, _, record in entries), first_offset)
+    return Lag(
+        len(entries), not all(_is_certain(reader, feed, record) for _, _, record in map(unpack, entries)), first_offset
+    )
 
 
 def _is_certain(reader: Reader, feed: Feed, record: Record | None) -> bool:

@@ -1,0 +1,26 @@
+"""The tree of topic records finds what the plain matching rules find."""
+
+from hypothesis import given, strategies as st
+
+from highway.broker.logs.feed import Route
+from highway.broker.logs.topic_tree import TopicTree
+from tests.broker.naive_matcher import naive_matches
+
+LEVELS = st.sampled_from([b"a", b"b", b"", b"$c"])
+NAMES = st.lists(LEVELS, min_size=1, max_size=4).map(b"/".join).filter(bool)
+FILTERS = st.builds(
+    lambda levels, end: b"/".join(levels + end),
+    st.lists(LEVELS | st.just(b"+"), max_size=4),
+    st.sampled_from([[], [b"#"]]),
+).filter(bool)
+
+
+@given(st.lists(NAMES, min_size=30, max_size=120), st.lists(FILTERS, min_size=5))
+def test_a_filter_finds_each_matching_record_once(names, topic_filters):
+    tree, routes = TopicTree(), [Route(name) for name in names]
+    for route in routes:
+        tree.add(route)
+    assert sorted(map(id, tree)) == sorted(map(id, routes))
+    for topic_filter in topic_filters:
+        expected = [route for route in routes if naive_matches(topic_filter, route.topic_name)]
+        assert sorted(map(id, tree.match(topic_filter))) == sorted(map(id, expected))
