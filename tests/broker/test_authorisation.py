@@ -200,7 +200,7 @@ def test_the_first_rule_for_the_right_and_the_client_decides() -> None:
         rule("deny", "a/#", "fetch"),
         rule("allow", "only", "publish", user="u", client="c"),
     ]
-    u, other = RuleIndex(rules).rights_of("u", "c"), RuleIndex, RuleSet(rules).rights_of(None, "c")
+    u, other = RuleIndex(rules).rights_of("u", "c"), RuleIndex(rules).rights_of(None, "c")
     assert u is not None
     assert other is not None
     assert not u.may(Right.PUBLISH, b"a/b")
