@@ -4,7 +4,7 @@ A full collection looks at every object. With 100,000 sessions it takes a second
 breaks its reference cycles itself: `tests/server/test_cycles.py` holds that. Libraries and plugins may leave some. So:
 
     young objects   are collected often, and each is looked at only once or twice
-    old objects     are collected only when their number has doubled, and new clients don't explain that
+    old objects     are collected only when there are more than the fleet explains, and twice as many as the last time
 
 Only `highway serve` does this. A program with `highway.Broker` keeps its own settings.
 
@@ -27,31 +27,13 @@ YOUNG_OBJECTS = 10_000
 YOUNG_INTERVAL_S = 0.1
 # How often all objects are counted, which takes a millisecond for each gigabyte.
 COUNT_INTERVAL_S = 5.0
-# The most objects that a new session or connection explains. One with a few subscriptions has less than half.
-OBJECTS_PER_CLIENT = 200
-GROWTH_FACTOR = 2
+# The objects that a session or a connection explains. A sensor with its topics and missed messages has about half.
+OBJECTS_PER_CLIENT = 100
+# The objects that need no clients to explain them: the tables of topics, and retained messages. They take 150 MB.
+SPARE_OBJECTS = 2_000_000
 
 _MIDDLE_GENERATION = 1
 _NEVER = 2**31 - 1
-
-
-class Growth:
-    """Tells garbage from growth: how many objects the process is known to need. That number never falls."""
-
-    def __init__(self, objects: int, clients: int) -> None:
-        self._needed = objects
-        self._most_clients = clients
-
-    def is_unexplained(self, objects: int, clients: int) -> bool:
-        """Take the current numbers, and return whether so many objects may be garbage that a full collection is due."""
-        newcomers = max(0, clients - self._most_clients)
-        self._most_clients += newcomers
-        self.confirm(min(objects, self._needed + newcomers * OBJECTS_PER_CLIENT))
-        return objects > GROWTH_FACTOR * self._needed
-
-    def confirm(self, objects: int) -> None:
-        """Note that so many objects are no garbage."""
-        self._needed = max(self._needed, objects)
 
 
 class Collector:
@@ -61,7 +43,9 @@ class Collector:
         """`count_clients` returns the number of sessions plus that of connections."""
         self._loop = loop
         self._count_clients = count_clients
-        self._growth = Growth(sys.getallocatedblocks(), count_clients())
+        self._most_clients = 0  # Python keeps the memory of a fleet that has shrunk, so garbage may as well use it
+        self._objects_at_start = sys.getallocatedblocks()
+        self._survivors = 0  # of the last full collection
 
     def start(self) -> None:
         """Turn the garbage collector on, until the event loop ends."""
@@ -77,7 +61,9 @@ class Collector:
 
     def _collect_old_if_due(self) -> None:
         self._loop.call_later(COUNT_INTERVAL_S, self._collect_old_if_due)
-        if self._growth.is_unexplained(sys.getallocatedblocks(), self._count_clients()):
+        self._most_clients = max(self._most_clients, self._count_clients())
+        explained = self._objects_at_start + SPARE_OBJECTS + self._most_clients * OBJECTS_PER_CLIENT
+        if sys.getallocatedblocks() > max(explained, 2 * self._survivors):
             found = gc.collect()
-            self._growth.confirm(sys.getallocatedblocks())
+            self._survivors = sys.getallocatedblocks()
             logger.debug("full garbage collection: %d objects freed", found)

@@ -6,10 +6,13 @@ import weakref
 
 import pytest
 
-from highway.server import collector
-from highway.server.collector import COUNT_INTERVAL_S, OBJECTS_PER_CLIENT, YOUNG_INTERVAL_S, Collector, Growth
-from tests.broker.harness import ManualScheduler
+from highway.server.collector import COUNT_INTERVAL_S, OBJECTS_PER_CLIENT, SPARE_OBJECTS, YOUNG_INTERVAL_S, Collector
 from tests.harness.clock import ManualClock
+from tests.server.manual_loop import Loop
+
+AT_START = 300_000
+
+pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="an incremental collector has other generations")
 
 
 class Cycle:
@@ -17,67 +20,52 @@ class Cycle:
         self.itself = self
 
 
+class Process:
+    """A running collector. The test says how many objects and clients there are."""
+
+    def __init__(self, monkeypatch):
+        self.objects, self.clients = AT_START, 0
+        self.loop = Loop(ManualClock())
+        monkeypatch.setattr(sys, "getallocatedblocks", lambda: self.objects)
+        Collector(self.loop, lambda: self.clients).start()
+
+    def frees_old_cycles(self, objects, clients=0):
+        cycle = Cycle()
+        old = weakref.ref(cycle)
+        self.loop.advance(YOUNG_INTERVAL_S + 0.001)
+        del cycle
+        self.objects, self.clients = objects, clients
+        self.loop.advance(COUNT_INTERVAL_S)
+        return old() is None
+
+
 @pytest.fixture
-def wait():
-    """Start a collector. Return a function that lets seconds pass."""
+def process(monkeypatch):
     thresholds = gc.get_threshold()
-    clock = ManualClock()
-    loop = ManualScheduler(clock)
-    Collector(loop, lambda: 0).start()
-
-    def wait(seconds):
-        clock.advance(seconds + 0.001)
-        loop.run()
-
-    yield wait
+    yield Process(monkeypatch)
     gc.set_threshold(*thresholds)
 
 
-def test_young_objects_are_collected_although_their_number_does_not_grow(wait):
+def test_young_objects_are_collected_although_their_number_does_not_grow(process):
     young = weakref.ref(Cycle())
     assert young() is not None
-    wait(YOUNG_INTERVAL_S)
+    process.loop.advance(YOUNG_INTERVAL_S + 0.001)
     assert young() is None
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="an incremental collector also looks at some old objects")
-def test_old_cycles_are_collected_only_when_the_objects_have_doubled(wait, monkeypatch):
-    cycle = Cycle()
-    old = weakref.ref(cycle)
-    wait(YOUNG_INTERVAL_S)
-    del cycle
-    objects = sys.getallocatedblocks()
-    monkeypatch.setattr(collector.sys, "getallocatedblocks", lambda: int(objects * 1.9))
-    wait(COUNT_INTERVAL_S)
-    assert old() is not None
-    monkeypatch.setattr(collector.sys, "getallocatedblocks", lambda: int(objects * 2.1))
-    wait(COUNT_INTERVAL_S)
-    assert old() is None
+def test_a_growing_fleet_needs_no_full_collection(process):
+    for clients in range(0, 1_000_000, 100_000):
+        assert not process.frees_old_cycles(AT_START + 60 * clients, clients)
 
 
-def test_a_growing_fleet_needs_no_full_collection():
-    growth = Growth(500_000, 0)
-    for clients in range(0, 1_000_000, 25_000):
-        assert not growth.is_unexplained(500_000 + 80 * clients, clients)
+def test_clients_that_come_and_go_explain_their_objects_only_once(process):
+    explained = AT_START + SPARE_OBJECTS + 1000 * OBJECTS_PER_CLIENT
+    for clients in (1000, 0, 1000, 0):
+        assert not process.frees_old_cycles(explained, clients)
+    assert process.frees_old_cycles(explained + 1, 1000)
 
 
-def test_clients_that_come_and_go_explain_their_objects_only_once():
-    growth = Growth(500_000, 0)
-    limit = 2 * (500_000 + 1000 * OBJECTS_PER_CLIENT)
-    for _ in range(100):
-        assert not growth.is_unexplained(limit, 1000)
-        assert not growth.is_unexplained(limit, 0)
-    assert growth.is_unexplained(limit + 1, 1000)
-
-
-def test_new_clients_explain_no_more_objects_than_they_have_brought():
-    growth = Growth(500_000, 0)
-    assert not growth.is_unexplained(600_000, 100_000)
-    assert growth.is_unexplained(1_200_001, 100_000)
-
-
-def test_objects_that_survive_a_full_collection_cause_no_further_one():
-    growth = Growth(500_000, 0)
-    assert growth.is_unexplained(1_100_000, 0)
-    growth.confirm(1_100_000)
-    assert not growth.is_unexplained(2_200_000, 0)
+def test_objects_that_survive_a_full_collection_have_to_double_before_the_next(process):
+    assert process.frees_old_cycles(3 * SPARE_OBJECTS)
+    assert not process.frees_old_cycles(6 * SPARE_OBJECTS)
+    assert process.frees_old_cycles(6 * SPARE_OBJECTS + 1)
