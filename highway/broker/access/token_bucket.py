@@ -7,7 +7,7 @@ messages can be counted after they were handled, and none has to be dropped.
 import math
 from typing import NamedTuple
 
-# Buckets that are kept. 65,536 take 20 MB.
+# Buckets that are kept. 65,536 take 12 MB.
 MAX_BUCKETS = 65_536
 MIN_BUCKETS = 100  # with fewer buckets, removing full ones saves nothing
 
@@ -35,16 +35,11 @@ class TokenBucket:
         self._left = self._burst if left is None else left
         self._at = now
 
-    def take(self, amount: float, now: float, max_wait_s: float = math.inf) -> float:
-        """Take `amount`, even if less is left; return the seconds until the debt is paid, 0 without debt.
-
-        Nothing is taken if the existing debt takes longer than `max_wait_s`.
-        """
-        left = self.left(now)
-        if -left <= max_wait_s * self._per_s:
-            left -= amount
-        self._left, self._at = left, now
-        return -left / self._per_s if left < 0 else 0.0
+    def take(self, amount: float, now: float) -> float:
+        """Take `amount`, even if less is left; return the seconds until the debt is paid, 0 without debt."""
+        self._left = self.left(now) - amount
+        self._at = now
+        return -self._left / self._per_s if self._left < 0 else 0.0
 
     def wait_s(self, amount: float, now: float) -> float:
         """Return the seconds until `amount` is left."""
@@ -52,15 +47,17 @@ class TokenBucket:
 
     def left(self, now: float) -> float:
         """Return the amount that is left now; negative if the bucket is in debt."""
-        left = self._left + (now - self._at) * self._per_s
-        return left if left < self._burst else self._burst  # noqa: FURB136  `min` takes five times as long
+        return min(self._burst, self._left + (now - self._at) * self._per_s)
 
 
 class TokenBuckets:
     """One bucket for each name that was used recently. All other names have a full one."""
 
     def __init__(self) -> None:
-        self._known: dict[str, TokenBucket] = {}  # least recently used first
+        self._rate: Rate | None = None
+        # (amount that was left, time of that), the least recently used first. Each CONNECT uses two buckets, and a
+        # `TokenBucket` would take three times as long.
+        self._known: dict[str, tuple[float, float]] = {}
         self._limit = MIN_BUCKETS  # the number of buckets at which full ones are removed
 
     def take(self, name: str, rate: Rate | None, amount: float, now: float, max_wait_s: float = math.inf) -> float:
@@ -71,16 +68,23 @@ class TokenBuckets:
         """
         if rate is None:
             return 0.0
-        bucket = self._known.pop(name, None)
-        if bucket is None or bucket.rate != rate:
-            bucket = TokenBucket(rate, now)
+        if rate != self._rate:
+            self._rate, self._known = rate, {}
         if len(self._known) >= self._limit:
-            self._forget(now)
-        self._known[name] = bucket
-        return bucket.take(amount, now, max_wait_s)
+            self._forget(rate, now)
+        burst, seconds = rate
+        left, at = self._known.pop(name, (burst, now))
+        left += (now - at) * burst / seconds
+        if left >= burst:
+            left = burst - amount
+        elif -left * seconds / burst <= max_wait_s:
+            left -= amount
+        self._known[name] = left, now
+        return -left * seconds / burst if left < 0 else 0.0
 
-    def _forget(self, now: float) -> None:
+    def _forget(self, rate: Rate, now: float) -> None:
         """Remove the full buckets, and if too many are left, the least recently used ones too."""
-        left = [(name, bucket) for name, bucket in self._known.items() if bucket.left(now) < bucket.rate.amount]
-        self._known = dict(left[-MAX_BUCKETS // 2 :])
+        burst, per_s = rate.amount, rate.amount / rate.seconds
+        used = [(name, (left, at)) for name, (left, at) in self._known.items() if left + (now - at) * per_s < burst]
+        self._known = dict(used[-MAX_BUCKETS // 2 :])
         self._limit = max(MIN_BUCKETS, 2 * len(self._known))

@@ -228,6 +228,7 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
     if will is not None and packet.properties.session_expiry_interval == 0:
         # The session ends with its connection, and the will delay can't be longer.
         will = replace(will, delay_interval=0)
+    client.has_will = will is not None
     puts += registry.wills.set_puts(client_id, will, client.identity)
     if packet.is_bridge or packet.properties:
         client.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)

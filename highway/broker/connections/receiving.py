@@ -603,7 +603,8 @@ def on_disconnect(client: Client, recipient: Recipient, packet: DisconnectPacket
     This deletes the will: 3.1.1 [MQTT-3.1.2-10], [MQTT-3.14.4-3]. With MQTT 5, it does so only with reason code 0, so
     that the will is published when a client disconnects because of an error: 5.0 [MQTT-3.1.2-10], [MQTT-3.14.4-3].
     """
-    if not packet.reason_code:
+    if client.has_will and not packet.reason_code:
+        client.has_will = False
         client.registry.wills.forget(client.client_id)
     session = recipient.session
     if session.notices.unconfirmed:

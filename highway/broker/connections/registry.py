@@ -105,6 +105,7 @@ class Client:
         "core",
         "has_more",
         "has_published",
+        "has_will",
         "held_answers",
         "held_until",
         "identity",
@@ -146,6 +147,7 @@ class Client:
         self.client_id = ""
         self.connack_sent = False  # with success; before that, the broker must not send DISCONNECT
         self.login: Login | None = None  # without its password once it is accepted, unless a plugin needs it
+        self.has_will = False  # its CONNECT had one, and no DISCONNECT has deleted it
         self.leaves_will = False  # another node publishes the will, or this one later
         self.ack_offsets = False  # whether PUBACK and PUBREC contain the offset of the message
         self.bridge = _NO_BRIDGE
@@ -397,7 +399,8 @@ class Registry(dict[str, Session]):
         core, settings = self.core, self.core.settings
         rate, now = settings.reconnect_rate, core.clock.monotonic()
         wait_s = self._reconnects.take(client_id, rate, 1, now, settings.connect_timeout_ms / 1000)
-        core.counters.limited["reconnect_rate"] += wait_s > 0
+        if wait_s:
+            core.counters.limited["reconnect_rate"] += 1
         return wait_s
 
     def rights_for(self, client: Client) -> Rights | None:
@@ -478,7 +481,7 @@ class Registry(dict[str, Session]):
             self._idle.add(session)
         else:
             core.store(self.end_session(session, "it lasted only as long as its connection"))
-        if not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]
+        if client.has_will and not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]
             self.wills.connection_lost(client.client_id, session.expiry_ms if session.persistent else None)
         self._count()
 

@@ -137,10 +137,12 @@ class _Delivery:
 
     def _send_each(self, outlet: Outlet, online: OnlineReader, cursor: Cursor, indexes: Sequence[int]) -> int:
         batch = self._batch
-        for count, index in enumerate(indexes):
-            is_late = count >= MIN_RECORDS and self._monotonic() >= self._examining_ends
-            if is_late or not outlet.add(online, cursor, batch.record(index)):
-                return batch.base_offset + index
+        for start in range(0, len(indexes), MIN_RECORDS):
+            part = indexes[start : start + MIN_RECORDS]
+            is_late = start and self._monotonic() >= self._examining_ends
+            done = 0 if is_late else outlet.add(online, cursor, map(batch.record, part))
+            if done < len(part):
+                return batch.base_offset + part[done]
         return self._feed.visible
 
     def _slice(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Slice | None:

@@ -5,14 +5,14 @@ The log with the oldest message has the turn, until another log has an older one
 
 import enum
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from highway.broker.logs.cursor import Cursor, Found
 from highway.broker.logs.feed import NO_LIMIT, Listed
 from highway.broker.logs.searching import find_next, go_live, keep_next
 from highway.broker.sessions.merging import INTERRUPTED
 from highway.broker.sessions.online_reader import OnlineReader
-from highway.storage import RecordBatch
+from highway.storage import Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
 from .ending import end_replay, knows_end
@@ -21,8 +21,7 @@ from .outlet import Outlet
 # Bytes that one reader may send in one turn of the event loop. With 64 KiB, a turn with ten busy sessions takes about a
 # millisecond.
 TURN_BYTES = 64 * 1024
-_UNTIMED_RECORDS = 8  # that take less time than it is worth to read the clock for
-_EXAMINED_RECORDS = 256  # that are copied out of a batch at a time
+_STEP_RECORDS = 64  # that are examined one by one before the time of the turn is checked again
 
 
 class _Step(enum.Enum):
@@ -147,7 +146,7 @@ class Turn:
         if shared is not None and not shared.fits(self._online):
             shared = None
         stop = bisect_right(columns.times, last, start + 1, key=feed.order_at)
-        stop = min(stop, start + _EXAMINED_RECORDS if shared is None else first + SLICE_RECORDS)
+        stop = min(stop, start + _STEP_RECORDS if shared is None else first + SLICE_RECORDS)
         # Compaction may leave unused offsets after the last record of a batch: skip them too.
         end = min(end, columns.offsets[stop] if stop < batch.count else batch.end_offset)
         if shared is None:
@@ -155,15 +154,16 @@ class Turn:
         cursor.handed_over(outlet.add_slice(cursor, shared, cursor.next_offset, end, self._budget - outlet.size))
         return _SAME_LOG if cursor.next_offset == end or self._recipient.inflight.free_id() else _WAIT
 
-    def _send_each(self, cursor: Cursor, entries: Iterable[Listed], end: int, last: int) -> _Step:
-        online, outlet, step = self._online, self._outlet, _SAME_LOG
-        for count, (offset, order, record) in enumerate(entries):
-            is_over = outlet.size >= self._budget or (count >= _UNTIMED_RECORDS and self._is_over())
-            if offset >= end or record is None or order > last or (count and is_over):
+    def _send_each(self, cursor: Cursor, entries: Sequence[Listed], end: int, last: int) -> _Step:
+        records: list[Record] = []
+        for offset, order, record in entries:
+            if offset >= end or record is None or order > last or len(records) == _STEP_RECORDS:
                 end = min(end, offset)
                 break
-            if not outlet.add(online, cursor, record):
-                end, step = offset, _WAIT
-                break
-        cursor.handed_over(end)
-        return step
+            records.append(record)
+        done = self._outlet.add(self._online, cursor, records, self._budget)
+        if done == len(records):
+            cursor.handed_over(end)
+            return _SAME_LOG
+        cursor.handed_over(records[done][0])
+        return _SAME_LOG if done and self._outlet.size >= self._budget else _WAIT

@@ -6,7 +6,7 @@ of a replay, the receive window and the maximum packet size.
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
@@ -25,16 +25,16 @@ _HEADER_BYTES = 32  # of a typical packet, in addition to its payload
 
 
 class Outlet:
-    """The packets that one client gets together. The caller must call `flush` after it has added them."""
+    """The packets that one client gets together. The caller must call `flush` once, after it has added them all."""
 
-    __slots__ = ("_flushed", "_parts", "_payload_bytes", "count", "has_qos_2", "recipient", "size")
+    __slots__ = ("_parts", "_payload_bytes", "count", "has_qos_2", "recipient", "size")
 
     def __init__(self, recipient: Recipient) -> None:
         self.recipient = recipient
-        self.count = self.size = 0  # of all packets so far; the size is in bytes
-        self.has_qos_2 = False  # among those that are not flushed
+        self.count = self.size = 0  # of all packets; the size is in bytes
+        self.has_qos_2 = False
         self._parts: list[bytes] = []
-        self._flushed = self._payload_bytes = 0
+        self._payload_bytes = 0
 
     def _append(self, data: bytes, count: int, payload_bytes: int) -> None:
         self._parts.append(data)
@@ -44,37 +44,43 @@ class Outlet:
 
     def flush(self) -> None:
         if self._parts:
-            count = self.count - self._flushed
-            self.recipient.send(b"".join(self._parts), count, self._payload_bytes, has_qos_2=self.has_qos_2)
-            self._parts, self._flushed, self._payload_bytes, self.has_qos_2 = [], self.count, 0, False
+            self.recipient.send(b"".join(self._parts), self.count, self._payload_bytes, has_qos_2=self.has_qos_2)
 
-    def add(self, online: OnlineReader, cursor: Cursor, record: Record) -> bool:
-        """Send a record of a log, skip it for good, or ignore it if it doesn't match; return False if it must wait."""
-        recipient = self.recipient
-        offset, flags, _, topic_name, stored, payload = record
-        plan = online.plans.get(topic_name) or online.make_plan(topic_name)
-        max_qos, identifiers, retain_as_published, _ = plan
-        if stored or max_qos < 0 or online.reader.prefix or not online.shares_packets():
-            return self._add_examined(online, cursor, record, plan)
-        # The plan alone decides about the packet, as for those of a slice.
-        first_byte = first_bytes_for(max_qos, retain_as_published)[flags]
-        qos, packet_id = first_byte >> 1 & 3, 0
-        if qos and not (packet_id := recipient.inflight.free_id()):
-            return False
-        packet = publish_bytes(
-            first_byte, topic_name, packet_id, identifiers if recipient.version == V5 else None, payload
-        )
-        if len(packet) > recipient.max_packet_bytes:
-            return self._add_examined(online, cursor, record, plan)
-        if qos:
-            recipient.inflight.take_one(packet_id, cursor, offset, qos)
-            if qos == 2:
-                self.has_qos_2 = True
-        self._append(packet, 1, len(payload))
-        return True
+    def add(self, online: OnlineReader, cursor: Cursor, records: Iterable[Record], budget: int = NO_LIMIT) -> int:
+        """Send records of a log, skip them for good, or ignore those that don't match; return how many are done.
+
+        The others must wait. It stops early when the outlet has `budget` bytes.
+        """
+        recipient, plans = self.recipient, online.plans
+        inflight, is_mqtt_5 = recipient.inflight, recipient.version == V5
+        # For most readers and messages, the plan alone decides about the packet, as for those of a slice.
+        is_simple = not online.reader.prefix and online.shares_packets()
+        done = qos = packet_id = 0
+        for record in records:
+            offset, flags, _, topic_name, properties, payload = record
+            plan = plans.get(topic_name) or online.make_plan(topic_name)
+            packet = b""
+            if is_simple and plan.qos >= 0 and not properties:
+                first_byte = first_bytes_for(plan.qos, plan.retain_as_published)[flags]
+                qos, packet_id = first_byte >> 1 & 3, 0
+                if qos and not (packet_id := inflight.free_id()):
+                    break
+                block = plan.identifiers if is_mqtt_5 else None
+                packet = publish_bytes(first_byte, topic_name, packet_id, block, payload)
+            if packet and len(packet) <= recipient.max_packet_bytes:
+                if qos:
+                    inflight.take_one(packet_id, cursor, offset, qos)
+                    self.has_qos_2 |= qos == 2
+                self._append(packet, 1, len(payload))
+            elif not self._add_examined(online, cursor, record, plan):
+                break
+            done += 1
+            if self.size >= budget:
+                break
+        return done
 
     def _add_examined(self, online: OnlineReader, cursor: Cursor, record: Record, plan: Plan) -> bool:
-        """Like `add`, for a message or reader with any option; `plan` is that of the topic."""
+        """Handle one record for `add`, with any options; `plan` is that of its topic. Return False if it must wait."""
         recipient = self.recipient
         offset, flags, stored_ms, topic_name, stored, payload = record
         if online.reader.since:

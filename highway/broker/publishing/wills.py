@@ -76,9 +76,7 @@ class Wills:
 
     def forget(self, client_id: str) -> None:
         """Delete the will after a DISCONNECT. [MQTT-3.1.2-10]"""
-        key = _key(client_id)
-        if self._core.storage.meta.get(key) is not None:
-            self._core.store([(key, None)])
+        self._core.store(self.set_puts(client_id, None, None))
 
     def connection_lost(self, client_id: str, expiry_ms: int | None, grace_s: float = 0.0) -> None:
         """Publish the will of a client if it has one, now or after its delay.

@@ -195,15 +195,19 @@ class Subscriptions:
             "qos": subscription.qos,
             "source": reader.source.decode(),
             "since": {} if subscription.is_paused else subscription.passed | subscription.since,
-            "paused_at": reader.paused_at(subscription) if subscription.is_paused else None,
             "no_local": subscription.no_local,
             "retain_as_published": subscription.retain_as_published,
             "identifier": subscription.identifier,
             "begun_ms": subscription.begun_ms,
-            "plain": subscription.is_plain,
-            "replay": replay,
             "retained_owed": name in self.snapshots,
         }
+        # The engine keeps each row in memory, so those of a fleet leave out what no release requires.
+        if subscription.is_paused:
+            row["paused_at"] = reader.paused_at(subscription)
+        if reader.source:
+            row["plain"] = subscription.is_plain
+        if replay is not None:
+            row["replay"] = replay
         if subscription.history_ms:
             row["history_ms"] = subscription.history_ms
         return as_json(row)

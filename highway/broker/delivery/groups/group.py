@@ -443,7 +443,7 @@ class Group(Distributor):
         if outlet is None:
             outlet = self._given[member] = Outlet(member.recipient)
         size = outlet.size
-        is_given = outlet.add(member, cursor, record)
+        is_given = outlet.add(member, cursor, (record,)) == 1
         if offset < cursor.behind_until:
             self.core.charge_catchup(member.recipient.name, outlet.size - size)
         return is_given
