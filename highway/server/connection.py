@@ -131,7 +131,7 @@ class Connection:
         "_is_overdue",
         "_keep_alive_s",
         "_login_bytes",
-        "_output",
+        "_open_transport",
         "_paused",
         "_shared",
         "_slot",
@@ -159,7 +159,7 @@ class Connection:
         self.client = shared.broker.connect(self, anonymous_at(listener))
         self.peer = slot.peer
         self._transport: Transport | None = None
-        self._output: Transport | None = None  # the transport, until the broker closes the connection
+        self._open_transport: Transport | None = None  # the same, but None once the broker closes it
         self.last_received_at = 0.0
         self._keep_alive_s = 0.0
         self._is_overdue = False  # the keep alive had passed at the last check
@@ -181,7 +181,7 @@ class Connection:
 
     def connection_made(self, transport: Transport) -> None:
         shared = self._shared
-        self._transport = self._output = transport
+        self._transport = self._open_transport = transport
         self._slot.evict = self.abort
         shared.open.add(self)
         self._counters.connections += 1
@@ -202,7 +202,7 @@ class Connection:
         self._counters.bytes_received += len(data)
         # If this client takes over a session, handle what the old connection has already sent first.
         self._shared.handle_reads()
-        if not self.is_closing:  # `handle_reads` closes all connections after a pause
+        if self._open_transport is not None:  # `handle_reads` closes all connections after a pause
             self.handle(data)
 
     def eof_received(self) -> None:
@@ -214,7 +214,8 @@ class Connection:
             return
         client = self.client
         protocol = client.protocol
-        self._receive(data)
+        if data or protocol.undecoded_bytes or client.has_more:  # after most waits, nothing is left
+            self._receive(data)
         self.can_take_plain = client.session is not None and not (
             self.congested or client.is_waiting or protocol.undecoded_bytes
         )
@@ -229,7 +230,8 @@ class Connection:
         if self._is_half_open:
             # While the password is checked, the broker keeps the CONNECT and everything that followed it.
             self._login_bytes += len(data)
-            self.set_buffered_bytes(protocol.undecoded_bytes if not client.is_logging_in else self._login_bytes)
+            size = self._login_bytes if client.is_logging_in else protocol.undecoded_bytes
+            self._shared.slots.set_buffered_bytes(self._slot, size)
         if self.congested:
             self._shared.buffer.flush()  # sends the answers that are due
             self.pause_if_unread()
@@ -274,9 +276,9 @@ class Connection:
 
     def pause_if_unread(self) -> None:
         """Stop reading requests from a client that doesn't read the answers to earlier ones."""
-        transport = self._transport
+        transport = self._open_transport
         limit = UNREAD_FACTOR * self._core.settings.write_buffer_bytes
-        if transport is not None and not transport.is_closing() and transport.get_write_buffer_size() > limit:
+        if transport is not None and transport.get_write_buffer_size() > limit:
             self._unread_bytes = transport.get_write_buffer_size()
             self._pause(_UNREAD)
 
@@ -289,7 +291,7 @@ class Connection:
             self._throttle_timer.cancel()
             self._throttle_timer = None
         self._shared.slots.release(self._slot)
-        self._transport = self._output = None
+        self._transport = self._open_transport = None
         self.can_take_plain = False
         self._finish()
 
@@ -303,8 +305,8 @@ class Connection:
             return
         client.connection_lost()
         if not client.is_waiting:
-            # Connection and client refer to each other. The garbage collector looks at old objects once in ten million
-            # new ones, so break the cycle here.
+            # Connection and client refer to each other. The garbage collector hardly ever looks at old objects, so
+            # break the cycle here.
             del self.client
 
     def go_on(self) -> None:
@@ -317,7 +319,7 @@ class Connection:
     @property
     def is_closing(self) -> bool:
         """Whether the connection is closed or about to be."""
-        return self._transport is None or self._transport.is_closing()
+        return self._open_transport is None
 
     # Also called by `WebSocketTransport`.
 
@@ -349,6 +351,7 @@ class Connection:
 
     def abort(self) -> None:
         """Close the connection at once, without sending what is in its write buffer."""
+        self._open_transport = None
         if self._transport is not None:
             self._transport.abort()
 
@@ -376,9 +379,9 @@ class Connection:
 
     def write(self, data: bytes) -> None:
         # Nothing may follow a DISCONNECT, not even an acknowledgement that waited for the disk: 5.0 [MQTT-3.14.4-1].
-        if self._output is not None:
+        if self._open_transport is not None:
             self._counters.bytes_sent += len(data)
-            self._output.write(data)
+            self._open_transport.write(data)
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()
@@ -389,7 +392,7 @@ class Connection:
             return
         if last:
             self.write(last)
-        self._output = None
+        self._open_transport = None
         transport.close()
 
     def pause_reading(self) -> None:
@@ -399,19 +402,15 @@ class Connection:
         self._resume(_BY_BROKER)
 
     def _pause(self, reason: int) -> None:
-        transport = self._transport
-        if not self._paused and transport is not None and not transport.is_closing():
-            transport.pause_reading()
+        if not self._paused and self._open_transport is not None:
+            self._open_transport.pause_reading()
         self._paused |= reason
 
     def _resume(self, reason: int) -> None:
-        if not self._paused & reason:
-            return
-        self._paused ^= reason
-        transport = self._transport
-        if not self._paused and transport is not None and not transport.is_closing():
+        if self._paused == reason and self._open_transport is not None:
             self.last_received_at = self._shared.loop.time()  # the keep alive doesn't count the pause
-            transport.resume_reading()
+            self._open_transport.resume_reading()
+        self._paused &= ~reason
 
     # Timers and faults.
 

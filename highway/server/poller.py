@@ -22,9 +22,9 @@ from .gathering import Activity
 
 logger = logging.getLogger("highway.server")
 
-# Bits of the events of a socket. An error or a hang-up sets other bits.
-READABLE = select.POLLIN
-WRITABLE = select.POLLOUT
+# Bits of the events of a socket, with the values of EPOLLIN and EPOLLOUT. An error or a hang-up sets other bits.
+READABLE = 0x1
+WRITABLE = 0x4
 
 _TO_SELECTOR = {
     READABLE: selectors.EVENT_READ,

@@ -8,7 +8,7 @@ import ssl
 from typing import Any
 
 from .handshakes import Handshake
-from .transport import Receiver, Transport
+from .transport import Receiver, SocketTransport
 
 # The most that one TLS record carries: RFC 8446, section 5.1.
 RECORD_BYTES = 16 * 1024
@@ -30,7 +30,7 @@ class TlsTransport:
     )
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, below: Transport, handshake: Handshake, receiver: Receiver
+        self, loop: asyncio.AbstractEventLoop, below: SocketTransport, handshake: Handshake, receiver: Receiver
     ) -> None:
         """Continue after a complete `handshake`. Call `data_received(b"")` for the records that came with its end."""
         self._loop = loop
@@ -79,7 +79,7 @@ class TlsTransport:
         A client may send CONNECT, PUBLISH and close_notify at once. Its message must not be lost because its password
         is still being checked.
         """
-        if self.is_closing():
+        if self._is_closing or self._below.is_closing():
             return
         self._receiver.eof_received()  # this may pause reading
         if not self._is_paused:
@@ -119,7 +119,7 @@ class TlsTransport:
 
         A socket that is closed while the client still sends answers with a reset, which may destroy the last packets.
         """
-        if self.is_closing():
+        if self._is_closing or self._below.is_closing():
             return
         self._is_closing = True
         try:
@@ -140,9 +140,6 @@ class TlsTransport:
 
     def limit_closing(self) -> None:
         self._below.limit_closing()
-
-    def is_closing(self) -> bool:
-        return self._is_closing or self._below.is_closing()
 
     def pause_reading(self) -> None:
         if not self._is_closing:

@@ -7,7 +7,7 @@ A connection is a stack. Each layer is the `Receiver` of the one below, and the 
     TlsTransport          at a listener with `tls`
     SocketTransport       TCP, or a Unix socket
 
-The methods have the names and meanings of asyncio's transports and protocols.
+Most methods have the names and meanings of asyncio's transports and protocols.
 
 Owner: the event loop.
 """
@@ -63,8 +63,6 @@ class Transport(Protocol):
 
     def limit_closing(self) -> None:
         """Abort after CLOSE_TIMEOUT_S. This is for a layer that waits for the client's goodbye before it calls `close`."""
-
-    def is_closing(self) -> bool: ...
 
     def pause_reading(self) -> None: ...
 

@@ -130,9 +130,6 @@ class WebSocketTransport:
             self._send_pending()
             self._transport.close()
 
-    def is_closing(self) -> bool:
-        return self._closing
-
     # Frames.
 
     def _read_payload(self) -> bytes:

@@ -33,9 +33,6 @@ class SlowTransport:
     def write(self, data: bytes) -> None:
         self.written += data
 
-    def is_closing(self) -> bool:
-        return self.closing
-
     def close(self) -> None:
         self.closing = True
 

@@ -7,6 +7,7 @@ import contextlib
 import socket
 import ssl
 import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -18,7 +19,7 @@ from highway.clock import SystemClock
 from highway.config.schema import ListenerSection, TlsSection
 from highway.config.units import format_address
 from highway.errors import CertificateError, HighwayError
-from highway.server import connection, handshakes, poller, transport
+from highway.server import connection, gathering, handshakes, poller, transport
 from highway.server.connection import Connections
 from highway.server.listeners import Listeners, OpenListener
 from highway.storage import LogSettings, Storage, StorageSettings
@@ -401,5 +402,22 @@ def test_a_delayed_client_connects_and_resumes_its_tls_session(
             _, is_resumed = await in_thread(wake, opened.port, session)
             assert is_resumed
             assert shared.core.counters.limited["connect_rate_per_address"]
+
+    run(test())
+
+
+def test_a_reload_turns_gathering_off(
+    run: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gathering.Activity, "note", lambda *_: True)
+
+    async def test() -> None:
+        async with serving(tmp_path, listener("local", "127.0.0.1", 0)) as ([opened], connections, listeners):
+            client = await in_thread(logged_in, opened.port)
+            assert listeners._poller._next_turn is not None
+            connections.broker.reconfigure(replace(connections.core.settings, max_read_delay_ms=0))
+            await in_thread(client.ping)
+            assert listeners._poller._next_turn is None
+            await in_thread(client.ping)
 
     run(test())

@@ -316,7 +316,7 @@ def test_close_notify_ends_the_connection_only_when_reading_goes_on(server, secu
     secure.socket.send(seal(secure, b"last", is_last=True))
     secure.socket.shutdown(socket.SHUT_WR)
     server.read_all(secure)
-    assert (secure.received, secure.transport.is_closing()) == (b"last", False)
+    assert (secure.received, secure.calls) == (b"last", [])
     del secure.eof_received
     secure.transport.resume_reading()
     server.read_all(secure)
