@@ -10,21 +10,24 @@ This is the hot path of the broker. A PUBLISH of any QoS, with or without RETAIN
 Nothing here raises an error. `PublishDecoder.read` decodes all other messages, and says what is wrong with them.
 """
 
+import re
+from functools import cache
 from typing import Any, NamedTuple
 
 from highway.errors import MqttError
 from highway.mqtt.properties import PropertyId, check_message_properties
+from highway.mqtt.wire import encode_binary
 from highway.speedups import prefer_c
 
 # User properties that the broker must look at.
 REQUESTS = (b"durability", b"producer", b"sequence", b"original-time")
 MAX_REMAINING = 0x3FFF  # the largest remaining length that has two bytes
 
+_MAX_BLOCK_BYTES = 0x7F  # the largest length of properties that has one byte
 _QOS_1 = 0x32  # the first byte, without RETAIN
 _SHORTEST_BYTES = 5  # a packet with a topic name of one byte, and nothing else
 # First byte of a PUBLISH -> flags for `PublishColumns`.
 _FLAGS = bytes(first >> 1 & 3 | (first & 1) << 2 for first in range(0x100))
-_USER_PROPERTY = int(PropertyId.USER_PROPERTY)  # used for each message, and attributes of an enum are slow
 
 
 class Rules(NamedTuple):
@@ -54,6 +57,7 @@ def read_plain(
     `PublishColumns` describes the lists. `packet_ids` gets the two bytes of each message with QoS 1 or 2.
     """
     has_properties, max_remaining, aliases, requests = rules
+    is_ascii_pairs = _ascii_pairs(requests).fullmatch
     size = len(data)
     while position + _SHORTEST_BYTES <= size and 0x30 <= (first_byte := data[position]) <= 0x35:
         remaining = data[position + 1]
@@ -61,31 +65,31 @@ def read_plain(
         if remaining > 0x7F:
             if not data[body]:  # the length doesn't have its shortest form
                 break
-            remaining += (data[body] << 7) - 0x80
+            remaining = remaining & 0x7F | data[body] << 7
             body += 1
         end = body + remaining
-        id_at = body + 2 + (data[body] << 8 | data[body + 1])
-        id_end = id_at + 2 if first_byte > 0x31 else id_at
-        payload_at = id_end + has_properties
-        packet_id = data[id_at:id_end]
-        if remaining > max_remaining or not payload_at <= end <= size or packet_id == b"\0\0":
+        if remaining > max_remaining or end > size:
             break
-        topic_name: bytes | None = data[body + 2 : id_at]
-        block = b""
-        if has_properties and (length := data[id_end]):
-            block = data[payload_at : payload_at + length]
-            payload_at += length
-            if length > 0x7F or payload_at > end:
+        at = body + 2 + (data[body] << 8 | data[body + 1])
+        topic_name = data[body + 2 : at]
+        packet_id = block = b""
+        if first_byte > 0x31:
+            packet_id = data[at : at + 2]
+            at += 2
+        if has_properties:
+            if at >= end or (length := data[at]) > _MAX_BLOCK_BYTES:
                 break
-            if not _is_ascii_pairs(block, requests):
+            at += 1 + length
+            block = data[at - length : at]
+            if block and not is_ascii_pairs(block):
                 topic_name, block = _resolve(topic_name, block, aliases, requests)
-        route = None if topic_name is None else known_topics.get(topic_name)
-        if route is None:
+        route = known_topics.get(topic_name)
+        if route is None or at > end or packet_id == b"\0\0":
             break
         routes.append(route)
         flags.append(_FLAGS[first_byte])
         blocks.append(block)
-        payloads.append(data[payload_at:end])
+        payloads.append(data[at:end])
         if packet_id:
             packet_ids.append(packet_id)
         position = end
@@ -108,32 +112,31 @@ def read_single(data: bytes, known_topics: dict[bytes, Any], rules: Rules, /) ->
     return (routes[0], packet_ids[0], payloads[0]) if routes and not blocks[0] else None
 
 
-def _is_ascii_pairs(block: bytes, requests: tuple[bytes, ...]) -> bool:
-    """Return True only for a valid short block that has nothing but user properties in ASCII, and no request.
+@cache
+def _ascii_pairs(requests: tuple[bytes, ...]) -> re.Pattern[bytes]:
+    """Return a pattern for valid blocks that have nothing but user properties in printable ASCII, and no request.
 
     Such a block often differs in each message, as with a timestamp, so the cache of the full check can't help.
     """
-    size = len(block)
-    position = zeros = 0
-    while position + 2 < size and block[position] == _USER_PROPERTY:
-        value_at = position + 5 + block[position + 2]
-        if value_at > size or block[position + 1] or block[value_at - 2]:
-            return False
-        if block[position + 3 : value_at - 2] in requests:
-            return False
-        position = value_at + block[value_at - 1]
-        zeros += 2  # the high bytes of both lengths; names and values must not contain any
-    return position == size and block.isascii() and block.count(0) == zeros
+    # A pattern can't read a length, so each length is an alternative.
+    strings = [re.escape(bytes((length,))) + b"[ -~]{%d}" % length for length in range(_MAX_BLOCK_BYTES)]
+    string = b"\0(?:%b)" % b"|".join(strings)
+    request = b"|".join(re.escape(encode_binary(name)) for name in requests)
+    identifier = re.escape(bytes((PropertyId.USER_PROPERTY,)))
+    return re.compile(b"(?:%b(?!%b)%b%b)+" % (identifier, request, string, string))
 
 
 def _resolve(
-    topic_name: bytes | None, block: bytes, aliases: dict[int, bytes], requests: tuple[bytes, ...]
-) -> tuple[bytes | None, bytes]:
-    """Return the full topic name of a message, or None if it isn't plain, and its properties without the alias."""
+    topic_name: bytes, block: bytes, aliases: dict[int, bytes], requests: tuple[bytes, ...]
+) -> tuple[bytes, bytes]:
+    """Return the full topic name of a message, and its properties without the alias.
+
+    If the message isn't plain, the name is empty. No such topic is ever known.
+    """
     try:
         alias, block, user_names, response_topic = check_message_properties(block)
     except MqttError:
-        return None, block
+        return b"", block
     if (alias and topic_name) or not response_topic.isascii() or any(name in requests for name in user_names):
-        return None, block
-    return aliases.get(alias) if alias else topic_name, block
+        return b"", block
+    return aliases.get(alias, b"") if alias else topic_name, block
