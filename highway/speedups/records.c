@@ -5,7 +5,7 @@
 #include "speedups.h"
 
 enum { VERSION = 3, FLAG_PROPERTIES = 0x08 };
-enum { FIXED_BYTES = 10 }; /* of the head, after the length */
+enum { LENGTH_BYTES = 4, FIXED_BYTES = 10 }; /* the head: the length, and the fields after it */
 
 typedef struct {
     long long flags, delta_ms;
@@ -27,10 +27,14 @@ static void release(Columns *columns) {
 
 /* Encoding */
 
+/* Return the value of the length field. */
+static long long length_of(const Record *record) {
+    return (long long)FIXED_BYTES + record->topic.size + record->properties.size + record->payload.size;
+}
+
 static void put_record(Writer *writer, const Record *record) {
-    long long length = (long long)FIXED_BYTES + record->topic.size + record->properties.size + record->payload.size;
     long long flags = record->flags | (record->properties.size > 0 ? FLAG_PROPERTIES : 0);
-    put_number(writer, 4, length, "the length of a record");
+    put_number(writer, LENGTH_BYTES, length_of(record), "the length of a record");
     put_number(writer, 1, VERSION, "the version of a record");
     put_number(writer, 1, flags, "the byte of flags of a record");
     put_number(writer, 4, record->delta_ms, "the delta of a record");
@@ -49,28 +53,44 @@ static bool record_at(const Columns *columns, Py_ssize_t index, Record *record) 
         && span_at(columns->payloads, index, &record->payload);
 }
 
+static bool put_records(Writer *writer, const Columns *columns, long long delta_ms) {
+    Py_ssize_t count = PyTuple_Size(columns->payloads);
+    if (PyTuple_Size(columns->topics) != count || PyTuple_Size(columns->flags) != count
+        || PyTuple_Size(columns->properties) != count) {
+        PyErr_SetString(PyExc_ValueError, "the columns of the records differ in length");
+        return false;
+    }
+    /* Measuring first takes less time than the copies of a growing buffer. */
+    Record record = {.delta_ms = delta_ms};
+    long long size = 0;
+    for (Py_ssize_t index = 0; index < count; index++) {
+        if (!record_at(columns, index, &record)) {
+            return false;
+        }
+        size += LENGTH_BYTES + length_of(&record);
+    }
+    make_room(writer, (Py_ssize_t)Py_MIN(size, PY_SSIZE_T_MAX));
+    for (Py_ssize_t index = 0; index < count; index++) {
+        if (writer->has_failed || !record_at(columns, index, &record)) {
+            return false;
+        }
+        put_record(writer, &record);
+    }
+    return true;
+}
+
 PyObject *encode_columns(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Columns columns = {0};
-    Record record;
+    long long delta_ms;
     if (!PyArg_ParseTuple(
             arguments, "O&O&O&O&L:encode_columns",
             as_tuple, &columns.topics, as_tuple, &columns.flags, as_tuple, &columns.properties,
-            as_tuple, &columns.payloads, &record.delta_ms)) {
+            as_tuple, &columns.payloads, &delta_ms)) {
         return NULL;
     }
     Writer writer = {0};
-    Py_ssize_t count = PyTuple_Size(columns.payloads);
-    if (PyTuple_Size(columns.topics) != count || PyTuple_Size(columns.flags) != count
-        || PyTuple_Size(columns.properties) != count) {
-        PyErr_SetString(PyExc_ValueError, "the columns of the records differ in length");
+    if (!put_records(&writer, &columns, delta_ms)) {
         writer.has_failed = true;
-    }
-    for (Py_ssize_t index = 0; index < count && !writer.has_failed; index++) {
-        if (record_at(&columns, index, &record)) {
-            put_record(&writer, &record);
-        } else {
-            writer.has_failed = true;
-        }
     }
     release(&columns);
     return finish(&writer);
@@ -81,7 +101,7 @@ PyObject *encode_columns(PyObject *Py_UNUSED(module), PyObject *arguments) {
 static bool take_record(Span *rest, Record *record) {
     Span body;
     uint32_t version, flags, delta_ms, topic_length, properties_length;
-    bool is_intact = take_field(rest, 4, &body)
+    bool is_intact = take_field(rest, LENGTH_BYTES, &body)
         && take_number(&body, 1, &version) && version == VERSION
         && take_number(&body, 1, &flags)
         && take_number(&body, 4, &delta_ms)
