@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from highway.clock import Clock
 from highway.errors import StorageError
-from highway.storage import Durability, Engine
+from highway.storage import Durability, Engine, Times
 
 from .access.token_bucket import TokenBuckets
 from .devices import Devices, Refusal
@@ -55,6 +55,7 @@ class Core:
     lookups: Lookups = field(init=False)
     syncs: Syncs = field(init=False)
     order: Order = field(init=False)
+    time: Times = field(init=False)  # the clock of the logs
     retained: TopicMap[Message] = field(default_factory=TopicMap)
     _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # of bytes, by name of the reader
 
@@ -63,7 +64,8 @@ class Core:
         self.generations = self.peers.generations_type(self.storage, self.generation)
         self.lookups = Lookups(self.scheduler, self.clock)
         self.syncs = Syncs(self.storage, self.scheduler, self.store)
-        self.order = Order(self.storage.time.now_ms)
+        self.time = self.storage.time
+        self.order = Order(self.time.now_ms)
 
     def for_each(self, items: Iterable[T], call: Callable[[T], object], done: Callable[[], None]) -> None:
         """Call `call` with each item, and then `done`, in as many turns of the event loop as this takes."""

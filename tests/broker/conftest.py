@@ -10,6 +10,9 @@ import pytest
 
 from highway.broker.core import Puts
 from highway.broker.logs.feed import Batch, Feed
+from highway.broker.sessions.inflight import NOTHING_IN_FLIGHT
+from highway.broker.sessions.merging import NOT_BEHIND
+from highway.broker.sessions.notices import NO_NOTICES
 from highway.config.schema import LimitsSection
 from highway.errors import DiskFullError
 from highway.storage import Durability
@@ -27,6 +30,14 @@ def _dispose_of_harnesses() -> Iterator[None]:
             harness.dispose()
             unknown = harness.broker.core.counters.limited.keys() - LimitsSection.model_fields.keys()
             assert not unknown, "`/metrics` shows only the keys of `limits:`"
+
+
+@pytest.fixture(autouse=True)
+def _shared_parts_stay_empty() -> Iterator[None]:
+    """Check that no session has put something into the empty parts that all sessions share."""
+    yield
+    assert not any((NOTHING_IN_FLIGHT, NOTHING_IN_FLIGHT.next_id, NOTHING_IN_FLIGHT.limit, NOT_BEHIND))
+    assert not any((NO_NOTICES.messages, NO_NOTICES.gaps, NO_NOTICES.unconfirmed, NO_NOTICES.has_changed))
 
 
 @pytest.fixture(autouse=True)

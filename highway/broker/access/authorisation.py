@@ -32,7 +32,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from highway.broker.empty import NO_ITEMS
+from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
 from highway.mqtt.topics import matches, split_levels

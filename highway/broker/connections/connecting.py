@@ -237,7 +237,7 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
     expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
     client.session = session
     recipient = client.recipient = Recipient(session, client.link, client.end, packet, rights, client.bridge)
-    attach(recipient, core.storage.time.now_ms())
+    attach(recipient, core.time.now_ms())
     if session.persistent:
         puts.append(session.put())
     elif dropped := session.drop_puts():  # the session must end with this connection, even if the broker crashes

@@ -13,7 +13,6 @@ from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups
-from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.plain_replays import is_stored_plain
 from highway.broker.extensions.replay_requests import ReplayOptions
 from highway.broker.logs.subscription import Subscription
@@ -23,6 +22,7 @@ from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.snapshot import Snapshot
 from highway.broker.sessions.stored import decode_offsets, parse_row
+from highway.broker.small_mappings import NO_ITEMS
 from highway.errors import StorageError
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import Durability
@@ -93,7 +93,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
 
 def _load_session(groups: Groups, client_id: str, stored: dict[str, Any]) -> Session:
     session = Session(groups.core, groups.router, client_id)
-    session.load(stored, groups.core.storage.time.now_ms())
+    session.load(stored, groups.core.time.now_ms())
     owed = stored.get("snapshots", ())
     for row in stored.get("subscriptions", ()):
         row.setdefault("retained_owed", row["name"] in owed)

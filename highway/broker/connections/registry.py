@@ -458,7 +458,7 @@ class Registry(dict[str, Session]):
             puts = self.end_session(session, f"a clean start from {_host(client.link.peer)}")
         # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-6]
         session = self[client_id] = Session(self.core, self.router, client_id)
-        session.begin(self.histories.pop(client_id.encode(), None), self.core.storage.time.now_ms())
+        session.begin(self.histories.pop(client_id.encode(), None), self.core.time.now_ms())
         return session, False, puts
 
     def connected(self, client: Client) -> None:
@@ -476,7 +476,7 @@ class Registry(dict[str, Session]):
         if observer is not None:
             observer.disconnected()
         del self.clients[client.client_id]
-        core.store(detach(recipient, core.storage.time.now_ms()))
+        core.store(detach(recipient, core.time.now_ms()))
         if session.persistent:  # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]
             self._idle.add(session)
         else:

@@ -240,7 +240,7 @@ class SubscribeOperation:
         subscription = self._subscription(request, name)
         reader.add(subscription)
         if before is not None and before is not reader:  # it had replay options: 5.0 [MQTT-3.8.4-4]
-            subscription.history_ms = subscription.begun_ms or self._core.storage.time.now_ms()
+            subscription.history_ms = subscription.begun_ms or self._core.time.now_ms()
             changed = reader.continue_at(subscription, before.positions_of(before.subscriptions[name]))
             self._changed.update(dict.fromkeys(changed))
             session.notices.move(before.source, ORDINARY)
@@ -308,7 +308,7 @@ class SubscribeOperation:
             request.no_local,
             request.retain_as_published,
             identifiers[0] if identifiers else 0,
-            self._core.storage.time.now_ms() if reader is None else reader.subscriptions[name].begun_ms,
+            self._core.time.now_ms() if reader is None else reader.subscriptions[name].begun_ms,
             is_plain=special is not None and special.is_plain,
         )
 
@@ -349,7 +349,7 @@ class SubscribeOperation:
 
         The times are None if there is no message, or if the disk can't be read now.
         """
-        wall_ms = self._core.storage.time.wall_ms
+        wall_ms = self._core.time.wall_ms
         # If the topic has moved to another log, its oldest messages are in the log with the lowest offsets.
         first = min(feeds, key=lambda feed: feed.log.log_start_offset).log
         last = max(feeds, key=lambda feed: feed.visible)
@@ -508,7 +508,7 @@ class SubscribeOperation:
         client.send_suback(self._packet, suback)
         for message in replies:
             # A client that asks for one message gets it even if it has expired.
-            reply = message._replace(stored_ms=self._core.storage.time.now_ms())
+            reply = message._replace(stored_ms=self._core.time.now_ms())
             if not send_message(recipient, reply, Plan(reply.qos)):
                 send_message(recipient, reply, Plan(0))  # the window is full, and no log holds the reply
         for group in self._joined:

@@ -47,10 +47,10 @@ def encode_packet(
     if recipient.version == V5:
         raw = plan.identifiers + properties
         if recipient.bridge and recipient.bridge.is_highway:
-            timestamp_ms = recipient.core.storage.time.wall_ms(stored_ms)
+            timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
         elif reader.options.with_offset:
-            timestamp_ms = recipient.core.storage.time.wall_ms(stored_ms)
+            timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += user_property("offset", str(offset)) + user_property("timestamp", str(timestamp_ms))
         aliases = recipient.topic_aliases
         if aliases is not None:

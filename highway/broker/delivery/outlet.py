@@ -97,7 +97,7 @@ class Outlet:
             return False
         qos = min(flags & FLAG_QOS_MASK, plan.qos)  # 5.0 [MQTT-4.8.2-3]
         packet_id = recipient.inflight.free_id() if qos else 0
-        properties = stored and remaining(stored, stored_ms, recipient.core.storage.time.age_ms)
+        properties = stored and remaining(stored, stored_ms, recipient.core.time.age_ms)
         if properties is None:
             recipient.skip("expired", topic_name, cursor.feed.log.name, offset)
             if packet_id and not self.count:
@@ -175,7 +175,7 @@ class Outlet:
     def add_again(self, online: OnlineReader, plan: Plan, record: Record, qos: int, packet_id: int) -> bool:
         """Resend an unacknowledged message; return False if it is larger than this connection accepts."""
         plan, stored = self._without_publisher(plan, record)
-        properties = remaining(stored, record[2], self.recipient.core.storage.time.age_ms, is_resent=True) or b""
+        properties = remaining(stored, record[2], self.recipient.core.time.age_ms, is_resent=True) or b""
         # [MQTT-3.3.1-1] DUP tells the client that it may have received the message before.
         packet = encode_packet(online, plan, record, properties, qos, packet_id, dup=True)
         if packet:
@@ -189,7 +189,7 @@ class Outlet:
             plan = plan.own  # 5.0 [MQTT-3.8.3-3]
         if plan.qos < 0:
             return True
-        left = remaining(message.properties, message.stored_ms, recipient.core.storage.time.age_ms)
+        left = remaining(message.properties, message.stored_ms, recipient.core.time.age_ms)
         if left is None:
             recipient.skip("expired", message.topic_name, message.log, message.offset)
             return True

@@ -1,9 +1,9 @@
 """The readers of each topic filter, online or not, and what their backlogs must keep for them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
-from highway.broker.empty import NO_ITEMS
+from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicMap
 
 from . import backlog as limits
@@ -26,18 +26,22 @@ class Subscribers:
     def __init__(self, topic_filter: bytes) -> None:
         self.topic_filter = topic_filter
         self.online: dict[Reader, Subscription] = NO_ITEMS
-        self.offline: dict[Reader, Subscription] = NO_ITEMS  # also paused ones
+        self.offline: Mapping[Reader, Subscription] = NO_ITEMS  # also paused ones
 
     def set(self, reader: Reader, subscription: Subscription, *, is_online: bool) -> None:
         """Add the subscription of a reader, or replace it."""
         if is_online:
-            self.offline.pop(reader, None)
-            self.online, self.offline = self.online or {}, self.offline or NO_ITEMS
+            self.offline = without(self.offline, reader)
+            self.online = self.online or {}  # a dict even for one reader, because each message goes through it
             self.online[reader] = subscription
         else:
             self.online.pop(reader, None)
-            self.online, self.offline = self.online or NO_ITEMS, self.offline or {}
-            self.offline[reader] = subscription
+            self.online = self.online or NO_ITEMS
+            self.offline = with_item(self.offline, reader, subscription)
+
+    def remove(self, reader: Reader) -> None:
+        self.online.pop(reader, None)
+        self.offline = without(self.offline, reader)
 
     def may_read(self, feed: Feed, logs: Logs) -> bool:
         """Return whether one of `Filters.in_log` has readers for which a log may have messages."""

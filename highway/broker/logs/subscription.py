@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.plain_replays import plain_prefix
+from highway.broker.small_mappings import NO_ITEMS
 from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.mqtt.wire import encode_varint

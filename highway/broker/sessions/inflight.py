@@ -18,9 +18,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import cast
 
 from highway.broker.core import Core, Puts
-from highway.broker.empty import NO_ITEMS
 from highway.broker.logs.cursor import Cursor
 from highway.broker.message import Message
+from highway.broker.small_mappings import NO_ITEMS
 from highway.storage import Durability
 
 from .stored import packet_key
@@ -102,7 +102,7 @@ class Inflight:
     def note_full(self) -> None:
         """Record that the receive window is full, so that the next messages wait in the log."""
         if self.full_since_ms is None:
-            self.full_since_ms = self._core.storage.time.now_ms()
+            self.full_since_ms = self._core.time.now_ms()
             self._core.counters.limited["max_inflight"] += self.limit == self._core.settings.max_inflight
 
     def __len__(self) -> int:

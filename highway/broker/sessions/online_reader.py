@@ -78,9 +78,7 @@ class OnlineReader:
         if self.behind is NOT_BEHIND:
             self.behind = Merge()
         self.behind.add(cursor)
-        recipient = self.recipient
-        recipient.wake()
-        recipient.due[self] = None
+        self.recipient.give_turn(self)
 
     def wake(self, cursor: Cursor) -> None:
         """Give a cursor a turn, because what it has waited for may be there."""
@@ -89,20 +87,22 @@ class OnlineReader:
 
     def caught_up(self, cursor: Cursor) -> None:
         self.behind.discard(cursor)
-        self.recipient.core.counters.live_switches += 1
+        self.recipient.counters.live_switches += 1
         if logger.isEnabledFor(logging.DEBUG):
             subject = about(client=self.recipient.name, log=cursor.feed.log.name)
             logger.debug("caught up, live from offset %d", cursor.next_offset, extra=subject)
 
+    def count_fallback(self) -> None:
+        self.recipient.counters.catchup_fallbacks += 1
+
     def end_turns(self) -> None:
         """Take no more turns, because no cursor is behind, or the subscription has ended."""
-        self.recipient.due.pop(self, None)
-        self.recipient.stalled.pop(self, None)
+        self.recipient.end_turns(self)
 
     # The rate of a replay.
 
     def _now(self) -> float:
-        return self.recipient.core.clock.monotonic()
+        return self.recipient.monotonic()
 
     def may_go_on(self) -> bool:
         """Return whether the rate of a replay allows a message now; if not, set a timer to continue."""

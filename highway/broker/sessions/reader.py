@@ -8,13 +8,13 @@ from typing import Protocol
 
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Puts
-from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
 from highway.broker.logs.cursor import Cursor, Reader, Tracked
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Consumer
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
+from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.mqtt.topics import matches
 from highway.storage import Gap
 
@@ -71,6 +71,8 @@ class Online(Protocol):
 
     def caught_up(self, cursor: Cursor) -> None: ...
 
+    def count_fallback(self) -> None: ...
+
     def end_turns(self) -> None: ...
 
 
@@ -90,15 +92,19 @@ class SessionCursor(Cursor):
         self.stored = -1
 
     def _is_behind(self) -> None:
-        assert self.reader.online is not None
-        self.reader.online.fell_behind(self)
+        online = self.reader.online
+        assert online is not None
+        online.fell_behind(self)
 
     def wake(self) -> None:
-        if self.reader.online is not None:
-            self.reader.online.wake(self)
+        online = self.reader.online
+        if online is not None:
+            online.wake(self)
 
     def fall_back(self, offset: int) -> None:
-        self.feed.core.counters.catchup_fallbacks += self.live
+        online = self.reader.online
+        if self.live and online is not None:
+            online.count_fallback()
         super().fall_back(offset)
 
     def go_live(self) -> None:
@@ -134,8 +140,8 @@ class SessionReader(Reader):
         self.router = router
         self.source = source  # ORDINARY, or the name of the $replay or $log subscription
         self.online: Online | None = None  # while the client is connected
-        self.subscriptions: dict[bytes, Subscription] = NO_ITEMS
-        self.cursors: dict[Feed, SessionCursor] = NO_ITEMS
+        self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
+        self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
         self.since: dict[Subscription, None] = NO_ITEMS  # active subscriptions with start offsets in some logs
         self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.pausing`
         # The rest is for replays.
@@ -227,8 +233,7 @@ class SessionReader(Reader):
         elif subscription.since:
             self._has_own_start(subscription)
         self.router.add(self, subscription)  # first, because this may replace its name by an equal one
-        self.subscriptions = self.subscriptions or {}
-        self.subscriptions[subscription.name] = subscription
+        self.subscriptions = with_item(self.subscriptions, subscription.name, subscription)
         if subscription.no_local:
             self.session.uses_no_local = True
         if self.source:
@@ -242,8 +247,9 @@ class SessionReader(Reader):
 
     def remove(self, name: bytes) -> None:
         """Remove a subscription. The caller removes cursors that are no longer needed."""
-        subscription = self.subscriptions.pop(name, None)
+        subscription = self.subscriptions.get(name)
         if subscription is not None:
+            self.subscriptions = without(self.subscriptions, name)
             self.router.remove(self, subscription)
             self.since.pop(subscription, None)
             self.paused.pop(subscription, None)
@@ -349,8 +355,8 @@ class SessionReader(Reader):
         """
         cursor = self.cursors.get(feed)
         if cursor is None:
-            self.cursors = self.cursors or {}
-            cursor = self.cursors[feed] = SessionCursor(self, feed, next_offset)
+            cursor = SessionCursor(self, feed, next_offset)
+            self.cursors = with_item(self.cursors, feed, cursor)
         cursor.seek(next_offset)
         if self.online is not None:
             self.online.is_resuming = True
@@ -389,7 +395,8 @@ class SessionReader(Reader):
 
     def drop(self, feed: Feed) -> tuple[bytes, None]:
         """Remove the position in a log that no subscription needs any more; return the change that deletes it."""
-        cursor = self.cursors.pop(feed)
+        cursor = self.cursors[feed]
+        self.cursors = without(self.cursors, feed)
         cursor.suspend()
         feed.cursors.discard(cursor)
         if self.online is not None:

@@ -22,10 +22,10 @@ from functools import partial
 
 from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
-from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.bridging import BridgeKind
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader, release_reads
+from highway.broker.small_mappings import NO_ITEMS
 from highway.log_lines import about
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnectPacket, ReasonCode
 
@@ -59,13 +59,14 @@ class Recipient:
     """One connected client as the target of deliveries. `wake` schedules one, which `delivery.pending` carries out."""
 
     __slots__ = (
-        "_counters",
+        "_deliveries",
         "_end",
         "_outbox",
         "_resending",
         "_skips_logged",
         "bridge",
         "core",
+        "counters",
         "due",
         "inflight",
         "link",
@@ -94,7 +95,8 @@ class Recipient:
         """Take the options of a CONNECT, and pause until its CONNACK. `end` closes the connection with a reason code."""
         self.session = session
         self.core = core = session.core
-        self._counters = core.counters
+        self.counters = core.counters
+        self._deliveries = core.deliveries
         self.link = link
         self._end = end
         self.rights = rights  # None: everything is allowed
@@ -139,7 +141,7 @@ class Recipient:
             self.stop_resending()
         if self.loaded:
             release_reads(self, self.loaded)
-        self.core.deliveries.cancel(self)
+        self._deliveries.cancel(self)
         self.core.lookups.cancel(self)
 
     def failed(self, error: Exception) -> None:
@@ -181,7 +183,20 @@ class Recipient:
         if self.stalled:
             self.due |= self.stalled
             self.stalled.clear()
-        self.core.deliveries.schedule(self)
+        self._deliveries.schedule(self)
+
+    def give_turn(self, online: Online) -> None:
+        """Schedule a delivery, in which one more reader is behind."""
+        self.wake()
+        self.due[online] = None
+
+    def end_turns(self, online: Online) -> None:
+        self.due.pop(online, None)
+        self.stalled.pop(online, None)
+
+    def monotonic(self) -> float:
+        """Return the time in seconds by which the timers of the connection go."""
+        return self.core.clock.monotonic()
 
     def wake_all(self) -> None:
         """Schedule deliveries to the session and to the groups that it belongs to."""
@@ -191,7 +206,7 @@ class Recipient:
 
     def wake_after(self, delay_s: float) -> bool:
         """Call `wake_all` some time later; return False if that happens earlier anyway."""
-        return self.core.deliveries.call_within(self, delay_s, self.wake_all)
+        return self._deliveries.call_within(self, delay_s, self.wake_all)
 
     def acknowledged(self, count: int = 1) -> None:
         """Continue after messages were acknowledged, which `inflight` has removed."""
@@ -210,7 +225,7 @@ class Recipient:
         """Return whether `limits.catchup_bytes` allows more stored messages now; if not, set a timer to continue."""
         wait_s = self.core.charge_catchup(self.name, 0)
         if wait_s and self.wake_after(wait_s):
-            self._counters.limited["catchup_bytes"] += 1
+            self.counters.limited["catchup_bytes"] += 1
         return not wait_s
 
     # Rights.
@@ -243,7 +258,7 @@ class Recipient:
         `reason` is a key of `SKIPPED_BECAUSE`. Each reason is logged once for each connection.
         """
         self.session.note_skipped(reason, log, offset, count)
-        self._counters.skipped[reason] += count
+        self.counters.skipped[reason] += count
         if reason not in self._skips_logged:
             self._skips_logged |= {reason}
             subject = about(client=self.name, topic=topic_name, log=log or None)
@@ -293,7 +308,7 @@ class Recipient:
             self._hold(data, count, payload_bytes, has_qos_2=has_qos_2)
             return
         self.link.write(data)
-        counters = self._counters
+        counters = self.counters
         counters.publish_sent += count
         counters.publish_bytes_sent += payload_bytes
 
@@ -328,8 +343,8 @@ class Recipient:
             return  # on a new connection, these messages are among those that are resent
         for held in outbox.take_ready():
             self.link.write(held.data)
-            self._counters.publish_sent += held.count
-            self._counters.publish_bytes_sent += held.payload_bytes
+            self.counters.publish_sent += held.count
+            self.counters.publish_bytes_sent += held.payload_bytes
         if outbox.is_empty:
             self._outbox = None
         if OUTBOX in self.paused and not self._is_outbox_full():

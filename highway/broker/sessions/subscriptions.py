@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 from abc import abstractmethod
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Reversible, Sequence
 from itertools import chain
 from typing import Any, cast
 
 from highway.broker.core import Puts
-from highway.broker.empty import NO_ITEMS
 from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
+from highway.broker.small_mappings import NO_ITEMS
 from highway.storage import KeyValues
 
 from .reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionCursor, SessionReader
@@ -28,9 +28,14 @@ class Membership(SessionReader):
     __slots__ = ()
 
     @property
+    def newest(self) -> Subscription:
+        """Return the subscription that counts."""
+        return next(reversed(cast("Reversible[Subscription]", self.subscriptions.values())))
+
+    @property
     def topic_prefix(self) -> bytes:
         # The `prefix` of a member is that of its filter even if it is plain, because its rights depend on it.
-        return next(reversed(self.subscriptions.values())).topic_prefix if self.subscriptions else self.prefix
+        return self.newest.topic_prefix if self.subscriptions else self.prefix
 
     @abstractmethod
     def wake_group(self) -> None:

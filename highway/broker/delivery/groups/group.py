@@ -39,6 +39,7 @@ from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored import encode_offsets, group_key
 from highway.broker.sessions.subscriptions import Membership
+from highway.broker.small_mappings import with_item, without
 from highway.broker.topic_tables import Remembered
 from highway.mqtt import V5
 from highway.mqtt.topics import matches
@@ -68,11 +69,6 @@ class Member(Membership):
         self.group = group
 
     @property
-    def newest(self) -> Subscription:
-        """Return the subscription that counts."""
-        return self.subscriptions[next(reversed(self.subscriptions))]
-
-    @property
     def right(self) -> Right:
         return Right.REPLAY if self.prefix or self.options.start_text else Right.SUBSCRIBE
 
@@ -82,14 +78,13 @@ class Member(Membership):
         return bool(self.options.start_text) or any(one.prefix for one in self.subscriptions.values())
 
     def add(self, subscription: Subscription) -> None:
-        self.subscriptions.pop(subscription.name, None)  # it becomes the newest one
-        self.subscriptions = self.subscriptions or {}
-        self.subscriptions[subscription.name] = subscription
+        others = without(self.subscriptions, subscription.name)  # it becomes the newest one
+        self.subscriptions = with_item(others, subscription.name, subscription)
         self._use_newest()
 
     def remove(self, name: bytes) -> None:
         """Remove a subscription; the last one ends the membership."""
-        del self.subscriptions[name]
+        self.subscriptions = without(self.subscriptions, name)
         if self.subscriptions:
             self._use_newest()
 

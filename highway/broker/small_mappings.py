@@ -1,0 +1,84 @@
+"""Mappings with no item or one, of which a fleet has a dozen for each of its 100,000 sessions.
+
+An empty dict takes 64 bytes, and one that has or had an item 224. `NO_ITEMS` takes none, and `OneItem` 48.
+
+A mapping that usually has no item starts as `NO_ITEMS`. Reading and removing work as with any dict. To add an item,
+first make it a dict of its own:
+
+    self.groups = self.groups or {}
+
+A mapping that usually has one item is changed only with `with_item` and `without`.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NoReturn, TypeVar
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class _NoItems(dict[Any, Any]):
+    __slots__ = ()
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError("NO_ITEMS is shared, and must stay empty")
+
+    __setitem__ = __ior__ = setdefault = update = _refuse
+
+
+NO_ITEMS: Any = _NoItems()
+
+
+class OneItem(Mapping[K, V]):
+    """A mapping with one item, which never changes."""
+
+    __slots__ = ("key", "value")
+
+    def __init__(self, key: K, value: V) -> None:
+        self.key = key
+        self.value = value
+
+    def __len__(self) -> int:
+        return 1
+
+    def __iter__(self) -> Iterator[K]:
+        return iter((self.key,))
+
+    def __contains__(self, key: object) -> bool:
+        return key == self.key
+
+    def __getitem__(self, key: K) -> V:
+        if key != self.key:
+            raise KeyError(key)
+        return self.value
+
+    # `Mapping` has the next three, at several times the cost.
+
+    def get(self, key: K, default: Any = None) -> Any:
+        return self.value if key == self.key else default
+
+    def values(self) -> Any:
+        return (self.value,)
+
+    def items(self) -> Any:
+        return ((self.key, self.value),)
+
+
+def with_item(mapping: Mapping[K, V], key: K, value: V) -> Mapping[K, V]:
+    """Add an item, or replace its value. Use only the result afterwards."""
+    if type(mapping) is dict:
+        mapping[key] = value
+        return mapping
+    if mapping is NO_ITEMS or key in mapping:
+        return OneItem(key, value)
+    return {**mapping, key: value}
+
+
+def without(mapping: Mapping[K, V], key: K) -> Mapping[K, V]:
+    """Remove an item if it exists. Use only the result afterwards."""
+    if type(mapping) is dict:
+        mapping.pop(key, None)
+        is_empty = not mapping
+    else:
+        is_empty = key in mapping
+    return NO_ITEMS if is_empty else mapping
