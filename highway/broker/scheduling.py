@@ -19,6 +19,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Hashable
 from dataclasses import dataclass
 from functools import partial
+from traceback import clear_frames
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from highway.clock import Clock
@@ -290,6 +291,7 @@ class Lookups:
             outcome = end.value
         except Exception as error:  # noqa: BLE001  passed to `done`
             outcome = error
+            clear_frames(error.__traceback__)  # the lookup may have had the error in a variable, as a result
         queue.popleft()
         if queue:
             self._ready[client] = None

@@ -285,14 +285,10 @@ def sinks(site):
     site.wait_for_line("sink away.*next attempt", since=mark)
 
 
-def known_cycle(load, objects):
-    return pytest.param(load, marks=pytest.mark.xfail(reason=f"still a cycle: {objects}", strict=True))
-
-
 CLIENT_LOADS = [
     wakes,
-    known_cycle(clients_that_do_not_wait, "a SubscribeOperation whose client has left, and its lookups"),
-    known_cycle(returns, "a Session that has ended, and its parts"),
+    clients_that_do_not_wait,
+    returns,
     takeovers,
     certificates,
     failed_handshakes,
@@ -300,8 +296,8 @@ CLIENT_LOADS = [
     refusals,
     protocol_errors,
     slow_readers,
-    known_cycle(replays, "the error of a $fetch, and its traceback"),
-    known_cycle(groups, "a Group that has ended, and its cursors"),
+    replays,
+    groups,
 ]
 
 

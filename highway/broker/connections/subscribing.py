@@ -166,6 +166,7 @@ class SubscribeOperation:
     def _looked_up(self, outcome: Exception | None) -> None:
         """Complete the operation: all filters are answered, or the client has disconnected."""
         self._client.withdrawals.remove(self._withdraw)
+        self._waiting.clear()  # a lookup that hasn't ended refers to this operation
         if outcome is not None:
             self._recipient.failed(outcome)
         self._complete()

@@ -42,7 +42,10 @@ def fetch(feeds: Collection[Feed], request: LogRequest) -> Steps[Record]:
                 return without_publisher(record)
         elif isinstance(error, OffsetError):
             error = record  # a log that can't be read now may have the message
-    raise error
+    try:
+        raise error
+    finally:
+        error = record = None  # type: ignore[assignment]  # the traceback refers to this frame
 
 
 def reach(feeds: Collection[Feed]) -> tuple[int, int]:

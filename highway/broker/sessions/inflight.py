@@ -276,6 +276,7 @@ class Inflight:
         entries = [entry for _, entry in self]
         for held in (self._entries, self._messages, self.resend, self.withheld):
             held.clear()
+        self._forget_cursors()  # they refer to the session
         return entries
 
     def holds(self, position: Cursor) -> bool:

@@ -59,7 +59,9 @@ class Groups(dict[bytes, Group]):
             return []
         group.close()
         del self[group.source]
-        return group.drop_puts(group.cursors)
+        puts = group.drop_puts(group.cursors)
+        group.cursors, group.loaded = {}, ()  # both refer to the group
+        return puts
 
 
 def groups_held(session: Session) -> list[Group]:
