@@ -389,9 +389,30 @@ DELIVERY_MUTANTS = (
     ),
     Mutant(
         "readers share packets whichever right they need",
-        "highway/broker/sessions/reader.py",
-        "right=self.right,",
+        "highway/broker/sessions/online_reader.py",
+        "right=reader.right,",
         "right=Right.SUBSCRIBE,",
+        (MODEL,),
+    ),
+    Mutant(
+        "the end of a pause schedules no delivery",
+        "highway/broker/sessions/recipient.py",
+        "has_messages = self.due or self.stalled or ",
+        "has_messages = ",
+        (MODEL,),
+    ),
+    Mutant(
+        "a session that goes offline forgets its messages in flight",
+        "highway/broker/sessions/inflight.py",
+        "if not self._entries and not self.stored and",
+        "if not self.stored and",
+        (MODEL,),
+    ),
+    Mutant(
+        "a new filter leaves the audiences of its topics as they are",
+        "highway/broker/logs/topic_tree.py",
+        "nearby += child",
+        "pass",
         (MODEL,),
     ),
 )

@@ -422,6 +422,8 @@ class Logs:
         puts += self._former.forget_deleted(gone)
         self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
+        for feed in gone:
+            feed.log.on_visible = None  # it refers to the feed
         for name, _, topic_name in names:
             del self.feeds[f"{name}/{topic_name}"]
             self._topic_logs[name].delete(topic_name.encode())

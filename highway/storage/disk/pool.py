@@ -71,7 +71,7 @@ def _resume(
     except StorageError as error:
         if done is None:
             raise
-        result = error
+        result = error.with_traceback(None)  # which refers to this frame, and to those of the caller
     else:
         ask(partial(_resume, task, done))
         return
