@@ -24,7 +24,7 @@ from .logs.topic_logs import Logs
 from .operations.reconfiguring import change_entries, remove_empty_logs
 from .publishing.dispatcher import Dispatcher
 from .publishing.wills import Wills
-from .scheduling import TURN_S, Scheduler, Served
+from .scheduling import TURN_S, Scheduler
 from .sessions.link import Link
 from .sessions.session import Session
 from .sessions.stored import cautious_puts, warning
@@ -39,8 +39,6 @@ EXPIRY_INTERVAL_S = 30.0
 POSITIONS_INTERVAL_S = 1.0
 # Positions in one log that are stored per interval, on average, although they have only passed messages for others.
 IDLE_POSITIONS = 200
-
-_Moved = tuple[Session | Group, Served]  # with what ends if its positions can't be stored
 
 
 class Broker:
@@ -130,25 +128,27 @@ class Broker:
                 feed.has_advanced = False
                 for cursor in cursors_among(feed.cursors):
                     cursor.reader.owner.dirty = True
-        clients = [client for client in self.sessions.clients.values() if client.session and client.session.dirty]
-        groups = [group for group in self.sessions.groups.values() if group.dirty]
-        moved: list[_Moved] = [(client.session, client) for client in clients if client.session]
-        self._store_some(moved + [(group, group) for group in groups])
+        self._store_some([*self.sessions.clients.values(), *self.sessions.groups.values()])
 
-    def _store_some(self, moved: list[_Moved]) -> None:
+    def _store_some(self, left: list[Client | Group]) -> None:
         """Store the positions of as many sessions and groups as fit into one turn of the event loop, then the others."""
         core = self.core
         puts: Puts = []
         end = core.clock.monotonic() + TURN_S
-        while moved and core.storage.fault is None and core.clock.monotonic() < end:
-            owner, served = moved.pop()
+        while left and core.storage.fault is None:
+            served = left.pop()
+            owner = served.session if isinstance(served, Client) else served
+            if owner is None or not owner.dirty:
+                continue
             try:
                 puts += owner.checkpoint()
             except Exception as error:  # noqa: BLE001  it is logged
                 served.failed(error)
+            if core.clock.monotonic() >= end:
+                break
         core.store(puts, Durability.FAST)
-        if moved and core.storage.fault is None:
-            self._timers[2] = core.scheduler.call_later(0, self._store_some, moved)
+        if left and core.storage.fault is None:
+            self._timers[2] = core.scheduler.call_later(0, self._store_some, left)
         else:
             self._timers[2] = core.scheduler.call_later(POSITIONS_INTERVAL_S, self._store_positions)
 
