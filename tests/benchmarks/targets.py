@@ -33,14 +33,14 @@ class Target(NamedTuple):
 _BASE = "QoS 1, 8 x window 100"
 # mosquitto's processor time divided by Highway's.
 _ECONOMY = {
-    RETURN: 0.5,
-    WAKE: 0.3,
+    RETURN: 0.6,
+    WAKE: 0.45,
     TLS_WAKE: 0.7,
     PACED: 0.4,
-    CHURN: 0.4,
-    "pairs": 0.7,
-    "shared": 0.7,
-    "broadcast": 0.7,
+    CHURN: 0.6,
+    "pairs": 0.85,
+    "shared": 0.85,
+    "broadcast": 0.85,
 }
 TARGETS = [
     *(
