@@ -24,6 +24,7 @@ class Deadlines:
         self._ticks: dict[Hashable, int] = {}  # by owner
         self._callbacks: dict[int, dict[Hashable, Callable[[], None]]] = {}  # by tick, then by owner
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by tick
+        self._next_tick = 0  # the earliest tick that a new deadline may join
 
     def __contains__(self, owner: Hashable) -> bool:
         return owner in self._ticks
@@ -36,7 +37,7 @@ class Deadlines:
         """Call `callback` soon after `when`, a time of the event loop. This replaces the owner's earlier deadline."""
         if owner in self._ticks:
             self.cancel(owner)
-        tick = int(when / TICK_S) + 1
+        tick = max(int(when / TICK_S) + 1, self._next_tick)
         if tick not in self._callbacks:
             self._callbacks[tick] = {}
             self._timers[tick] = self._loop.call_at(tick * TICK_S, self._expire, tick)
@@ -56,6 +57,8 @@ class Deadlines:
             self._timers.pop(tick).cancel()
 
     def _expire(self, tick: int) -> None:
+        # The timer of this tick is used up, so a deadline that a callback added to it would never be reached.
+        self._next_tick = tick + 1
         for owner in list(self._callbacks[tick]):
             if self._ticks.get(owner) != tick:
                 continue  # an earlier callback has cancelled or moved it

@@ -57,3 +57,13 @@ def test_a_callback_may_fail_and_change_other_deadlines_of_its_tick(loop, caplog
     loop.advance(1.1)
     assert reached == ["last", "moved"]
     assert "internal error" in caplog.text
+
+
+def test_a_callback_may_set_a_deadline_within_its_own_tick(loop):
+    deadlines, reached = Deadlines(loop), []
+    when = loop.time() + 1
+    for owner in ("a", "b"):
+        deadlines.set(owner, when, partial(deadlines.set, owner.upper(), when, partial(reached.append, owner)))
+    loop.advance(1.1)
+    loop.advance(1.1)
+    assert reached == ["a", "b"]
