@@ -19,7 +19,6 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Hashable
 from dataclasses import dataclass
 from functools import partial
-from traceback import clear_frames
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from highway.clock import Clock
@@ -289,9 +288,12 @@ class Lookups:
             lookup.steps.close()
         except StopIteration as end:
             outcome = end.value
+        except StorageError as error:
+            # It was a result in a variable of the lookup, which its traceback refers to. The frames must stay as they
+            # are, because other tasks may have got the same error.
+            outcome = error.with_traceback(None)
         except Exception as error:  # noqa: BLE001  passed to `done`
             outcome = error
-            clear_frames(error.__traceback__)  # the lookup may have had the error in a variable, as a result
         queue.popleft()
         if queue:
             self._ready[client] = None

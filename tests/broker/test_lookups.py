@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from highway.broker.access.authorisation import Question, Rights
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.logs.starting import find_starts
+from highway.errors import StorageError
 from highway.storage import Durability
 from highway.storage.log.log import Log
 from tests.broker.harness import BrokerHarness
@@ -194,3 +196,24 @@ def test_filters_that_wait_for_a_later_turn_need_no_further_decisions(harness: B
     ((_, suback),) = peer.take()
     assert suback == b"\0\1" + bytes(150) + b"\x80" + bytes(49)
     assert len(plugin.questions) == 200
+
+
+def test_a_failed_lookup_does_not_end_another_task_that_got_the_same_error(harness: BrokerHarness) -> None:
+    error = StorageError("the disk fails")  # a log gives one error to all that wait for the same read
+
+    def task() -> Iterator[str]:
+        with suppress(StorageError):
+            raise error
+        yield "waits"
+        yield "tries again"
+
+    def lookup() -> Iterator[None]:
+        yield None
+        raise error
+
+    other, answers = task(), []
+    assert next(other) == "waits"
+    harness.broker.core.lookups.run("http", lookup(), answers.append)
+    harness.settle()
+    assert answers == [error]
+    assert list(other) == ["tries again"]
