@@ -144,3 +144,21 @@ def test_a_delayed_log_keeps_its_backlogs_if_routing_takes_several_turns(tmp_pat
     harness.advance(2 * DELAY_S)
     other = harness.broker.logs.feeds["other"]
     assert (other.visible, other.routed_from, harness.broker.router.filters.backlogs.entries) == (10, 0, 1)
+
+
+# Many filters.
+
+
+def test_a_reader_with_many_filters_examines_each_missed_message_a_few_times_only(tmp_path, monkeypatch):
+    harness = BrokerHarness(tmp_path)
+    topics = [f"dev/{number}" for number in range(10)]
+    reader = harness.connect("reader", clean=False)
+    reader.send(packets.subscribe(1, ("dev/+", 0), *((topic, 0) for topic in topics))).drop()
+    missed = [packets.publish(topics[n % 10], b"%d" % n) + packets.publish("noise", b"") * 4 for n in range(1000)]
+    harness.connect("office").send(b"".join(missed))
+    examined = []
+    offset_of = searching.offset_of
+    monkeypatch.setattr(searching, "offset_of", lambda entry: examined.append(entry) or offset_of(entry))
+    monkeypatch.setattr(searching, "HELD_BYTES", searching.MIN_HELD_BYTES)
+    assert harness.connect("reader", clean=False).numbers() == [*range(1000)]
+    assert 1000 <= len(examined) < 5000

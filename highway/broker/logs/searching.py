@@ -1,7 +1,9 @@
 """Find the next messages of a reader that is behind: in the backlogs of its filters, or else in the log."""
 
 from bisect import bisect_left
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from heapq import merge
+from itertools import groupby
 
 from highway.matching import FilterSet, join_names
 from highway.storage import RecordBatch, skip_gaps
@@ -122,25 +124,31 @@ def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tu
     return tails
 
 
-def merged(tails: list[tuple[Backlog, int]], end: int) -> list[bytes]:
-    """Return the entries below `end` by offset; once each, even if several filters match a message."""
-    parts = [backlog.entries[index : backlog.index_of(end)] for backlog, index in tails]
-    if len(parts) == 1:
-        return parts[0]
-    by_offset = {offset_of(entry): entry for part in parts for entry in part}
-    return sorted(by_offset.values())
+def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
+    """Return the entries below `end` by offset; once each, even if several filters match a message.
+
+    Use the result at once, and only once. It is lazy, because a reader takes few of a million entries at a time.
+    """
+    if not tails:
+        return ()
+    if len(tails) == 1:
+        backlog, index = tails[0]
+        return backlog.entries[index : backlog.index_of(end)]
+    parts = [map(backlog.entries.__getitem__, range(index, backlog.index_of(end))) for backlog, index in tails]
+    # Only the longer ones of the entries for a message may have its record.
+    return (max(equal, key=len) for _, equal in groupby(merge(*parts), offset_of))
 
 
-def _unpacked(entries: list[bytes], end: int, filters: frozenset[bytes], logs: int) -> Found:
+def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> Found:
     """Return as many of the entries below `end` as a reader may hold."""
     room = _room(logs)
-    if sum(map(len, entries)) + _ENTRY_BYTES * len(entries) > room:
-        for count, entry in enumerate(entries):
-            if room <= 0:
-                entries, end = entries[:count], offset_of(entry)
-                break
-            room -= _ENTRY_BYTES + len(entry)
-    return Found(list(map(unpack, entries)), end, filters)
+    listed: list[Listed] = []
+    for entry in entries:
+        if room <= 0:
+            return Found(listed, offset_of(entry), filters)
+        room -= _ENTRY_BYTES + len(entry)
+        listed.append(unpack(entry))
+    return Found(listed, end, filters)
 
 
 def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bool:

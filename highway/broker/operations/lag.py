@@ -85,7 +85,7 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     first_offset = min((offset_of(backlog.entries[index]) for backlog, index in tails), default=offset)
     if count > MAX_EXAMINED:
         return Lag(min(count, stored), is_upper_bound=True, first_offset=first_offset)
-    entries = merged(tails, end)
+    entries = list(merged(tails, end))
     return Lag(
         len(entries), not all(_is_certain(reader, feed, record) for _, _, record in map(unpack, entries)), first_offset
     )
