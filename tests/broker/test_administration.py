@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from highway.broker.operations import administration
+from highway.broker.sessions.reader import SessionReader
 from highway.errors import HighwayError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -366,6 +367,28 @@ def test_messages_that_retention_deleted_do_not_count_as_lag(harness):
     publish(harness, "a/x", 0, 10)
     harness.storage.logs["a"].log_start_offset = 4  # what retention does
     assert administration.lag_of(harness.broker.sessions["c"]) == 6
+
+
+def test_a_session_that_ends_while_all_are_listed_is_shown_as_empty(harness):
+    subscriber(harness, "a/x").drop()
+    publish(harness, "a/x", 0, 3)
+    session = harness.broker.sessions["c"]
+    harness.connect("c", clean=True)
+    summary = administration.session_summary(session)
+    assert (summary["state"], summary["subscriptions"], summary["lag"]) == ("OFFLINE", 0, 0)
+
+
+def test_the_lag_of_an_offline_session_does_not_collect_its_filters_for_each_log(tmp_path, monkeypatch):
+    harness = BrokerHarness(tmp_path, ENTRIES, per_topic={"a": 100})
+    topics = [f"a/{number}" for number in range(20)]
+    harness.connect("c", clean=False).send(packets.subscribe(1, *((topic, 1) for topic in topics))).drop()
+    for topic in topics:
+        publish(harness, topic, 0, 2)
+        harness.storage.logs[f"a/{topic}"].log_start_offset += 1  # what retention does
+    collected, filters = [], SessionReader.filters
+    monkeypatch.setattr(SessionReader, "filters", property(lambda reader: collected.append(1) or filters.fget(reader)))
+    assert administration.lag_of(harness.broker.sessions["c"]) == len(topics)
+    assert len(collected) <= 1
 
 
 def test_a_group_is_offline_if_all_members_are(harness):

@@ -64,7 +64,9 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
     lag = _in_log(reader, feed, offset, end, router)
     if position == offset and not isinstance(reader, Group):
         return lag  # kept messages count only below the start of the log
-    kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
+    kept: list[int] = []
+    if feed in router.kept.feeds:  # an offline reader collects its filters each time, and may have thousands of logs
+        kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
     is_certain = all(_is_certain(reader, feed, router.kept.record(feed, one)) for one in kept)

@@ -114,8 +114,10 @@ class Subscriptions:
 
     def missing_logs(self, reader: SessionReader) -> list[Feed]:
         """Return the logs in which `place_missing` would give a reader a position."""
+        if not reader.subscriptions:
+            return []  # also after the session has ended, when it has no router
         logs = self.router.logs
-        if self._logs_seen == logs.begun or not reader.subscriptions:
+        if self._logs_seen == logs.begun:
             return []
         # Looking up each filter is quicker than comparing it with the logs of thousands of other sensors.
         is_many = logs.begun - self._logs_seen > MANY_SUBSCRIPTIONS * len(reader.subscriptions)
