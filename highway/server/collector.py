@@ -4,7 +4,7 @@ A full collection looks at every object. With 100,000 sessions it takes a second
 breaks its reference cycles itself: `tests/server/test_cycles.py` holds that. Libraries and plugins may leave some. So:
 
     young objects   are collected often, and each is looked at only once or twice
-    old objects     are collected only when there are more than the fleet explains, and twice as many as the last time
+    old objects     are collected only when they or their memory exceed what the fleet explains, and have doubled
 
 Only `highway serve` does this. A program with `highway.Broker` keeps its own settings.
 
@@ -16,6 +16,8 @@ import gc
 import logging
 import sys
 from collections.abc import Callable
+
+from highway.process import release_free_memory, resident_bytes
 
 logger = logging.getLogger("highway.server")
 
@@ -31,6 +33,10 @@ COUNT_INTERVAL_S = 5.0
 OBJECTS_PER_CLIENT = 100
 # The objects that need no clients to explain them: the tables of topics, and retained messages. They take 150 MB.
 SPARE_OBJECTS = 2_000_000
+# The same in bytes, because a cycle of a few objects may hold a large buffer: that of a failed TLS connection of a
+# bridge, or the body of an interrupted HTTP request.
+BYTES_PER_CLIENT = 16 * 1024
+SPARE_BYTES = 256 * 1024 * 1024
 
 _MIDDLE_GENERATION = 1
 _NEVER = 2**31 - 1
@@ -45,7 +51,9 @@ class Collector:
         self._count_clients = count_clients
         self._most_clients = 0  # Python keeps the memory of a fleet that has shrunk, so garbage may as well use it
         self._objects_at_start = sys.getallocatedblocks()
+        self._bytes_at_start = resident_bytes()
         self._survivors = 0  # of the last full collection
+        self._surviving_bytes = 0
 
     def start(self) -> None:
         """Turn the garbage collector on, until the event loop ends."""
@@ -63,7 +71,11 @@ class Collector:
         self._loop.call_later(COUNT_INTERVAL_S, self._collect_old_if_due)
         self._most_clients = max(self._most_clients, self._count_clients())
         explained = self._objects_at_start + SPARE_OBJECTS + self._most_clients * OBJECTS_PER_CLIENT
-        if sys.getallocatedblocks() > max(explained, 2 * self._survivors):
+        explained_bytes = self._bytes_at_start + SPARE_BYTES + self._most_clients * BYTES_PER_CLIENT
+        has_many_objects = sys.getallocatedblocks() > max(explained, 2 * self._survivors)
+        if has_many_objects or resident_bytes() > max(explained_bytes, 2 * self._surviving_bytes):
             found = gc.collect()
+            release_free_memory()  # or the freed memory would count as surviving
             self._survivors = sys.getallocatedblocks()
+            self._surviving_bytes = resident_bytes()
             logger.debug("full garbage collection: %d objects freed", found)

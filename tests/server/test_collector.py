@@ -6,11 +6,13 @@ import weakref
 
 import pytest
 
+from highway.server import collector
 from highway.server.collector import COUNT_INTERVAL_S, OBJECTS_PER_CLIENT, SPARE_OBJECTS, YOUNG_INTERVAL_S, Collector
 from tests.harness.clock import ManualClock
 from tests.server.manual_loop import Loop
 
 AT_START = 300_000
+MIB = 1024 * 1024
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="an incremental collector has other generations")
 
@@ -21,12 +23,14 @@ class Cycle:
 
 
 class Process:
-    """A running collector. The test says how many objects and clients there are."""
+    """A running collector. The test says how many objects and clients there are, and how much memory is in use."""
 
     def __init__(self, monkeypatch):
         self.objects, self.clients = AT_START, 0
+        self.resident_bytes = 60 * MIB
         self.loop = Loop(ManualClock())
         monkeypatch.setattr(sys, "getallocatedblocks", lambda: self.objects)
+        monkeypatch.setattr(collector, "resident_bytes", lambda: self.resident_bytes)
         Collector(self.loop, lambda: self.clients).start()
 
     def frees_old_cycles(self, objects, clients=0):
@@ -55,6 +59,7 @@ def test_young_objects_are_collected_although_their_number_does_not_grow(process
 
 def test_a_growing_fleet_needs_no_full_collection(process):
     for clients in range(0, 1_000_000, 100_000):
+        process.resident_bytes = 60 * MIB + 8000 * clients
         assert not process.frees_old_cycles(AT_START + 60 * clients, clients)
 
 
@@ -69,3 +74,14 @@ def test_objects_that_survive_a_full_collection_have_to_double_before_the_next(p
     assert process.frees_old_cycles(3 * SPARE_OBJECTS)
     assert not process.frees_old_cycles(6 * SPARE_OBJECTS)
     assert process.frees_old_cycles(6 * SPARE_OBJECTS + 1)
+
+
+def test_few_objects_that_hold_much_memory_are_collected(process):
+    process.resident_bytes = 200 * MIB
+    assert not process.frees_old_cycles(AT_START)
+    process.resident_bytes = 400 * MIB
+    assert process.frees_old_cycles(AT_START)
+    process.resident_bytes = 800 * MIB  # the first 400 have survived
+    assert not process.frees_old_cycles(AT_START)
+    process.resident_bytes += 1
+    assert process.frees_old_cycles(AT_START)
