@@ -36,6 +36,18 @@ def directories(harness: StorageHarness) -> list[str]:
     return [name.rpartition("-")[0] for name in harness.filesystem.listdir(DIRECTORY / "logs")]
 
 
+def test_a_log_keeps_the_start_with_which_it_was_created_over_a_crash():
+    harness = StorageHarness()
+    harness.open([OWN])
+    harness.storage.add_topic_log("own", "own/x", 7)
+    harness.append("own/x", b"1", topic=b"x")
+    harness.settle()
+    after = StorageHarness(harness.filesystem.kill(), clock=harness.clock)
+    after.open(harness.configured)
+    assert after.storage.logs["own/x"].log_start_offset == 7
+    assert after.contents("own/x") == {7: b"1"}
+
+
 def test_a_log_is_empty_only_when_no_message_can_be_read():
     harness = StorageHarness()
     harness.open([OWN])

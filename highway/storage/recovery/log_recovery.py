@@ -94,6 +94,8 @@ class RecoveredLog:
         if to_offset > state.log_start:
             state.gaps = add_gap(state.gaps, Gap(from_offset, to_offset, SKIPPED, self.now_ms))
             state.next_offset = max(state.next_offset, to_offset)
+            if not from_offset:  # the log begins there. Lower offsets may have been those of a removed log of its name
+                state.log_start = to_offset
 
     def lose(self, from_offset: int, to_offset: int, reason: str = CORRUPTION) -> None:
         """Record a gap, unless these offsets are in a gap already."""
