@@ -14,6 +14,7 @@ Owner: the event loop.
 
 import logging
 import os
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -137,6 +138,12 @@ class SocketTransport:
         except Exception as error:  # noqa: BLE001  it is logged
             self._fail(error)
 
+    def _read_last(self) -> None:
+        """Read once more from a client that has left, because it may have sent a message and DISCONNECT before."""
+        with suppress(OSError):
+            if not self._is_paused and (data := os.read(self._fd, READ_BYTES)):
+                self._poller.defer(lambda: self.receiver.data_received(data))
+
     def pass_on(self, data: bytes) -> None:
         """Give a new receiver the bytes that the one before has left."""
         try:
@@ -199,6 +206,7 @@ class SocketTransport:
         except BlockingIOError:
             sent = 0
         except OSError as error:
+            self._read_last()
             self.abort(error)
             return
         self._unsent_bytes -= sent

@@ -249,6 +249,17 @@ def test_a_failed_write_is_reported_later(server):
     assert peer.calls == ["lost"]
 
 
+def test_what_a_client_sent_before_it_left_arrives_although_a_write_fails_first(server):
+    peer = server.connect()
+    peer.socket.send(b"a reading and DISCONNECT")
+    peer.socket.close()
+    peer.transport.write(b"a command")
+    peer.transport.flush()
+    assert (peer.received, peer.calls) == (b"", [])
+    server.loop.run()
+    assert (peer.received, peer.calls) == (b"a reading and DISCONNECT", ["lost"])
+
+
 def test_a_closed_socket_causes_no_turns_while_a_copy_is_open(server):
     peer = server.connect()
     with socket.socket(fileno=os.dup(peer.fd)):  # as in a forked process
