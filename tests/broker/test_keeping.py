@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import keeping
+from highway.broker import TopicEntry, keeping
 from highway.broker.logs import backlog
 from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
@@ -339,3 +339,24 @@ def test_a_group_is_told_of_an_unacknowledged_command_without_a_copy_after_a_cra
     flood(harness)
     harness.kill()
     assert wake(harness) == ([], True)
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("is_kept_before_the_move", [True, False])
+def test_a_kept_message_comes_before_newer_ones_of_its_topic_in_another_log(harness, is_kept_before_the_move, stop):
+    def use(*first):
+        harness.settings = replace(harness.settings, entries=(*first, harness.settings.entries[-1]))
+        harness.broker.reconfigure(harness.settings)
+
+    harness.logs.append(replace(harness.logs[0], name="doors"))
+    harness.restart()
+    sleep(harness)
+    command(harness, b"close")
+    if is_kept_before_the_move:
+        flood(harness)
+    use(TopicEntry(b"door/#", "doors"))
+    command(harness, b"open")
+    flood(harness)
+    use(TopicEntry(b"door/#", "doors"), TopicEntry(b"window/#", "doors"))
+    getattr(harness, stop)()
+    assert wake(harness)[0] == [b"close", b"open"]

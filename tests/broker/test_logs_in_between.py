@@ -44,7 +44,7 @@ def test_after_the_entries_have_changed_twice_a_command_is_kept_or_reported(tmp_
     command(harness, b"1", qos=qos)
     harness.broker.reconfigure(harness.settings)
     flood(harness)
-    getattr(harness, stop)()  # forgets the former logs
+    getattr(harness, stop)()  # forgets the former logs without kept messages
     payloads, is_told = wake(harness)
     assert payloads == [b"1"] * qos
     assert payloads or is_told
@@ -77,9 +77,11 @@ def full(tmp_path, topic_filter):
 
 
 def forget_the_overflow(harness):
+    """Leave only positions that lead to the log `other`, as release 0.2.0 does although it has kept messages there."""
     flood(harness)
     wait(harness, 6 * 3600)
     flood(harness)
+    harness.storage.put([(key, None) for key, _ in harness.storage.meta.items(b"f/")], Durability.SAFE)
     harness.restart()
     assert harness.broker.logs.holding([b"door/lock"]) == set()
 

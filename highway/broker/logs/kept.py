@@ -73,6 +73,10 @@ class Kept:
     def copies(self, feed: Feed) -> Mapping[int, Copy]:
         return self._logs[feed].copies if feed in self._logs else {}
 
+    def holds_below(self, feed: Feed, end: int) -> bool:
+        """Return whether a reader may still get a message of a log below an offset, from the log or as a copy."""
+        return feed.log.log_start_offset < end or any(offset < end for offset in self.copies(feed))
+
     def record(self, feed: Feed, offset: int) -> Record | None:
         copy = self.copies(feed).get(offset)
         return None if copy is None else copy.record

@@ -22,7 +22,7 @@ A similar case occurs when an entry has reached its maximum number of topic logs
 next matching entries, and return when there is room again. X is then the log of such a next entry, and E is its end at
 the time when there was room again. When a topic returns, its new log starts above E, and readers first read X up to E.
 
-Each former log is stored under `f/<log> NUL <E, u64><F>` until retention has deleted these messages. In the second
+Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages are gone, kept copies too. In the second
 case, the key has 0 in place of E and the value is E, because only the last E matters.
 """
 
@@ -43,6 +43,7 @@ from highway.storage import Durability, KeyValues, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .feed import Counts, Deliver, Feed
+from .kept import Kept
 from .shapes import Shapes
 
 logger = logging.getLogger("highway.broker")
@@ -108,12 +109,12 @@ class FormerLogs:
         self._known[topic_filter][key] = former
         return [(key, offset if returns else b"")]
 
-    def forget_deleted(self, removed: Collection[Feed] = ()) -> Puts:
-        """Remove entries whose messages retention has deleted; return the changes to store."""
+    def forget_deleted(self, kept: Kept, removed: Collection[Feed] = ()) -> Puts:
+        """Remove entries whose messages are gone; return the changes to store."""
         puts: Puts = []
         for topic_filter, formers in list(self._known.items()):
             for key, former in list(formers.items()):
-                if former.feed.log.log_start_offset >= former.end or former.feed in removed:
+                if former.feed in removed or not kept.holds_below(former.feed, former.end):
                     del formers[key]
                     puts.append((key, None))
             if not formers:
@@ -141,6 +142,7 @@ class Logs:
         self._numbers: TopicMap[list[int]] = TopicMap()  # indexes of the entries with each topic filter
         self._delays: dict[str, int] = {}  # ms, by name of the entry's log
         self._configure(self._last_entries())
+        self.kept = Kept(core.storage.meta, self.feeds)
         self._former = FormerLogs(core.storage.meta, self.feeds)
         self._forget_holding()
         # New topic logs start at this offset, which is above the end of all removed logs.
@@ -185,7 +187,7 @@ class Logs:
         """Use other topic entries, and record which topics move from one log to another."""
         before = self.entries
         self._configure(entries)
-        puts = self._former.forget_deleted()
+        puts = self._former.forget_deleted(self.kept)
         for feed, topic_filter in self._moved_topics(before):
             puts += self._record_move(feed, topic_filter)
         limits = {entry.log: entry.max_logs for entry in before if entry.per_topic}
@@ -243,7 +245,7 @@ class Logs:
     def _record_move(self, feed: Feed | None, topic_filter: bytes) -> Puts:
         """Record that topics move from `feed` to other logs, which continue above it; return the changes to store."""
         end = self._floor if feed is None else feed.log.log_end_offset
-        if feed is not None and feed.log.log_start_offset < end:
+        if feed is not None and self.kept.holds_below(feed, end):
             return self._former.add(Former(feed, topic_filter, end))  # `_keep_order` handles the other logs
         for other in self.feeds_of([topic_filter]) if end else ():
             if other is not feed:
@@ -419,7 +421,7 @@ class Logs:
         for number, entry in enumerate(self.entries):
             if entry.per_topic and entry.log in entry_logs and self._topic_logs[entry.log].is_full:
                 puts += self._give_room(number, entry.topic_filter)
-        puts += self._former.forget_deleted(gone)
+        puts += self._former.forget_deleted(self.kept, gone)
         self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
         for feed in gone:
@@ -440,7 +442,7 @@ class Logs:
         for other in self._matching(topic_filter):
             if other > number:
                 for feed, taken in self._logs_of(self.entries[other], topic_filter):
-                    if feed.log.log_start_offset < feed.log.log_end_offset:
+                    if self.kept.holds_below(feed, feed.log.log_end_offset):
                         puts += self._former.add(Former(feed, taken, feed.log.log_end_offset), returns=True)
         return puts
 
