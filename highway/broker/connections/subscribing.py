@@ -475,7 +475,9 @@ class SubscribeOperation:
             readers = dict.fromkeys(map(session.subscriptions.reader_of, self._changed))
             puts = [*self._puts, session.put(), *session.subscriptions.puts(self._changed)]
             puts += session.position_puts(cursor for r in readers if r is not None for cursor in r.cursors.values())
-            if self._has_moved:  # no position refers to its unacknowledged messages any more
+            # No position refers to the unacknowledged messages of a moved subscription any more. And a crash must not
+            # take a reader back to such messages, where a new subscription would get those from before its start.
+            if self._has_moved or (self._unstored and session.inflight):
                 puts += session.progress_puts()
             for group in self._joined:
                 puts += group.puts([cursor for cursor in group.cursors.values() if not cursor.stored])

@@ -28,6 +28,8 @@ def change_rights(recipient: Recipient, rights: Rights | None) -> None:
         reader.changed()
     resend_withheld(recipient)
     recipient.recheck()
+    if subscriptions.ordinary.paused:
+        settle_rights(recipient)  # before another subscription gets a live message that a resumed one would get again
 
 
 def settle_rights(recipient: Recipient) -> None:

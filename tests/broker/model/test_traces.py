@@ -214,3 +214,96 @@ def test_a_group_repeats_nothing_after_a_message_that_was_set_aside():
         ("restart",),
         ("balance",),
     )
+
+
+def test_a_crash_with_a_message_in_flight_brings_none_from_before_a_later_subscription():
+    repeat(
+        {},
+        ("begin", "door", 4),
+        ("subscribe", "door", "fleet/0/cmd", 1),
+        ("publish", ["jobs/pay", "own/0", "fleet/1/temp", "own/0", "fleet/0/cmd", "own/1"], 1, 1, True),
+        ("move", "reload", ("fleet/+/set", "commands"), ("all", "readings"), ("jobs/+", "settings")),
+        ("publish", ["fleet/0/set", "fleet/1/set", "jobs/new", "jobs/pay", "all"], 0),
+        ("settle",),
+        ("subscribe", "door", "fleet/0/set", 0),
+        ("crash",),
+        ("connect", "door"),
+        ("settle",),
+    )
+
+
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="the cursor has passed a packet that still waits in the outbox"
+)
+def test_a_stop_loses_no_qos_0_message_behind_the_qos_2_message_of_a_group():
+    repeat(
+        {"ticks": True},
+        ("begin", "archive", 5),
+        ("subscribe", "archive", "fleet/#", 2),
+        ("begin", "viewer", 5),
+        ("subscribe", "viewer", "fleet/#", 2),
+        ("subscribe", "viewer", "own/+", 2),
+        ("begin", "clerk", 4),
+        ("subscribe", "clerk", "$share/team/jobs/#", 2),
+        ("subscribe", "clerk", "all", 2),
+        ("subscribe", "viewer", "all", 1, "with-offset"),
+        ("publish", ["own/2"], 2, 1, False),
+        ("run", "finish_jobs", "turn", "finish_last_job", "run_jobs", "finish_last_job"),
+        ("publish", ["fleet/1/cmd"], 0, 1, False),
+        ("publish", ["jobs/new"], 2, 1, True),
+        ("publish", ["fleet/1/set"], 1, 1, True),
+        ("run", "commit"),
+        ("publish", ["all"], 0),
+        ("run", "turn", "run_jobs", "run_jobs", "finish_last_job", "run_jobs", "turn", "commit", "run_jobs"),
+        ("move", "restart"),
+        ("balance",),
+    )
+
+
+def test_a_subscription_that_gets_its_right_back_repeats_nothing_that_another_one_got():
+    repeat(
+        {},
+        ("begin", "pump", 4),
+        ("subscribe", "pump", "fleet/1/#", 0),
+        ("subscribe", "pump", "fleet/1/cmd", 0),
+        (
+            "deny",
+            ("replay", "fleet/1/cmd", None),
+            ("subscribe", "own/2", None),
+            ("subscribe", "fleet/0/cmd", "door"),
+            ("subscribe", "fleet/1/cmd", None),
+        ),
+        ("publish", ["fleet/1/cmd", "fleet/0/set", "fleet/1/set", "fleet/1/temp", "own/0"], 2),
+        ("settle",),
+        (
+            "deny",
+            ("subscribe", "fleet/0/cmd", "door"),
+            ("subscribe", "jobs/pay", "trainee"),
+            ("replay", "fleet/1/cmd", None),
+        ),
+        ("publish", ["fleet/0/cmd", "own/2", "own/0", "fleet/1/cmd", "jobs/new", "jobs/new"], 1, 1, False),
+        ("drain", "pump"),
+    )
+
+
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="a cursor that waits for a former log doesn't hold up retained messages"
+)
+def test_a_retained_message_waits_for_the_missed_ones_of_a_moved_topic():
+    repeat(
+        {"MAX_ENTRIES": 4},
+        ("begin", "lamp", 5),
+        ("subscribe", "lamp", "own/2", 1),
+        ("subscribe", "lamp", "all", 1),
+        ("drain",),
+        ("restart",),
+        ("publish", ["fleet/1/cmd", "fleet/1/set", "fleet/1/temp", "all"], 2),
+        ("move", "reload", ("fleet/1/#", "other"), ("all", "readings")),
+        ("publish", ["fleet/1/cmd", "fleet/1/set", "fleet/1/temp", "all"], 2),
+        ("settle",),
+        ("publish", ["all"], 0),
+        ("publish", ["all"], 0),
+        ("publish", ["own/2"], 1, 1, True),
+        ("connect", "lamp", 100, 0, True),
+        ("settle",),
+    )
