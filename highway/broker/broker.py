@@ -26,7 +26,6 @@ from .publishing.dispatcher import Dispatcher
 from .publishing.wills import Wills
 from .scheduling import TURN_S, Scheduler
 from .sessions.link import Link
-from .sessions.session import Session
 from .sessions.stored import cautious_puts, warning
 from .settings import BrokerSettings
 from .sys_topics import sys_messages
@@ -161,19 +160,10 @@ class Broker:
     def _publish_sys(self) -> None:
         core = self.core
         self._timers[1] = core.scheduler.call_later(core.settings.sys_interval_s, self._publish_sys)
-        ordinary = shared = 0
-
-        def count(session: Session) -> None:
-            nonlocal ordinary, shared
-            ordinary += len(session.subscriptions)
-            shared += len(session.subscriptions.groups)
-
-        core.for_each(list(self.sessions.values()), count, lambda: self._publish_counters(ordinary, shared))
-
-    def _publish_counters(self, subscriptions: int, shared_subscriptions: int) -> None:
-        core, feeds = self.core, self.logs.feeds.values()
-        counters = core.counters
-        counters.subscriptions, counters.shared_subscriptions = subscriptions, shared_subscriptions
+        counters, feeds = core.counters, self.logs.feeds.values()
+        members = (member for group in self.sessions.groups.values() for member in group.members.values())
+        counters.shared_subscriptions = sum(len(member.subscriptions) for member in members)
+        counters.subscriptions = self.router.unshared_subscriptions + counters.shared_subscriptions
         counters.retained = len(core.retained)
         logs = [feed.log for feed in feeds]
         counters.stored_messages = sum(messages_between(log, log.log_start_offset, log.high_watermark) for log in logs)

@@ -154,6 +154,7 @@ class Subscriptions:
         for reader in self.readers:
             for subscription in reader.subscriptions.values():
                 reader.router.remove(reader, subscription)
+                reader.router.unshared_subscriptions -= 1
             reader.cursors = NO_ITEMS
         self.ordinary = _ENDED
         self.replays = self.snapshots = self.groups = NO_ITEMS

@@ -325,6 +325,9 @@ class Simulation:
             self.publish(sorted(topics), 1, len(fleet.WORKERS))  # MQTT 5 notices come with the next message
             self.drain()
         self.ledger.look_at_gaps()
+        broker = self.harness.broker
+        unshared = sum(len(one.subscriptions) - len(one.subscriptions.groups) for one in broker.sessions.values())
+        assert broker.router.unshared_subscriptions == unshared, "miscounted: subscriptions"
         for _ in range(2):  # positions are stored every second, and written a moment later
             self.wait(1.1)
             self.drain()
