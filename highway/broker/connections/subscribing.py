@@ -477,7 +477,7 @@ class SubscribeOperation:
             puts += session.position_puts(cursor for r in readers if r is not None for cursor in r.cursors.values())
             # No position refers to the unacknowledged messages of a moved subscription any more. And a crash must not
             # take a reader back to such messages, where a new subscription would get those from before its start.
-            if self._has_moved or (self._unstored and session.inflight):
+            if self._has_moved or (self._unstored and session.inflight and session.subscriptions.ordinary in readers):
                 puts += session.progress_puts()
             for group in self._joined:
                 puts += group.puts([cursor for cursor in group.cursors.values() if not cursor.stored])

@@ -154,7 +154,8 @@ class Subscriptions:
         for reader in self.readers:
             for subscription in reader.subscriptions.values():
                 reader.router.remove(reader, subscription)
-                reader.router.unshared_subscriptions -= 1
+            if reader is not _ENDED:
+                reader.router.unshared_subscriptions -= len(reader.subscriptions)
             reader.cursors = NO_ITEMS
         self.ordinary = _ENDED
         self.replays = self.snapshots = self.groups = NO_ITEMS
