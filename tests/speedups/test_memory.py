@@ -16,6 +16,15 @@ REPETITIONS = 50
 WRONG = [None, -1, 2**70, "text", b"", [], (None,), [b"x"], (1,) * 4, {}]
 
 
+@pytest.fixture(autouse=True)
+def _no_other_threads():
+    """Keep threads of earlier tests waiting: they would change the counts, and meet the failed allocations."""
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1000)
+    yield
+    sys.setswitchinterval(interval_s)
+
+
 def parts_of(value):
     """Yield an object and all that it contains."""
     yield value
