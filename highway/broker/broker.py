@@ -177,4 +177,5 @@ class Broker:
         """Disconnect all clients and store their sessions. The caller closes the storage engine."""
         for timer in self._timers:
             timer.cancel()
+        self._keeper.close()
         self.sessions.close()

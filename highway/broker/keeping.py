@@ -52,6 +52,11 @@ class Keeper:
         self._sessions = sessions
         self._core, self._router, self._kept = sessions.core, sessions.router, sessions.router.kept
         self._core.storage.before_retention = self._before_retention
+        self._is_closed = False
+
+    def close(self) -> None:
+        """End all tasks. The retention that waits for one happens after the next start."""
+        self._is_closed = True
 
     def _before_retention(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
         feed = self._router.logs.feeds.get(log)
@@ -73,9 +78,10 @@ class Keeper:
         def ended(error: Exception | None) -> None:
             if error is not None:  # retention must go on, and the sessions are told what they have missed
                 logger.error("messages could not be kept for their sessions: %s", error, exc_info=error)
-            done()
+            if not self._is_closed:
+                done()
 
-        self._core.lookups.run(self, steps, ended)
+        self._core.lookups.run(self, steps, ended, lambda: not self._is_closed)
 
     # Making copies.
 

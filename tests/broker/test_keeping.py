@@ -360,3 +360,23 @@ def test_a_kept_message_comes_before_newer_ones_of_its_topic_in_another_log(harn
     use(TopicEntry(b"door/#", "doors"), TopicEntry(b"window/#", "doors"))
     getattr(harness, stop)()
     assert wake(harness)[0] == [b"close", b"open"]
+
+
+def test_a_stop_while_copies_are_made_logs_no_error_and_loses_no_command(harness, monkeypatch, caplog):
+    sleep(harness)
+    command(harness, b"open")
+    held = []
+    monkeypatch.setattr(harness.broker.core.lookups, "_wake", lambda: held.append(None))
+    camera = harness.connect("camera")
+    for number in range(20):
+        camera.send(packets.publish("camera", random.Random(number).randbytes(4000)))
+    wait(harness, 200)
+    assert held
+    lookups = harness.broker.core.lookups
+    harness.broker.close()
+    harness.storage.close()
+    while lookups._ready:  # the event loop makes further turns before the process ends
+        lookups._take_turns()
+    assert "ERROR" not in caplog.text
+    harness.restart()
+    assert wake(harness)[0] == [b"open"]
