@@ -161,9 +161,10 @@ class Broker:
         core = self.core
         self._timers[1] = core.scheduler.call_later(core.settings.sys_interval_s, self._publish_sys)
         counters, feeds = core.counters, self.logs.feeds.values()
-        members = (member for group in self.sessions.groups.values() for member in group.members.values())
+        groups = self.sessions.groups.values()
+        members = (member for group in groups for member in group.members.values())
         counters.shared_subscriptions = sum(len(member.subscriptions) for member in members)
-        counters.subscriptions = self.router.unshared_subscriptions + counters.shared_subscriptions
+        counters.subscriptions = self.router.subscriptions - len(groups) + counters.shared_subscriptions
         counters.retained = len(core.retained)
         logs = [feed.log for feed in feeds]
         counters.stored_messages = sum(messages_between(log, log.log_start_offset, log.high_watermark) for log in logs)

@@ -169,3 +169,25 @@ def test_offline_sessions_are_counted_after_a_start_and_after_one_ends(tmp_path)
     assert counters.clients_disconnected == 2
     sessions.end_session(sessions["door"], "an operator ended it")
     assert counters.clients_disconnected == 1
+
+
+def test_subscriptions_are_counted_as_they_begin_and_end(tmp_path):
+    harness = BrokerHarness(tmp_path)
+
+    def counted():
+        harness.advance(harness.settings.sys_interval_s)
+        counters = harness.broker.core.counters
+        return counters.subscriptions, counters.shared_subscriptions
+
+    filters = ("a/#", 1), ("$replay/earliest/a/#", 1), ("$share/g/a/#", 1)
+    door, gate = (harness.connect(name, clean=False).send(packets.subscribe(1, *filters)) for name in ("door", "gate"))
+    assert counted() == (6, 2)
+    door.send(packets.subscribe(2, ("a/#", 0)))
+    gate.send(packets.unsubscribe(2, "a/#"))
+    assert counted() == (5, 2)
+    harness.restart()
+    assert counted() == (5, 2)
+    harness.connect("door", clean=True)
+    assert counted() == (2, 1)
+    harness.connect("gate", clean=True)
+    assert counted() == (0, 0)

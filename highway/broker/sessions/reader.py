@@ -222,9 +222,7 @@ class SessionReader(Reader):
     def add(self, subscription: Subscription) -> None:
         """Add a subscription, or replace the one with the same filter. [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4]"""
         before = self.subscriptions.get(subscription.name)
-        if before is None:
-            self.router.unshared_subscriptions += 1
-        else:
+        if before is not None:
             subscription.since, subscription.passed = before.since, before.passed
             subscription.history_ms = before.history_ms
             self.since.pop(before, None)
@@ -253,7 +251,6 @@ class SessionReader(Reader):
         if subscription is not None:
             self.subscriptions = without(self.subscriptions, name)
             self.router.remove(self, subscription)
-            self.router.unshared_subscriptions -= 1
             self.since.pop(subscription, None)
             self.paused.pop(subscription, None)
             self.changed()

@@ -154,8 +154,6 @@ class Subscriptions:
         for reader in self.readers:
             for subscription in reader.subscriptions.values():
                 reader.router.remove(reader, subscription)
-            if reader is not _ENDED:
-                reader.router.unshared_subscriptions -= len(reader.subscriptions)
             reader.cursors = NO_ITEMS
         self.ordinary = _ENDED
         self.replays = self.snapshots = self.groups = NO_ITEMS

@@ -327,7 +327,7 @@ class Simulation:
         self.ledger.look_at_gaps()
         broker = self.harness.broker
         unshared = sum(len(one.subscriptions) - len(one.subscriptions.groups) for one in broker.sessions.values())
-        assert broker.router.unshared_subscriptions == unshared, "miscounted: subscriptions"
+        assert broker.router.subscriptions == unshared + len(broker.sessions.groups), "miscounted: subscriptions"
         for _ in range(2):  # positions are stored every second, and written a moment later
             self.wait(1.1)
             self.drain()
