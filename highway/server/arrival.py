@@ -1,4 +1,4 @@
-"""The way of a socket from its listener to its `Connection`.
+"""Turn an accepted socket into a `Connection`.
 
 Each step is left out where it doesn't apply:
 

@@ -23,7 +23,7 @@ typedef struct {
     PyObject *requests; /* tuple */
 } Rules;
 
-/* `Lists` in plain.py. */
+/* The lists that `read_plain` appends to. */
 typedef struct {
     PyObject *routes, *flags, *properties, *payloads, *packet_ids;
 } Lists;

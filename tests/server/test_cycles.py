@@ -95,12 +95,12 @@ def wakes(site):
 
 def clients_that_do_not_wait(site):
     for number, leave in enumerate((RawClient.close, RawClient.reset)):
-        for login in ({}, {"username": "person", "password": b"typed"}, {"username": "nobody", "password": b"x"}):
+        for login in ({}, {"username": "person", "password": b"typed"}, {"username": "unknown", "password": b"x"}):
             client = site.dial()
             connect = packets.connect(f"hasty-{number}-{len(login)}", clean=False, **login)
             client.send(connect + packets.subscribe(1, ("$replay/-1/safe/#", 1)) + packets.publish("safe/a", b"1"))
             leave(client)
-    assert return_code(site.dial(), username="nobody", password=b"x") == 4  # after the answers to the others
+    assert return_code(site.dial(), username="unknown", password=b"x") == 4  # after the answers to the others
 
 
 def returns(site):

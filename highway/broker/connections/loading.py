@@ -33,7 +33,7 @@ logger = logging.getLogger("highway.broker")
 def load_sessions(groups: Groups) -> dict[str, Session]:
     """Return the stored sessions, offline, with their stored positions, and add the groups that they belong to.
 
-    Those that other nodes keep, are left out. `place_missing` adds positions in further logs.
+    Sessions that other nodes keep are left out. `place_missing` adds positions in further logs.
     """
     storage = groups.core.storage
     stored = {key[2:].decode(): value for key, value in storage.meta.items(b"s/") if storage.keeps(key)}

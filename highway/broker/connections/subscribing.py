@@ -475,8 +475,8 @@ class SubscribeOperation:
             readers = dict.fromkeys(map(session.subscriptions.reader_of, self._changed))
             puts = [*self._puts, session.put(), *session.subscriptions.puts(self._changed)]
             puts += session.position_puts(cursor for r in readers if r is not None for cursor in r.cursors.values())
-            # No position refers to the unacknowledged messages of a moved subscription any more. And a crash must not
-            # take a reader back to such messages, where a new subscription would get those from before its start.
+            # Store the messages in flight in two cases. After a move, no position refers to them any more. And after a
+            # crash, the reader would go back to them, so a new subscription would get messages from before its start.
             if self._has_moved or (self._unstored and session.inflight and session.subscriptions.ordinary in readers):
                 puts += session.progress_puts()
             for group in self._joined:

@@ -29,7 +29,8 @@ def change_rights(recipient: Recipient, rights: Rights | None) -> None:
     resend_withheld(recipient)
     recipient.recheck()
     if subscriptions.ordinary.paused:
-        settle_rights(recipient)  # before another subscription gets a live message that a resumed one would get again
+        # Resume at once. Otherwise an overlapping subscription may get a live message, and the resumed one gets it again.
+        settle_rights(recipient)
 
 
 def settle_rights(recipient: Recipient) -> None:
