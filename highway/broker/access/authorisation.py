@@ -279,6 +279,11 @@ class Rights:
     def deciding_rule(self, right: Right, topic: bytes) -> AclRule | None:
         return None if self._rules is None else self._rules.deciding(right, topic, self._names)
 
+    def only_filters(self, topic_filter: bytes) -> bool:
+        """Return whether a subscription is granted only by `grants_wide`, and no rule allows its filter."""
+        rule = self.deciding_rule(Right.SUBSCRIBE, topic_filter)
+        return self._grants_wide and self._rules is not None and (rule is None or not rule.allow)
+
     def answer(self, question: Question) -> bool | None:
         return self.verdict(question.right, question.topic, selects=question.selects)
 

@@ -113,6 +113,7 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups) ->
         row.get("begun_ms", 0),
         is_plain=is_stored_plain(row),
         history_ms=row.get("history_ms", 0),
+        with_offset=(row.get("replay") or row).get("with_offset", False),
     )
     if source.startswith(SHARE_PREFIX):
         _load_options(groups.join(session, source, subscription).members[session], row)

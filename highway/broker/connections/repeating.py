@@ -63,7 +63,7 @@ def _is_repeated(recipient: Recipient, reader: SessionReader, request: Request, 
     options = request.qos, request.no_local, request.retain_as_published, identifier
     if known is None or options != (known.qos, known.no_local, known.retain_as_published, known.identifier):
         return False
-    if reader.router.exceeded_by(name) or not recipient.may(reader.right, name, selects=True):
+    if known.with_offset or reader.router.exceeded_by(name) or not recipient.may(reader.right, name, selects=True):
         return False
     return request.retain_handling in _NO_RETAINED_AGAIN or not may_have_retained(recipient.core, name, reader.cursors)
 

@@ -201,7 +201,7 @@ class SubscribeOperation:
         if exceeded := self._router.exceeded_by(name):
             self._core.counters.limited[exceeded] += 1
             raise ProtocolError(f"the topic filter exceeds limits.{exceeded}", ReasonCode.TOPIC_FILTER_INVALID)
-        shared, special, question = _parse(self._session, name, self._options, now_ms)
+        shared, special, question = _parse(self._session, name, self._options, self._rights, now_ms)
         if self._rights is not None and not name.startswith(NOTICE_TOPICS) and not self._rights.answer(question):
             why = f"no right to {question.right.name.lower()} {question.topic.decode()!r}"
             raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
@@ -311,6 +311,7 @@ class SubscribeOperation:
             identifiers[0] if identifiers else 0,
             self._core.time.now_ms() if reader is None else reader.subscriptions[name].begun_ms,
             is_plain=special is not None and special.is_plain,
+            with_offset=self._options.with_offset,
         )
 
     def _fetch(self, index: int, request: Request, special: LogRequest) -> Steps[None]:
@@ -528,7 +529,7 @@ def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolEr
 
 
 def _parse(
-    session: Session, name: bytes, options: ReplayOptions, now_ms: int
+    session: Session, name: bytes, options: ReplayOptions, rights: Rights | None, now_ms: int
 ) -> tuple[SharedFilter | None, LogRequest | None, Question]:
     """Return what a subscription asks for: (parts of `$share`, request to the log, the needed right).
 
@@ -542,7 +543,9 @@ def _parse(
         why = "of the $ filters, only $replay/<from>/<filter> can be shared"
         raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
     # The other options of a member don't change what its group reads.
-    is_replay = options is not NO_OPTIONS if shared is None else bool(options.start_text)
+    is_replay = options.is_replay if shared is None else bool(options.start_text)
+    if options.with_offset and not is_replay and shared is None and special is None and rights is not None:
+        is_replay = _may_only_replay(rights, inner)
     if special is None and is_replay and not inner.startswith(b"$"):
         special = LogRequest(b"$replay", options.start, inner, is_plain)
     if special is None:
@@ -551,12 +554,23 @@ def _parse(
     return shared, special, Question(right, special.topic_filter, selects=True)
 
 
+def _may_only_replay(rights: Rights, topic_filter: bytes) -> bool:
+    """Return whether a client can get offsets only from a replay, which then begins at `latest`.
+
+    It is True while the decision about the right to replay is pending, so that the caller asks for it.
+    """
+    if rights.verdict(Right.SUBSCRIBE, topic_filter, selects=True) is False or rights.only_filters(topic_filter):
+        return rights.verdict(Right.REPLAY, topic_filter, selects=True) is not False
+    return False
+
+
 def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, now_ms: int) -> list[Question]:
     """Return the decisions that are needed before a SUBSCRIBE can be answered, and that are not known yet."""
     questions: list[Question] = []
     for request in packet.subscriptions:
         with suppress(ProtocolError):  # the filter will be refused
-            _, _, question = _parse(session, request.topic_filter, options_of(packet.properties, now_ms), now_ms)
+            options = options_of(packet.properties, now_ms)
+            _, _, question = _parse(session, request.topic_filter, options, rights, now_ms)
             if not request.topic_filter.startswith(NOTICE_TOPICS) and rights.answer(question) is None:
                 questions.append(question)
     return questions

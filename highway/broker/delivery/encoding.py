@@ -49,7 +49,7 @@ def encode_packet(
         if recipient.bridge and recipient.bridge.is_highway:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
-        elif reader.options.with_offset:
+        elif plan.with_offset:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += user_property("offset", str(offset)) + user_property("timestamp", str(timestamp_ms))
         aliases = recipient.topic_aliases
@@ -123,7 +123,7 @@ def make_slice(online: OnlineReader, columns: Columns) -> Slice | None:
     blocks = set(zip(columns.flags, columns.properties, strict=True))
     if UNDECIDED in plans or any(expires(split_publisher(flags, stored)[1]) for flags, stored in blocks):
         return None
-    if depends_on_publisher(plans, columns.flags):
+    if depends_on_publisher(plans, columns.flags) or any(plan.with_offset for plan in plans):
         return None
     wanted = [plan for plan in plans if plan.qos >= 0]
     denied: Sequence[tuple[int, bytes]] = ()

@@ -8,6 +8,7 @@ of a replay, the receive window and the maximum packet size.
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
+from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
@@ -60,7 +61,7 @@ class Outlet:
             offset, flags, _, topic_name, properties, payload = record
             plan = plans.get(topic_name) or online.make_plan(topic_name)
             packet = b""
-            if is_simple and plan.qos >= 0 and not properties:
+            if is_simple and plan.qos >= 0 and not (properties or plan.with_offset):
                 first_byte = first_bytes_for(plan.qos, plan.retain_as_published)[flags]
                 qos, packet_id = first_byte >> 1 & 3, 0
                 if qos and not (packet_id := inflight.free_id()):
@@ -195,12 +196,15 @@ class Outlet:
             return True
         qos = min(message.qos, plan.qos)
         retain = message.retain and plan.retain_as_published
+        added = b""
+        if plan.with_offset and message.stored_ms:  # the broker's own messages have no time
+            added = user_property("timestamp", str(recipient.core.time.wall_ms(message.stored_ms)))
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
-        kept = message._replace(properties=plan.identifiers + message.properties, retain=retain)
+        kept = message._replace(properties=plan.identifiers + message.properties + added, retain=retain)
         packet_id = recipient.inflight.take_message(kept, qos) if qos else 0
         if qos and not packet_id:
             return False
-        packet = kept._replace(properties=plan.identifiers + left).encode(recipient.version, qos, packet_id)
+        packet = kept._replace(properties=plan.identifiers + left + added).encode(recipient.version, qos, packet_id)
         if len(packet) > recipient.max_packet_bytes:  # 5.0 [MQTT-3.1.2-24]
             recipient.inflight.remove([packet_id])
             recipient.skip("too_large", message.topic_name, message.log, message.offset)

@@ -119,6 +119,8 @@ def _resend(
     recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, plan: Plan, record: Record
 ) -> None:
     """Resend a message; drop it if it is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
+    if plan.qos < 0 and isinstance(entry[1], int):  # the subscription has ended, but a replay still knows its options
+        plan = plan._replace(with_offset=online.reader.options.with_offset)
     outlet = Outlet(recipient)
     if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one

@@ -84,7 +84,7 @@ def as_meant_by(kind: BridgeKind, packet: SubscribePacket) -> SubscribePacket:
         ]
         return replace(packet, subscriptions=subscriptions)
     if kind.is_highway:
-        # It asks for offsets, which would make a replay of it, with another right and without retained messages.
+        # It asks for offsets and gets `origin`. It would take the `timestamp` of a retained message for the publisher's.
         return replace(packet, properties=Properties())
     return packet
 

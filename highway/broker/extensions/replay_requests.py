@@ -18,7 +18,8 @@ An MQTT 5 client requests replay options with user properties on SUBSCRIBE. They
     replay-until: <from>    end there: the message at that offset or time is not delivered any more, and the
                             subscription ends, with a notice on `$end/<log>`
     replay-rate: 500/s      at most that many messages per second
-    with-offset: 1          every delivered message has the user properties `offset` and `timestamp` (ms)
+    with-offset: 1          messages have the user properties `offset` and `timestamp` (ms), retained ones only
+                            `timestamp`; this option alone makes no replay
 """
 
 import datetime as dt
@@ -191,6 +192,11 @@ class ReplayOptions:
     rate: int = 0  # messages per second; 0: unlimited
     with_offset: bool = False
     until_text: bytes = b""  # the value of `replay-until`
+
+    @property
+    def is_replay(self) -> bool:
+        """Return whether these options make a replay of an ordinary filter."""
+        return bool(self.start_text or self.until or self.rate)
 
 
 NO_OPTIONS = ReplayOptions()

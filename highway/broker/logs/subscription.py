@@ -40,12 +40,13 @@ class Subscription:
     is_paused: bool = False  # until the client has the right to it again
     # If it has replaced a replay: the commit time before which its messages still need the right to replay.
     history_ms: int = field(default=0, kw_only=True)
+    with_offset: bool = field(default=False, kw_only=True)  # see `replay_requests`
     plan: Plan = field(init=False)  # for topics that no other subscription of its reader matches
 
     is_plain: bool = False  # a replay in the form of the first release: see `plain_replays`
 
     def __post_init__(self) -> None:
-        is_usual = not (self.identifier or self.no_local or self.retain_as_published)
+        is_usual = not (self.identifier or self.no_local or self.retain_as_published or self.with_offset)
         self.plan = _BY_QOS[self.qos] if is_usual else make_plan([self])
 
     def begin_at(self, log: str, offset: int) -> None:
@@ -86,6 +87,7 @@ class Plan(NamedTuple):
     retain_as_published: bool = False
     # The plan without the No Local subscriptions; None if there are none. Use `own`.
     without_no_local: Plan | None = None
+    with_offset: bool = False  # each message gets properties of its own, so readers share no packets
 
     @property
     def own(self) -> Plan:
@@ -102,6 +104,7 @@ def make_plan(subscriptions: Iterable[Subscription]) -> Plan:
         b"".join(_SUBSCRIPTION_IDENTIFIER + encode_varint(s.identifier) for s in granted if s.identifier),
         any(s.retain_as_published for s in granted),
         None if len(others) == len(granted) else make_plan(others),
+        any(s.with_offset for s in granted),
     )
 
 

@@ -69,7 +69,7 @@ class OnlineReader:
             self.pace = None
         elif self.pace is None or self.pace.rate.amount != rate:
             self.pace = TokenBucket(Rate(rate, 1), self._now(), max(MIN_BURST, rate * BURST_S), left=1)
-        has_offsets = reader.is_addressed or reader.options.with_offset or recipient.bridge.is_highway
+        has_offsets = reader.is_addressed or recipient.bridge.is_highway
         self.is_examined = bool(has_offsets or rate or reader.since or recipient.topic_aliases is not None)
 
     # Cursors that are behind.

@@ -191,7 +191,7 @@ class Subscriptions:
             replay = {
                 "start_text": options.start_text.decode(),
                 "rate": options.rate,
-                "with_offset": options.with_offset,
+                "with_offset": subscription.with_offset,
                 "until": reader.until,
                 "until_ms": reader.until_ms,
                 "until_text": options.until_text.decode(),
@@ -215,6 +215,8 @@ class Subscriptions:
             row["plain"] = subscription.is_plain
         if replay is not None:
             row["replay"] = replay
+        if subscription.with_offset:
+            row["with_offset"] = True
         if subscription.history_ms:
             row["history_ms"] = subscription.history_ms
         return as_json(row)

@@ -67,7 +67,7 @@ class Ledger:
             self._claim_history(subscriber, topic_filter)
         if topic_filter == fleet.SHARE:
             subscriber.had_shared_qos_2 |= subscription.qos == 2
-        elif subscription.option:
+        elif subscription.option == "replay-from":
             subscriber.retained_owed.clear()
         else:
             self._claim_retained(subscriber, topic_filter)

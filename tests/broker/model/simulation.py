@@ -241,8 +241,8 @@ class Simulation:
                 # Otherwise, the copies of the replay could not be told from earlier ones.
                 self.unsubscribe(name, topic_filter)
                 self.drain(name)
-            if option == "with-offset" and topic_filter not in subscriber.subscriptions:
-                self.harness.commit()  # it begins at `latest`, which is before messages that aren't acknowledged yet
+            if option == "with-offset" and subscriber.is_denied("subscribe", topic_filter):
+                option = None  # the broker would grant a replay from `latest` instead
             # Messages between SUBSCRIBE and SUBACK may or may not be for the subscription.
             postponed = list(self.harness.during_reads)
             self.harness.during_reads.clear()

@@ -18,7 +18,7 @@ class Subscription(NamedTuple):
 
     @property
     def right(self):
-        return "replay" if self.option else "subscribe"
+        return "replay" if self.option == "replay-from" else "subscribe"
 
 
 @dataclass

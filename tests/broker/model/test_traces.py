@@ -237,24 +237,13 @@ def test_a_crash_with_a_message_in_flight_brings_none_from_before_a_later_subscr
 )
 def test_a_stop_loses_no_qos_0_message_behind_the_qos_2_message_of_a_group():
     repeat(
-        {"ticks": True},
-        ("begin", "archive", 5),
-        ("subscribe", "archive", "fleet/#", 2),
-        ("begin", "viewer", 5),
-        ("subscribe", "viewer", "fleet/#", 2),
-        ("subscribe", "viewer", "own/+", 2),
+        {},
         ("begin", "clerk", 4),
         ("subscribe", "clerk", "$share/team/jobs/#", 2),
         ("subscribe", "clerk", "all", 2),
-        ("subscribe", "viewer", "all", 1, "with-offset"),
-        ("publish", ["own/2"], 2, 1, False),
-        ("run", "finish_jobs", "turn", "finish_last_job", "run_jobs", "finish_last_job"),
-        ("publish", ["fleet/1/cmd"], 0, 1, False),
-        ("publish", ["jobs/new"], 2, 1, True),
-        ("publish", ["fleet/1/set"], 1, 1, True),
-        ("run", "commit"),
+        ("publish", ["jobs/new"], 2, 1, False),
         ("publish", ["all"], 0),
-        ("run", "turn", "run_jobs", "run_jobs", "finish_last_job", "run_jobs", "turn", "commit", "run_jobs"),
+        ("run", "commit", "turn"),
         ("move", "restart"),
         ("balance",),
     )
