@@ -146,7 +146,7 @@ limits:
   catchup_bytes: unlimited
   # Unsent bytes for one subscriber. Beyond it, further messages are read from the log when the client is ready. A
   # slow client takes at most four times this. It also limits the unacknowledged messages of a session that are in no
-  # log: retained messages, replies to `$fetch`, `$...` topics.
+  # log: retained messages, replies to `$fetch`, `$SYS` topics.
   write_buffer: 256KiB
   # How long received packets may wait while many clients are active, so that the broker handles them together and
   # needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits.

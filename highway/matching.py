@@ -8,6 +8,9 @@ from functools import cached_property
 from typing import NamedTuple
 
 SEPARATOR = b"\0"  # no topic name has this character: [MQTT-4.7.3-2]
+# The filter of the built-in topic entry that matches every topic which begins with `$`. No client or operator can write
+# it, because it is not valid in MQTT.
+DOLLAR_TOPICS = b"$#"
 
 # Testing a name takes a step for each shape. A fleet has a few shapes, but a client can make thousands.
 _MAX_SHAPES = 64
@@ -37,8 +40,8 @@ def levels_cover(wide: Sequence[bytes], narrow: Sequence[bytes]) -> bool:
     """
     # "The Server MUST NOT match Topic Filters starting with a wildcard character with Topic Names beginning with a $
     # character" [MQTT-4.7.2-1].
-    if narrow[0][:1] == b"$" and wide[0] in (b"+", b"#"):
-        return False
+    if narrow[0][:1] == b"$" and wide[0] in (b"+", b"#", DOLLAR_TOPICS):
+        return wide[0] == DOLLAR_TOPICS
     depth = len(narrow)
     for number, level in enumerate(wide):
         if level == b"#":

@@ -37,9 +37,9 @@ from .handshake import Handshake, Peer
 from .inbound import Inbound, client_prefix
 from .messages import Encoder, Identities
 from .outbound import Outbound
+from .queues import LeftOver, OwnValues, RetainedQueue
 from .subscriptions import GAP_TOPICS, Subscriptions
 from .trial import Trial
-from .unlogged import DollarQueue, RetainedQueue
 
 logger = logging.getLogger("highway.bridge")
 
@@ -71,8 +71,10 @@ class Bridge(Forwarder):
         self._handshake = Handshake(section)
         self._trial = Trial(section.ack_timeout / 1000)
         self._subscriptions = Subscriptions(section, self.positions)
-        self._dollar = DollarQueue(broker, name, self.positions)
-        self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, self._dollar)
+        self._left_over = LeftOver(broker, name, self.positions)
+        self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
+        queues = [self._left_over.source, self._own_values.source]
+        self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues)
         self._identities = Identities(broker.core.generations, self.client_id, self.positions.memory.upgraded_ms)
 
     def sends(self, topic_name: bytes) -> bool:
@@ -85,14 +87,10 @@ class Bridge(Forwarder):
             return False
         return self._retained.is_on_its_way(own)
 
-    def take_unlogged(self, message: Message) -> bool:
-        """Queue a message on a `$` topic if the bridge forwards it; return whether it does."""
-        # The statistics below $SYS change every few seconds, and would fill the queue during an outage.
-        may_wait = message.qos > 0 or (message.retain and not message.topic_name.startswith(b"$SYS/"))
-        is_wanted = self.sends(message.topic_name) and (may_wait or self.state == "connected")
-        if is_wanted:
-            self._dollar.add(message)
-        return is_wanted
+    def take_own_value(self, message: Message) -> None:
+        """Forward a new value of the broker itself, if a rule matches its topic."""
+        if self.sends(message.topic_name):
+            self._own_values.add(message, is_connected=self.state == "connected")
 
     def pause(self, *, is_paused: bool) -> None:
         self._takeovers = 0
@@ -115,7 +113,8 @@ class Bridge(Forwarder):
         await super().tick()
 
     def _trim_queues(self) -> None:
-        self._dollar.trim()
+        self._left_over.trim()
+        self._own_values.trim()
         self._retained.trim()
 
     def refusal(self) -> str:
@@ -203,6 +202,7 @@ class Bridge(Forwarder):
         await positions.look_for_logs()
         if self.section.start == "latest":
             positions.skip_to_latest()
+        self._own_values.queue_missed()
         if self.section.retain == "keep" and peer.has_retain:
             await self._retained.fill(self.address, has_lost_state=self._has_lost_state(peer))
         if self.section.live_first:
@@ -213,6 +213,7 @@ class Bridge(Forwarder):
         logger.info("bridge %s connected: %s", self.name, self.address, extra=about(client=self.client_id))
         self.state = "connected"
         self._publish_state(connection, peer, b"1")
+        self._own_values.queue_missed()  # those that have changed while the retained messages were examined
 
     def _has_lost_state(self, peer: Peer) -> bool:
         """Return whether the other broker is new to the bridge, or has started without its data."""
@@ -313,7 +314,7 @@ class Bridge(Forwarder):
             )
         if self.section.notifications != "off":
             packet = PublishPacket(_state_topic(self.name), publish_first_byte(0, retain=True), payload)
-            self._broker.dispatcher.publish_without_log(packet)
+            self._broker.dispatcher.publish_own_value(packet)
 
 
 def _state_topic(name: str) -> bytes:

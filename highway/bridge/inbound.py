@@ -81,7 +81,7 @@ class Origin(NamedTuple):
 
 def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | None]:
     """Return the properties of a message without what another Highway has appended, and its origin if it has one."""
-    if not peer.highway or packet.topic_name.startswith(b"$"):
+    if not peer.highway or (packet.topic_name.startswith(b"$") and not peer.is_current):
         return packet.properties, None
     properties = publish_properties(packet.properties)
     pairs = list(properties.user_properties)
@@ -210,7 +210,7 @@ class Inbound:
             # Another bridge may store the same message under another name.
             topic = _digest(packet.topic_name + b"\0" + topic_name)
             block += identity(f"{origin.generation[:MAX_GENERATION_CHARS]}/{topic}", origin.sequence)
-        elif self._remote.is_current and not packet.topic_name.startswith(b"$"):
+        elif self._remote.is_current and not packet.topic_name.startswith(b"$"):  # there, a new one may lack an origin
             if packet.retain and self._is_needless_copy(topic_name, packet.payload):
                 return None
             block += identity(RESTORING, 0)  # a retained message, which this broker may have already

@@ -76,7 +76,7 @@ class Route:
         # As on the wire; empty if the new name is empty or too long.
         self.field = encode_binary(self.topic_name) if 0 < len(self.topic_name) <= MAX_TOPIC_BYTES else b""
         self.first_byte = publish_first_byte(self.qos)  # of a PUBLISH without RETAIN and DUP
-        self.fits_bundle = self.qos > 0 and not self.topic_name.startswith(b"$")  # a bundle goes to logs
+        self.fits_bundle = self.qos > 0 and not self.topic_name.startswith(b"$")  # 0.2.0 would refuse it
 
 
 @dataclass(slots=True, eq=False)

@@ -122,7 +122,9 @@ class Outbound:
 
     def _next_reader(self) -> Reader:
         """Return the reader whose turn it is. With `live_first`, the newest ranges of the logs come first."""
-        ready = self._positions.ready
+        ready, first = self._positions.ready, self._positions.first
+        if first is not None and first in ready:
+            return first
         if self._section.live_first:
             live = next((reader for reader in ready if reader.end == NO_END or reader is reader.track.retry), None)
             return live or max(ready, key=lambda reader: reader.end)

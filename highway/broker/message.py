@@ -17,7 +17,7 @@ from .topic_tables import Remembered
 
 
 class Message(NamedTuple):
-    """A message that is kept or sent without its log: a retained message, a reply, or a message on a `$...` topic."""
+    """A message that is kept or sent without its log: a retained message, a reply, or a message of the broker."""
 
     topic_name: bytes
     payload: bytes

@@ -4,7 +4,9 @@ The configuration layer fills them in. `highway.config.schema` explains each lim
 range.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+
+from highway.matching import DOLLAR_TOPICS
 
 from .access.authentication import Identity
 from .access.authorisation import AclRule, Right, Rights, RuleIndex
@@ -78,6 +80,18 @@ class BrokerSettings:
     def __post_init__(self) -> None:
         object.__setattr__(self, "is_metered", self.publish_rate is not None or self.publish_bytes is not None)
         object.__setattr__(self, "_rules", RuleIndex(self.acl or (), grants_wide=self.acl_grants_wide))
+
+    @property
+    def all_entries(self) -> tuple[TopicEntry, ...]:
+        """The entries, and after them one for the topics that begin with `$`, which `#` doesn't match.
+
+        Unless `entries` has it, it names the log of `#`, or else the last log for many topics.
+        """
+        shared = [entry for entry in self.entries if not entry.per_topic]
+        if not shared or any(entry.topic_filter == DOLLAR_TOPICS for entry in shared):
+            return self.entries
+        rest = next((entry for entry in shared if entry.topic_filter == b"#"), shared[-1])
+        return *self.entries, replace(rest, topic_filter=DOLLAR_TOPICS)
 
     @property
     def rules_name_listeners(self) -> bool:

@@ -17,13 +17,14 @@ Owner: the event loop. Filters must be valid: the protocol layer checks them whe
 from collections.abc import Callable
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from highway.matching import is_below
+from highway.matching import DOLLAR_TOPICS, is_below
 from highway.mqtt.topics import levels_cover
 
 T = TypeVar("T")
 _Node: TypeAlias = "dict[bytes | None, Any]"
 
 MAX_NAME_BYTES = 512
+_IN_TRIE = {DOLLAR_TOPICS: b"#"}  # it is the `#` of the trie for topics that begin with `$`
 
 
 class Remembered(dict[bytes, T], Generic[T]):
@@ -73,7 +74,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
     def _insert(self, topic: bytes) -> None:
         node, has_plus = self._roots[topic.startswith(b"$")], b"+" in topic
         older: list[bytes | None] = []  # the levels of the key that moves down
-        for depth, level in enumerate([*topic.split(b"/"), None], 1):
+        for depth, level in enumerate([*_IN_TRIE.get(topic, topic).split(b"/"), None], 1):
             child = node.get(level)
             if child is None:
                 if not has_plus or level in (None, b"#"):
@@ -91,7 +92,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
         if topic not in self:
             return
         del self[topic]
-        path, levels = [self._roots[topic.startswith(b"$")]], [*topic.split(b"/"), None]
+        path, levels = [self._roots[topic.startswith(b"$")]], [*_IN_TRIE.get(topic, topic).split(b"/"), None]
         while isinstance(child := path[-1][levels[len(path) - 1]], dict):
             path.append(child)
         del path[-1][levels[len(path) - 1]]
@@ -118,7 +119,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
         """Return all keys that match a topic name, or any name that matches a topic filter."""
         hits: list[bytes] = []
         names: list[bytes] = []  # those in place of a node, whose next levels must be compared
-        nodes, levels = [self._roots[topic.startswith(b"$")]], topic.split(b"/")
+        nodes, levels = [self._roots[topic.startswith(b"$")]], _IN_TRIE.get(topic, topic).split(b"/")
         for level in levels:
             if level == b"#":
                 hits += _keys_below(nodes)

@@ -207,7 +207,7 @@ def export_records(
         state.lost.append((lost.from_offset, lost.to_offset, str(lost.error)))
 
     offsets, period = range(state.next_offset, state.end_offset), Period(state.from_ms, state.until_ms)
-    selection = Selection((topic or "#").encode(), offsets, period, decoder.time_field, view.logs[log].calendar.wall_ms)
+    selection = Selection((topic or "").encode(), offsets, period, decoder.time_field, view.logs[log].calendar.wall_ms)
     stored = (
         record for messages in selected_messages(view.logs[log], selection, lose) for record in messages.records()
     )

@@ -54,9 +54,8 @@ class _Logs:
         self._time_fields = {name: time_field or configured.get(name.partition("/")[0]) for name in self._logs}
         self._topic = topic
         self._period = Period.between(start, until)
-        narrowed = None if topic == "#" else topic
         self._offsets = {
-            name: offsets_between(log, *searched(start, until, self._time_fields[name]), narrowed)
+            name: offsets_between(log, *searched(start, until, self._time_fields[name]), topic)
             for name, log in self._logs.items()
         }
         self.lost: dict[tuple[str, int], Lost] = {}  # by log and first offset

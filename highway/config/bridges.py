@@ -17,6 +17,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
+from highway.broker.access.authorisation import is_reserved
 from highway.broker.access.token_bucket import Rate
 from highway.config.problems import KeyPath
 from highway.config.sections import (
@@ -280,7 +281,7 @@ def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:
     """Yield (index of a topic, warning) for lines with QoS 0, whose messages mosquitto drops during an outage."""
     for number, topic in enumerate(section.topics):
         for rule in _read_line(topic) if isinstance(topic, str) and section.start != "latest" else ():
-            if not rule.inbound and not rule.qos and not rule.topic_filter.startswith(b"$"):
+            if not rule.inbound and not rule.qos and not is_reserved(rule.topic_filter):
                 entry = f'{{from: "{rule.topic_filter.decode()}", qos: 0, max_age: 10s}}'
                 what = "unlike with mosquitto, messages with QoS 0 are also sent after an outage, however old they are"
                 yield number, f"{what}; for commands, write an entry with max_age, such as {entry}"

@@ -3,9 +3,10 @@
 from typing import Any
 
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
-from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG
+from highway.config.topic_entries import DOLLAR_LOG, OTHER_FILTER, OTHER_LOG
 from highway.config.units import format_duration, format_size
 from highway.config.yaml_loader import Document
+from highway.matching import DOLLAR_TOPICS
 from highway.storage.settings import DAY_MS, MIB
 
 # `defaults` can only raise these limits. In configurations for earlier releases, lower defaults were not meant for this
@@ -23,6 +24,18 @@ def other_entry(defaults: LogKeys) -> TopicSection:
     if "retention" in chosen and "retention_bytes" not in defaults.model_fields_set:
         chosen["retention_bytes"] = None  # a size that the operator never wrote would cut the chosen time short
     return TopicSection.model_construct(**{**dict(defaults), **_LIMITS, **chosen, **_FIXED})
+
+
+def dollar_entry(complete: ConfigFile) -> TopicSection | None:
+    """Return the entry of a separate log for the topics that begin with `$`; None if they share the log of `#`.
+
+    They are accepted even if other topics without an entry are refused. As `#` doesn't match them, its delay and its
+    compaction are not meant for them.
+    """
+    for entry in complete.topics:
+        if entry.topic == OTHER_FILTER and not entry.per_topic and not entry.delay and entry.cleanup == "delete":
+            return None
+    return other_entry(LogKeys()).model_copy(update={"topic": DOLLAR_TOPICS.decode(), "log": DOLLAR_LOG})
 
 
 def _chosen_limits(defaults: LogKeys) -> dict[str, Any]:

@@ -130,15 +130,15 @@ def unnamed_logs_warning(names: Collection[str]) -> str:
 def weaker_logs(old: Settings, new: Settings) -> dict[str, LogSettings]:
     """Return the SAFE logs of which some topics go to another log that isn't SAFE from now on, and that log."""
     safe_logs = {log.name for log in old.logs if log.durability == Durability.SAFE}
-    places = {entry.topic_filter: place for place, entry in enumerate(old.broker.entries)}
+    places = {entry.topic_filter: place for place, entry in enumerate(old.broker.all_entries)}
     before: TopicMap[str] = TopicMap()  # filters of the entries that had a SAFE log, each with that log
-    for entry in old.broker.entries:
+    for entry in old.broker.all_entries:
         if entry.log in safe_logs:
             before.set(entry.topic_filter, entry.log)
     logs = {log.name: log for log in new.logs}
     taken = Coverage()
     found: dict[str, LogSettings] = {}
-    for entry in new.broker.entries:
+    for entry in new.broker.all_entries:
         if logs[entry.log].durability != Durability.SAFE:
             for safe in before.find(entry.topic_filter):
                 has_come_first = places.get(entry.topic_filter, len(places)) < places[safe]
@@ -231,7 +231,7 @@ def in_force(old: Settings, new: Settings) -> Settings:
     kept["topics"] = [
         topic.model_copy(update={"delay": delays.get(topic.log, topic.delay)}) for topic in new.file.topics
     ]
-    built_in_day = any(entry.retention_is_built_in for entry in new.broker.entries)
+    built_in_day = any(entry.retention_is_built_in and entry.log == OTHER_LOG for entry in new.broker.entries)
     mixture = to_settings(new.file.model_copy(update=kept), new.auth, new.broker.acl, built_in_day=built_in_day)
     return replace(mixture, warnings=new.warnings, digests=new.digests, http_tokens=tokens)
 

@@ -13,6 +13,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, Wit
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
+from highway.broker.access.authorisation import is_all_reserved
 from highway.broker.access.token_bucket import Rate
 from highway.broker.settings import BrokerSettings
 from highway.config.bridges import BridgeSection
@@ -304,7 +305,7 @@ class LimitsSection(Section):
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
     """Unsent bytes for one subscriber. Beyond it, further messages are read from the log when the client is ready. A
     slow client takes at most four times this. It also limits the unacknowledged messages of a session that are in no
-    log: retained messages, replies to `$fetch`, `$...` topics."""
+    log: retained messages, replies to `$fetch`, `$SYS` topics."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long received packets may wait while many clients are active, so that the broker handles them together and
     needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits."""
@@ -387,9 +388,9 @@ class LogKeys(Section):
 
 
 def _check_logged(text: str) -> str:
-    if text.startswith("$"):
-        raise ValueError(f"{text!r}: topics that begin with '$' are never logged, so that this entry would do nothing")
-    return valid_filter(text)
+    if is_all_reserved(valid_filter(text).encode()):
+        raise ValueError(f"{text!r}: the broker's own topics are never logged, so that this entry would do nothing")
+    return text
 
 
 class TopicSection(LogKeys):

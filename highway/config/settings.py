@@ -17,11 +17,11 @@ from highway.config.access import (
     warn_of_weak_rules,
     with_listeners,
 )
-from highway.config.other_log import has_built_in_retention, other_entry, warn_of_unused_limits
+from highway.config.other_log import dollar_entry, has_built_in_retention, other_entry, warn_of_unused_limits
 from highway.config.problems import sorted_lines
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.text_files import TextFileError, read_bytes
-from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG, log_name
+from highway.config.topic_entries import DOLLAR_LOG, OTHER_FILTER, OTHER_LOG, log_name
 from highway.config.units import format_size
 from highway.config.yaml_loader import Document
 from highway.storage.settings import Durability, LogSettings, StorageSettings
@@ -121,9 +121,11 @@ def to_settings(
     file: ConfigFile, auth: AuthSettings, acl: tuple[AclRule, ...] | None, *, built_in_day: bool = False
 ) -> Settings:
     """Return the settings for a complete configuration. `built_in_day`: the operator chose no retention for `other`."""
+    dollar = dollar_entry(file)
+    topics = file.topics if dollar is None else [*file.topics, dollar]
     logs = [
         LogSettings(topic.log, **{**topic.values_for(LogSettings), "durability": Durability[topic.durability]})
-        for topic in file.topics
+        for topic in topics
     ]
     return Settings(
         file=file,
@@ -137,9 +139,9 @@ def to_settings(
                     topic.delay,
                     topic.per_topic,
                     topic.max_logs,
-                    retention_is_built_in=built_in_day and topic.log == OTHER_LOG,
+                    retention_is_built_in=topic.log == DOLLAR_LOG or (built_in_day and topic.log == OTHER_LOG),
                 )
-                for topic in file.topics
+                for topic in topics
             ),
             plain_replays=file.replay_topics == "plain",
             time_fields={topic.log: topic.time_field for topic in file.topics if topic.time_field},

@@ -7,6 +7,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from pydantic import AfterValidator, Field
 
+from highway.broker.access.authorisation import is_reserved
 from highway.config.problems import KeyPath
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, matching, valid_filter
 from highway.config.yaml_loader import Document
@@ -128,10 +129,8 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
         if section.influxdb is not None and (section.influxdb.measurement or "").startswith("#"):
             document.add((*path, "influxdb", "measurement"), "InfluxDB ignores lines that begin with '#': remove it")
         for number, topic_filter in enumerate(section.topics):
-            if topic_filter.startswith("$"):
-                document.warn(
-                    (*path, "topics", number), "no log stores topics that begin with $, so the sink gets none"
-                )
+            if is_reserved(topic_filter.encode()):
+                document.warn((*path, "topics", number), "no log stores the broker's own topics, so the sink gets none")
         if name in bridges:
             document.add(path, "a bridge has this name, too: give the sink another one", document.key_mark_of(path))
         for number, tag in enumerate(section.influxdb.tags if section.influxdb is not None else ()):

@@ -61,9 +61,13 @@ class Selection:
     def __init__(
         self, topic_filter: bytes, offsets: range, period: Period, time_field: str | None, wall_ms: Callable[[int], int]
     ) -> None:
-        """`wall_ms` returns the time of the wall clock for a commit time."""
+        """An empty `topic_filter` selects all topics, also those that begin with `$`.
+
+        `wall_ms` returns the time of the wall clock for a commit time.
+        """
         self.offsets = offsets
-        self.topic_filters = frozenset(() if topic_filter == b"#" else [topic_filter])
+        self.topic_filters = frozenset(() if topic_filter in (b"", b"#") else [topic_filter])  # for the index
+        self._topic_filter = topic_filter
         self._name = None if has_wildcard(topic_filter) else topic_filter
         self._matches: Remembered[bool] = Remembered(_MAX_TOPICS, partial(matches, topic_filter))
         self._period = period
@@ -81,11 +85,11 @@ class Selection:
         is_outside = self._wall_ms(batch.last_ms) < from_ms or self._wall_ms(batch.base_ms) >= until_ms
         if is_outside and not self._decoder.has_time_in_payload and not batch.may_contain(ORIGINAL_TIME):
             return _NOTHING
-        if self._name is not None:
+        if self._name:
             return batch.of_topic(self._name)
         messages = batch.columns()
         return (
-            _where(messages, list(map(self._matches.__getitem__, messages.topics))) if self.topic_filters else messages
+            _where(messages, list(map(self._matches.__getitem__, messages.topics))) if self._topic_filter else messages
         )
 
     def in_period(self, messages: Columns) -> Columns:

@@ -60,8 +60,9 @@ class Positions:
         self.logs: dict[Feed, Track] = {}
         self.ready: dict[Reader, None] = {}
         self.wake = asyncio.Event()
-        self.topic_filters = [each for each in topic_filters if not each.startswith(b"$")]  # no log has the others
+        self.topic_filters = topic_filters
         self.unreadable: dict[Reader, str] = {}  # with the error
+        self.first: Reader | None = None  # others have their turn only when it has nothing to read
         self._queues: list[Track] = []
         self._broker = broker
         self._storage = storage = broker.core.storage
@@ -159,10 +160,12 @@ class Positions:
         self._storage.put(self._puts(track), Durability.FAST)
         self.ready.pop(track.retry, None)
 
-    def add_queue(self, queue: QueueSource) -> Track:
+    def add_queue(self, queue: QueueSource, *, goes_first: bool = False) -> Track:
         """Read a queue as well. Its positions aren't stored."""
         track = Track(queue, self.notify)
         track.ranges.append(RangeReader(track, 0, 0))
+        if goes_first:
+            self.first = track.ranges[0]
         queue.on_advance.add(track.wake_ranges)
         self._queues.append(track)
         return track

@@ -8,6 +8,7 @@ stored one by one as messages in flight.
 
 from collections.abc import Collection, Sequence
 
+from highway.broker.access.authorisation import is_reserved
 from highway.broker.topic_tables import TopicMap
 from highway.importing.database import Queued, StoredMessage, StoredSession
 from highway.mqtt import matches
@@ -18,7 +19,7 @@ _NOT_BY_POSITION = -1  # in place of a QoS: the delivery has begun, or the queue
 def is_logged(session: StoredSession, item: Queued) -> bool:
     """Return whether a session can get a queued message from a log."""
     topic = item.message.topic
-    if topic.startswith(b"$") or item.is_released:
+    if is_reserved(topic) or item.is_released:
         return False
     # Without this option, RETAIN marks the answer to a new subscription, and a log would deliver it without the flag.
     subscriptions = session.subscriptions.items()

@@ -7,6 +7,7 @@ from functools import cache, partial
 from itertools import chain
 from typing import NamedTuple, TypeAlias, TypeVar
 
+from highway.broker.access.authorisation import is_all_reserved, is_reserved
 from highway.broker.message import Message, expires
 from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, encode_entry
 from highway.broker.sessions.stored import (
@@ -105,7 +106,7 @@ class _State:
         by_number = {item.message.number: item.message for item in chain(queued, *forwarded.values())}
         log = [by_number[number] for number in sorted(by_number)]
         self._offsets = {message.number: offset for offset, message in enumerate(log)}
-        await self._append([*log, *(message for message in unreleased if not message.topic.startswith(b"$"))])
+        await self._append([*log, *(message for message in unreleased if not is_reserved(message.topic))])
 
         latest = database.retained | {message.topic: message for message in unreleased if message.retain}
         retained = [message for message in latest.values() if message.payload and self._is_alive(message)]
@@ -170,7 +171,7 @@ class _State:
         for name, options in session.subscriptions.items():
             row = {"name": name.decode(), "filter": name.decode(), "source": "", "since": {}, "retained_owed": False}
             yield subscription_key(client_id, name), as_json(row | options._asdict())
-        if any(not name.startswith(b"$") for name in session.subscriptions):
+        if not all(map(is_all_reserved, session.subscriptions)):
             yield position_key(client_id, OTHER_LOG, _ORDINARY), encode_offsets(position)
         for packet_id, item in in_flight.items():
             state = RELEASED if item.is_released else max(1, item.qos)  # only QoS 1 and 2 can be in flight
@@ -213,7 +214,7 @@ class _State:
     def _selects(self, bridge: str) -> Callable[[bytes], bool]:
         """Return a function that tells whether a bridge forwards a topic from the log."""
         rules = [rule for rule in self._settings.file.bridges[bridge].rules() if not rule.inbound]
-        return cache(lambda topic: not topic.startswith(b"$") and rule_for(rules, topic) is not None)
+        return cache(lambda topic: not is_reserved(topic) and rule_for(rules, topic) is not None)
 
     def _forwarded(self, bridge: str, session: StoredSession) -> list[Queued]:
         """Return the messages that a bridge still has to send."""
@@ -222,7 +223,9 @@ class _State:
         items = [item for item in waiting if selects(item.message.topic)]
         if len(items) < len(waiting):
             count = counted(len(waiting) - len(items), "message")
-            self._note(f"left out: {count} for the bridge {bridge}, on `$` topics or on topics that it doesn't forward")
+            self._note(
+                f"left out: {count} for the bridge {bridge}, on `$SYS` topics or on topics that it doesn't forward"
+            )
         return items
 
     def _bridge_puts(self, bridge: str, items: list[Queued], log: list[StoredMessage]) -> Iterator[_Put]:

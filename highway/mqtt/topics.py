@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from highway.errors import MalformedPacketError, ProtocolError
 from highway.matching import (  # they are part of this module's interface
+    DOLLAR_TOPICS,
     has_wildcard as has_wildcard,  # noqa: PLC0414
     levels_cover as levels_cover,  # noqa: PLC0414
     matches as matches,  # noqa: PLC0414
@@ -109,6 +110,8 @@ def intersection(left: bytes, right: bytes) -> bytes | None:
     """
     one, other = left.split(b"/"), right.split(b"/")
     for first, opposite in ((one[0], other[0]), (other[0], one[0])):
+        if first == DOLLAR_TOPICS and opposite[:1] == b"$":
+            return right if left == DOLLAR_TOPICS else left
         if first in (b"+", b"#") and opposite[:1] == b"$":
             return None  # [MQTT-4.7.2-1]: a leading wildcard doesn't match names that begin with "$"
     shared: list[bytes] = []

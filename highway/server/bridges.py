@@ -33,7 +33,7 @@ class Bridges:
         self._ticker: asyncio.Task[None] | None = None
         self._examinations: set[asyncio.Task[None]] = set()
         self._examining = asyncio.Lock()  # thousands of logs may be announced at once
-        broker.dispatcher.forward_unlogged = self._forward_unlogged
+        broker.dispatcher.on_own_value = self._take_own_value
         storage = broker.core.storage
         self._broker_hook, storage.before_retention = storage.before_retention, self._before_retention
 
@@ -54,7 +54,7 @@ class Bridges:
         changed = [name for name, bridge in self.by_name.items() if sections.get(name) != bridge.section]
         await asyncio.gather(*(self.by_name[name].close() for name in changed))
         for name in changed:
-            self.by_name.pop(name, None)  # only now, because a bridge stores messages on `$` topics for its successor
+            self.by_name.pop(name, None)
         for name, section in sections.items():
             if name not in self.by_name:
                 self.by_name[name] = self._new(name, section)
@@ -75,9 +75,10 @@ class Bridges:
     def _is_sent_out(self, topic_name: bytes) -> bool:
         return any(isinstance(bridge, Bridge) and bridge.sends(topic_name) for bridge in self.by_name.values())
 
-    def _forward_unlogged(self, message: Message) -> bool:
-        taken = [bridge.take_unlogged(message) for bridge in self.by_name.values() if isinstance(bridge, Bridge)]
-        return any(taken)
+    def _take_own_value(self, message: Message) -> None:
+        for bridge in self.by_name.values():
+            if isinstance(bridge, Bridge):
+                bridge.take_own_value(message)
 
     def _before_retention(self, log: str, end: int, reason: str, proceed: Callable[[], None]) -> None:
         """Let bridges and sinks see the messages that retention is about to delete, and then the broker."""

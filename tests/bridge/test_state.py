@@ -116,7 +116,7 @@ def test_messages_on_dollar_topics_go_both_ways_and_outlast_an_outage_and_a_kill
 
 
 def test_commands_that_the_centre_deletes_during_an_outage_are_counted_as_lost(new_pair):
-    pair = new_pair(topics=BOTH_WAYS)
+    pair = new_pair(topics=BOTH_WAYS, notifications="local")
     wait_until(lambda: [session["subscriptions"] for session in stored_sessions(pair.central)] == [2])
     pair.proxy.refuse()
     pair.central.write_config({"topics": [{"topic": "site7/#", "log": "site7", "retention": "1s"}]})

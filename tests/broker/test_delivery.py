@@ -342,7 +342,7 @@ def test_messages_of_log_topics_carry_their_offsets(harness: BrokerHarness) -> N
     assert [message.topic for message in reader.messages()] == ["$log/1/3/t"], "a live message"
 
 
-def test_dollar_topics_match_no_leading_wildcard_and_are_not_stored(harness: BrokerHarness) -> None:
+def test_dollar_topics_match_no_leading_wildcard(harness: BrokerHarness) -> None:
     everything = harness.connect("all").send(packets.subscribe(1, ("#", 0), ("+/y", 0)))
     dollar = harness.connect("dollar").send(packets.subscribe(1, ("$x/#", 0)))
     everything.take()
@@ -351,7 +351,7 @@ def test_dollar_topics_match_no_leading_wildcard_and_are_not_stored(harness: Bro
     harness.advance(20)
     assert everything.messages() == []
     assert [(m.topic, m.payload) for m in dollar.messages()] == [("$x/y", b"1")]
-    assert harness.storage.logs["other"].log_end_offset == 0
+    assert harness.storage.logs["other"].log_end_offset == 1
 
 
 def test_a_takeover_publishes_the_will_once_and_before_the_new_client_s_messages(harness: BrokerHarness) -> None:

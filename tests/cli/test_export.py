@@ -295,3 +295,17 @@ def test_parquet_without_pyarrow_says_what_to_install(highway, tmp_path, monkeyp
     ran = highway("export", "parquet", "telemetry", "-o", tmp_path / "out.parquet")
     assert ran.code == Exit.FAILURE
     assert install_command("parquet") in ran.err
+
+
+@pytest.mark.parametrize(
+    ("options", "topics"),
+    [((), ["road/8", "$aws/a"]), (("--topic", "#"), ["road/8"]), (("--topic", "$aws/#"), ["$aws/a"])],
+)
+def test_a_whole_log_has_its_dollar_topics_and_a_wildcard_has_not(data, highway, options, topics):
+    storage = open_storage(data)
+    start = storage.logs["telemetry"].log_end_offset
+    storage.logs["telemetry"].append([b"road/8", b"$aws/a"], [1, 1], [b"", b""], [b"1", b"2"])
+    storage.settle()
+    storage.close()
+    ran = highway("export", "jsonl", "telemetry", "--from", str(start), *options)
+    assert [json.loads(line)["topic"] for line in ran.out.splitlines()] == topics

@@ -42,7 +42,25 @@ def test_a_per_topic_entry_for_all_topics_is_followed_by_the_built_in_log(load):
     assert [(entry.log, entry.per_topic) for entry in settings.broker.entries] == [("own", True), ("other", False)]
     assert load(to_yaml(settings)).broker.entries == settings.broker.entries
     reject = load('topics: [{topic: "#", log: own, per_topic: true}]\nunmatched: reject\n')
-    assert [entry.log for entry in reject.broker.entries] == ["own"]
+    assert [entry.log for entry in reject.broker.entries] == ["own", "_dollar"]
+
+
+@pytest.mark.parametrize(
+    ("text", "logs"),
+    [
+        ("{}", ["other"]),
+        ('topics: [{topic: "#", log: all}, {topic: $aws/#}]', ["aws", "all"]),
+        ('topics: [{topic: "#", log: all, delay: 1m}]', ["_dollar"]),
+        ('topics: [{topic: "#", log: all, cleanup: compact}]', ["_dollar"]),
+        ("{topics: [{topic: a/#, log: other}], unmatched: reject}", ["_dollar"]),
+    ],
+)
+def test_some_log_takes_the_topics_that_begin_with_a_dollar(load, text, logs):
+    settings = load(text)
+    entries = settings.broker.all_entries
+    assert [entry.log for entry in entries if entry.topic_filter.startswith(b"$")] == logs
+    assert {entry.log for entry in entries} == {log.name for log in settings.logs}
+    assert (load(to_yaml(settings)).broker.all_entries, settings.warnings) == (entries, ())
 
 
 @pytest.fixture
@@ -114,7 +132,7 @@ storage:
     assert settings.file.logging == LoggingSection(format="json", level="warning")
     assert settings.file.reload.watch == 5000
     assert settings.broker == BrokerSettings(
-        entries=(TopicEntry(b"a/+", "one", 1000),),
+        entries=(TopicEntry(b"a/+", "one", 1000), TopicEntry(b"$#", "_dollar", retention_is_built_in=True)),
         max_connections=1,
         max_packet_bytes=2048,
         connect_timeout_ms=3000,
@@ -125,7 +143,7 @@ storage:
         session_expiry_ms=None,
         write_buffer_bytes=7168,
     )
-    assert settings.logs == (
+    assert settings.logs[:1] == (
         LogSettings(
             "one", Durability.FAST, 2000, 3 * 2**20, 2**20, 4, 5120, 8192, 6, 7168, "none", 8, "off", "refuse", 1000
         ),

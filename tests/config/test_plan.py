@@ -236,3 +236,9 @@ def test_another_path_to_the_same_file_is_no_change(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     one, other = (digests_of([path]) for path in (Path("server.pem"), tmp_path / "server.pem"))
     assert list(one.values()) == list(other.values())
+
+
+def test_dollar_topics_that_leave_a_safe_log_need_consent(load):
+    own = load("topics: [{topic: $aws/#, durability: SAFE}]")
+    assert {name: log.name for name, log in weaker_logs(own, load("{}")).items()} == {"aws": "other"}
+    assert not weaker_logs(load("{}"), own)

@@ -135,8 +135,8 @@ def test_a_repeated_log_name_is_reported_with_both_places():
         ("a+", "is not a valid topic filter"),
         ("/" * 201, "is not a valid topic filter"),
         ("a\\0b", "U+0000 can't be in a value"),
-        ("$SYS/#", "topics that begin with '$' are never logged"),
-        ("$share/g/a", "topics that begin with '$' are never logged"),
+        ("$SYS/highway/#", "the broker's own topics are never logged"),
+        ("$share/g/a", "the broker's own topics are never logged"),
     ],
 )
 def test_an_invalid_filter_is_reported(topic_filter, rule):

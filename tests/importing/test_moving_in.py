@@ -236,3 +236,23 @@ def test_commands_without_options_find_the_imported_data(tmp_path, monkeypatch):
     site.run_import()
     monkeypatch.chdir(site.target)
     assert (find_data_dir(Source()) / "LAST_RUN").is_file()
+
+
+def test_queues_on_dollar_topics_go_to_the_log(tmp_path):
+    central = Mosquitto(tmp_path, "a/#")
+    bridge = f"connection up\naddress 127.0.0.1:{central.port}\nnotifications false\ntopic # out 1 $own/ a/"
+    site = Installation(tmp_path, f"allow_anonymous true\n{bridge}")
+    with site.mosquitto():
+        reader = RawClient.connected(site.port, "reader", clean=False)
+        reader.subscribe(("$own/#", 1))
+        reader.disconnect()
+        RawClient.connected(site.port, "writer").publish("$own/1", b"x")
+    assert site.run_import().queued == 2
+    central.start()
+    try:
+        with site.highway() as broker:
+            assert broker.client("reader", clean=False).message().topic == "$own/1"
+            wait_until(lambda: central.received, timeout=30)
+    finally:
+        central.kill()
+    assert [topic for topic, _ in central.received] == ["a/1"]

@@ -10,6 +10,7 @@ import pytest
 
 from highway.broker import Broker
 from highway.errors import NodeExpelledError, StorageError
+from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
@@ -559,3 +560,13 @@ def test_a_node_with_a_refused_qos_2_message_is_fenced_when_its_publisher_moves(
     node.connect5("p", session_expiry_interval=3600).feed(packets5.publish("plant/1", b"1", qos=2, packet_id=1))
     other.connect5("p", session_expiry_interval=3600, clean_start=False)
     assert other.storage.is_gone(node.storage.node)
+
+
+def test_a_message_on_a_dollar_topic_and_the_state_of_a_bridge_reach_another_node(node, other):
+    subscriber = other.connect("s").send(packets.subscribe(1, ("$aws/#", 1)))
+    node.connect("p").send(packets.publish("$aws/a", b"1", qos=1, packet_id=1))
+    state = b"$SYS/broker/connection/up/state"
+    node.broker.dispatcher.publish_own_value(PublishPacket(state, publish_first_byte(0, retain=True), b"1"))
+    node.settle()
+    other.follow()
+    assert (subscriber.payloads(), other.broker.core.retained[state].payload) == ([b"1"], b"1")

@@ -201,3 +201,13 @@ def test_a_file_of_another_broker_is_not_replaced(harness: BrokerHarness, tmp_pa
     sink = run(harness, section(tmp_path), lambda sink: sink.error)
     assert "already exists (each sink needs its own directory)" in sink.error
     assert (tmp_path / "plant_2026-12-23T12_0-0.parquet").read_text() == "another"
+
+
+@pytest.mark.parametrize(("topic_filter", "speed"), [("#", 1.0), ("$aws/#", 2.0)])
+def test_only_a_filter_with_a_dollar_exports_such_topics(harness: BrokerHarness, tmp_path: Path, topic_filter, speed):
+    publish(harness, 1)
+    publish(harness, 2, topic="$aws/a")
+    harness.advance(HOUR_S)
+    files = tmp_path / "files"
+    run(harness, section(files).model_copy(update={"topics": [topic_filter]}), written_up_to(0))
+    assert [row[2] for row in rows(files)] == [speed]

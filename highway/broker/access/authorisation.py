@@ -35,7 +35,7 @@ from weakref import WeakValueDictionary
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
-from highway.mqtt.topics import matches, split_levels
+from highway.mqtt.topics import intersection, matches, split_levels
 
 logger = logging.getLogger("highway.broker")
 
@@ -57,6 +57,7 @@ RESERVED = (
     b"$end/",
     b"$share/",
 )
+BRIDGE_STATES = b"$SYS/broker/connection/+/state"  # the exception: bridges of mosquitto report their state there
 
 # Decisions that a connection caches for each right.
 MAX_REMEMBERED = 4096
@@ -384,12 +385,11 @@ def _fill_in(rule: AclRule, names: Names) -> list[bytes]:
     return [b"/".join(for_all)] if gains_wildcard else [b"/".join(for_all), literal]
 
 
-def is_reserved(topic_name: bytes) -> bool:
-    """Return whether no client may publish on a topic.
+def is_reserved(topic: bytes) -> bool:
+    """Return whether no client may publish on a topic name, or on some topic of a filter."""
+    return topic.startswith(RESERVED) and not matches(BRIDGE_STATES, topic)
 
-    An exception is `$SYS/broker/connection/<name>/state`, where mosquitto bridges report their state.
-    """
-    if not topic_name.startswith(RESERVED):
-        return False
-    levels = topic_name.split(b"/", 5)
-    return levels[:3] != [b"$SYS", b"broker", b"connection"] or len(levels) != 5 or levels[4] != b"state"
+
+def is_all_reserved(topic_filter: bytes) -> bool:
+    """Return whether a filter matches only the broker's own topics, which no log stores."""
+    return topic_filter.startswith(RESERVED) and intersection(BRIDGE_STATES, topic_filter) is None

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from highway.broker.access.authorisation import Right, Rights, Undecided
+from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
 from highway.broker.core import Puts
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridging import RESTORING, split_identity
@@ -390,32 +390,38 @@ def _durability_of(route: Route) -> Durability:
 
 
 def _on_message_without_log(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
-    """Handle a message that no log stores."""
-    session, topic_name, packet_id = recipient.session, packet.topic_name, packet.packet_id
-    durability: Durability | None = Durability.FAST
-    if packet.qos < 2 or session.receive(packet_id, topic_name, packet.payload):
-        durability = client.registry.dispatcher.publish_without_log(packet, recipient)
-        if durability is None and packet.qos == 2:
-            session.forget_received(packet_id)
-        elif packet.qos == 2 and session.persistent:
-            client.buffer.flush()  # deletes the id of the earlier message first
-            client.core.store([session.received_put(packet_id)])
-            durability = Durability.BALANCED
-    if durability is None:
-        client.note_refusal("publish denied: no topic entry matches", topic_name)
-    if not packet.qos:
+    """Handle a PUBLISH that no log stores: answer a `$fetch` request, and refuse any other."""
+    topic_name, dispatcher = packet.topic_name, client.registry.dispatcher
+    if topic_name.startswith(b"$fetch/") and _take_fetch(client, recipient, packet):
         return
-    if durability is None and client.version != V5 and not topic_name.startswith(b"$"):
+    dispatcher.refuse_unmatched(topic_name, recipient.name)
+    client.note_refusal("publish denied: no topic entry matches", topic_name)
+    if packet.qos and client.version != V5 and not is_reserved(topic_name):
         # The message is not stored, so it must not be acknowledged. MQTT 3.1.1 can only refuse it by closing the
         # connection. 3.1.1 [MQTT-3.3.5-2]
         client.end_because("no topic entry matches", ReasonCode.NOT_AUTHORIZED, topic_name)
-        return
-    reason_code = 0
-    if durability is None:
-        reason_code = ReasonCode.NOT_AUTHORIZED
-    elif packet.qos == 1 and not client.router.audience(client.router.route(topic_name)).has_subscribers:
-        reason_code = ReasonCode.NO_MATCHING_SUBSCRIBERS
-    _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet_id], reason_code), durability=durability or Durability.FAST)
+    elif packet.qos:
+        _refuse(client, packet, ReasonCode.NOT_AUTHORIZED)
+
+
+def _take_fetch(client: Client, recipient: Recipient, packet: PublishPacket) -> bool:
+    """Answer and acknowledge a `$fetch` request, with QoS 2 once; return False if it is not valid."""
+    session, packet_id, durability = recipient.session, packet.packet_id, Durability.FAST
+    if packet.qos < 2 or session.receive(packet_id, packet.topic_name, packet.payload):
+        # Earlier messages of this turn can then be fetched, and the id of an earlier QoS 2 message is deleted first.
+        client.buffer.flush()
+        if not client.registry.dispatcher.fetcher.answer(packet, recipient):
+            return False
+        if packet.qos == 2 and session.persistent:
+            client.core.store([session.received_put(packet_id)])
+            durability = Durability.BALANCED
+    if packet.qos:
+        is_unheard = (
+            packet.qos == 1 and not client.router.audience(client.router.route(packet.topic_name)).has_subscribers
+        )
+        reason_code = ReasonCode.NO_MATCHING_SUBSCRIBERS if is_unheard else 0
+        _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet_id], reason_code), durability=durability)
+    return True
 
 
 def _on_bundle(client: Client, recipient: Recipient, packet: PublishPacket) -> None:

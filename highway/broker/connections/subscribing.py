@@ -18,7 +18,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from highway.broker.access.authorisation import Question, Right, Rights, Undecided
+from highway.broker.access.authorisation import Question, Right, Rights, Undecided, is_reserved
 from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.outlet import send_message
@@ -546,7 +546,7 @@ def _parse(
     is_replay = options.is_replay if shared is None else bool(options.start_text)
     if options.with_offset and not is_replay and shared is None and special is None and rights is not None:
         is_replay = _may_only_replay(rights, inner)
-    if special is None and is_replay and not inner.startswith(b"$"):
+    if special is None and is_replay and not is_reserved(inner):
         special = LogRequest(b"$replay", options.start, inner, is_plain)
     if special is None:
         return shared, None, Question(Right.SUBSCRIBE, inner, selects=True)

@@ -28,6 +28,7 @@ import re
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from highway.broker.access.authorisation import is_reserved
 from highway.errors import ProtocolError
 from highway.mqtt import Properties, PropertyId
 from highway.mqtt.topics import has_wildcard
@@ -151,8 +152,8 @@ def parse_special(topic_filter: bytes, now_ms: int, *, is_plain: bool = False) -
         inner, is_plain = split_log_filter(inner, is_plain=is_plain)
     if not inner:
         raise _refusal(f"the form is {form}", topic_filter)
-    if inner.startswith(b"$"):
-        raise _refusal("messages on $ topics are never stored, and can't be replayed", topic_filter)
+    if is_reserved(inner):
+        raise _refusal("messages on the broker's own topics are never stored, and can't be replayed", topic_filter)
     if keyword in (b"$replay", b"$log"):
         start = parse_from(start_text, now_ms)
     elif has_wildcard(inner):

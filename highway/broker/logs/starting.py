@@ -28,9 +28,10 @@ def find_starts(
 ) -> Steps[Starts]:
     """Return the start offset of the replay in each feed, as a lookup (see `scheduling.Lookups`).
 
-    Several filters count as one that matches everything that any of them matches. `taking` are the feeds that get new
-    messages. They determine what an offset means, because the other feeds hold older messages of the same topics, at
-    lower offsets. Raises ProtocolError if there is no such start, and StorageError if a log can't be read now.
+    Several filters count as one that matches everything that any of them matches; none stands for all topics. `taking`
+    are the feeds that get new messages. They determine what an offset means, because the other feeds hold older messages
+    of the same topics, at lower offsets. Raises ProtocolError if there is no such start, and StorageError if a log can't
+    be read now.
     """
     reachable = list(feeds)
     if start.kind is FromKind.TIME:
@@ -83,7 +84,9 @@ def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]
     """
     yield None
     starts: Starts = {feed: feed.visible for feed in feeds}
-    selects: Remembered[bool] = Remembered(10_000, lambda name: any(matches(one, name) for one in topic_filters))
+    selects: Remembered[bool] = Remembered(
+        10_000, lambda name: not topic_filters or any(matches(one, name) for one in topic_filters)
+    )
     most = max(MIN_HELD_MATCHES, HELD_MATCHES // len(feeds))
     find = partial(_matches_before, selects, frozenset(topic_filters), most)
     newest: list[tuple[int, int, list[Match]]] = []  # (negative time of the last match, index of the log, next matches)

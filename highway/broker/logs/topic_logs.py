@@ -34,10 +34,12 @@ from difflib import SequenceMatcher
 from itertools import chain, takewhile
 from typing import NamedTuple
 
+from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
 from highway.broker.core import Core, Puts
 from highway.broker.settings import TopicEntry
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.errors import DiskFullError
+from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_levels
 from highway.storage import Durability, KeyValues, Log, skip_gaps
 
@@ -52,6 +54,7 @@ LAST_ENTRIES = b"e/"  # the key of the topic entries of the last run
 _FLOOR = b"n/"  # the key of `Logs._floor`, u64
 _ORIGIN = b"a/"  # the prefix of the key of `Feed.origin`, u64, for the log of a single topic
 _OFFSET_BYTES = 8
+_BUILT_IN = (*RESERVED, BRIDGE_STATES, DOLLAR_TOPICS)  # their levels decide about logs, like those of the entries
 
 
 class TopicLogs(TopicMap[Feed]):
@@ -123,6 +126,8 @@ class FormerLogs:
 
     def of(self, topic_filter: bytes) -> list[Former]:
         """Return the former logs that may hold messages of topics that match a filter."""
+        if is_all_reserved(topic_filter):
+            return []
         return [former for formers in self._known.match(topic_filter) for former in formers.values()]
 
 
@@ -153,7 +158,7 @@ class Logs:
 
         If they are unknown, a log without an entry is assumed to have stored any topic.
         """
-        storage, entries = self._core.storage, self._core.settings.entries
+        storage, entries = self._core.storage, self._core.settings.all_entries
         stored = storage.meta.get(LAST_ENTRIES)
         if stored is not None:
             last = [TopicEntry(name.encode(), *rest) for name, *rest in json.loads(stored)]
@@ -170,7 +175,7 @@ class Logs:
                 self._open(log)
         self.entries = entries
         self._numbers = TopicMap()
-        self._matching_entries = Shapes([entry.topic_filter for entry in entries], self._search_entries)
+        self._matching_entries = Shapes([*_BUILT_IN, *(entry.topic_filter for entry in entries)], self._search_entries)
         for number, entry in enumerate(entries):
             self._numbers.set(entry.topic_filter, [*self._numbers.get(entry.topic_filter, ()), number])
             if entry.per_topic:
@@ -233,7 +238,7 @@ class Logs:
         return self._matching_entries.result_for(topic_filter)
 
     def _search_entries(self, topic_filter: bytes) -> list[int]:
-        return sorted(chain.from_iterable(self._numbers.match(topic_filter)))
+        return [] if is_all_reserved(topic_filter) else sorted(chain.from_iterable(self._numbers.match(topic_filter)))
 
     def _logs_of(self, entry: TopicEntry, topic_filter: bytes) -> list[tuple[Feed, bytes]]:
         """Return (log, topic filter) for the logs of an entry that may hold topics which match a filter."""
@@ -299,7 +304,7 @@ class Logs:
     def find(self, topic_name: bytes, full: list[TopicLogs] | None = None) -> Feed | TopicLogs | None:
         """Return the log or the `per_topic` entry for a topic: that of the first matching entry with room for it.
 
-        Matching entries without room are added to `full`. No entry matches `$...` topics.
+        Matching entries without room are added to `full`. No entry matches the broker's own topics.
         """
         for number in self._matching(topic_name):
             entry = self.entries[number]
@@ -361,7 +366,7 @@ class Logs:
     def _forget_holding(self) -> None:
         """Call this after each change of the entries or of the former logs."""
         known = [entry.topic_filter for entry in self.entries] + [former.topic_filter for former in self._former]
-        self._shapes: Shapes[frozenset[Feed] | None] = Shapes(known, self._fixed_holding)
+        self._shapes: Shapes[frozenset[Feed] | None] = Shapes([*_BUILT_IN, *known], self._fixed_holding)
 
     def _open(self, log: Log) -> Feed:
         head, slash, topic_name = log.name.partition("/")
@@ -451,7 +456,8 @@ class Logs:
         topic_name = name.partition("/")[2]
         if topic_name:
             return [topic_name]
-        return [entry.topic_filter.decode() for entry in self.entries if entry.log == name and not entry.per_topic]
+        filters = [entry.topic_filter for entry in self.entries if entry.log == name and not entry.per_topic]
+        return [topic_filter.decode() for topic_filter in filters if topic_filter != DOLLAR_TOPICS or len(filters) == 1]
 
     @property
     def passed_on(self) -> int:

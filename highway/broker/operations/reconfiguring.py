@@ -33,13 +33,13 @@ def change_entries(sessions: Registry) -> None:
     """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
     core, router, logs = sessions.core, sessions.router, sessions.router.logs
     readers: list[SessionReader | Group] = []
-    if logs.would_move(core.settings.entries):
+    if logs.would_move(core.settings.all_entries):
         readers += sessions.groups.values()
         for session in sessions.values():
             readers += session.subscriptions.readers
     topic_filters = {name for reader in readers for name in reader.topic_filters}
     before = {name: logs.shared_holding(name) for name in topic_filters}
-    logs.change(core.settings.entries)
+    logs.change(core.settings.all_entries)
     router.clear()
     after = {name: logs.shared_holding(name) for name in topic_filters}
     unused = {feed for feed in logs.feeds.values() if feed.all_cursors is None and is_unused(feed)}

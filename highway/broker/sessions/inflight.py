@@ -1,6 +1,6 @@
 """The messages of a session that were sent and not acknowledged, by packet id, in the order in which they were sent.
 
-An entry refers to its message in the log. Only messages that no log holds (retained and `$...` messages) are kept in
+An entry refers to its message in the log. Only messages that no log holds (retained ones, and the broker's own) are kept in
 full. Each entry is stored as one integer, because a thousand sessions with a full window have a million entries. Tuples
 would take four times the memory, and each garbage collection would block the event loop for 30 ms.
 

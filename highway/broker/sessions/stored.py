@@ -26,7 +26,7 @@
     K/<log>                                  deleted offsets in which subscriptions lost nothing: see `logs.lossless`
     x/<kind> NUL <name>                      a ban (JSON): see `bans`
     n/                                       u64: end of the logs that were removed; new logs begin above it
-    b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `unlogged`
+    b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.queues`
     G/                                       see `generations`
     m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;

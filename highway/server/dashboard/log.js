@@ -87,7 +87,8 @@ export class LogPage {
   }
 
   get filter() {
-    return this.topic.value.trim() || "#";
+    const topic = this.topic.value.trim();
+    return topic ? { topic } : {};
   }
 
   async loadFacts() {
@@ -151,7 +152,7 @@ export class LogPage {
     this.skipped = 0;
     this.tail.setAttribute("aria-pressed", "true");
     put(this.state, "waiting for the next message; Replay shows stored ones");
-    const query = new URLSearchParams({ log: this.name, topic: this.filter });
+    const query = new URLSearchParams({ log: this.name, ...this.filter });
     const onEvent = (event, value) => {
       if (event === "skipped") this.skipped += value;
       if (event === "records") this.add(value.filter((record) => !this.rows.has(record.offset)));
@@ -162,13 +163,13 @@ export class LogPage {
       if (!connected) return;
       put(this.problem, "");
       // Only now, so that no message falls between the stored and the live ones.
-      if (!/[+#]/.test(this.filter)) this.addStored(signal).catch((failure) => this.fail(failure));
+      if (!/[+#]/.test(this.filter.topic ?? "#")) this.addStored(signal).catch((failure) => this.fail(failure));
     });
   }
 
   async addStored(signal) {
     const stored = [];
-    for await (const record of records(this.name, { from: -STORED_FIRST, topic: this.filter }, signal)) stored.push(record);
+    for await (const record of records(this.name, { from: -STORED_FIRST, ...this.filter }, signal)) stored.push(record);
     if (signal.aborted || !stored.length) return;
     const all = [...this.found, ...stored.filter((record) => !this.rows.has(record.offset))];
     this.found = [];
@@ -200,7 +201,7 @@ export class LogPage {
     let count = 0;
     let batch = [];
     try {
-      for await (const record of records(this.name, { from, topic: this.filter, limit: REPLAY_LIMIT }, signal)) {
+      for await (const record of records(this.name, { from, ...this.filter, limit: REPLAY_LIMIT }, signal)) {
         batch.push(record);
         count += 1;
         if (batch.length === 100) {

@@ -70,6 +70,11 @@ def topic_filter_in(request: web.Request, default: str = "") -> bytes:
     return topic_filter
 
 
+def log_filter_in(request: web.Request) -> bytes:
+    """Like `topic_filter_in`, but b"" without the parameter: the whole log, also topics that begin with `$`."""
+    return topic_filter_in(request) if "topic" in request.query else b""
+
+
 @dataclass(eq=False)
 class Api:
     """The first argument of all functions that `openapi.operation` decorates."""
@@ -101,7 +106,7 @@ class Api:
             self.broker.core.counters.offset_not_found += 1
             log = feeds[0].log
             raise OffsetNotFoundError(log.name, start.value, log.log_start_offset, feeds[0].visible)
-        steps, lookups = find_starts(start, [topic_filter], feeds), self.broker.core.lookups
+        steps, lookups = find_starts(start, [topic_filter] if topic_filter else [], feeds), self.broker.core.lookups
         starts: Starts | None = await result_of(
             lambda done: lookups.run(f"http {request.remote}", steps, done, lambda: request.transport is not None)
         )
@@ -114,11 +119,12 @@ class Api:
     ) -> AsyncIterator[Record]:
         """Yield the records of a log with these offsets and matching topics, with the time of the wall clock.
 
-        Raises ConnectionError if the client has disconnected, so that the rest of the log isn't read in vain.
+        An empty filter matches all topics. Raises ConnectionError if the client has disconnected, so that the rest of
+        the log isn't read in vain.
         """
         offset, dated = offsets.start, self.broker.core.storage.time.dated
-        topics = frozenset([topic_filter])
-        is_name = not has_wildcard(topic_filter)
+        topics = frozenset([topic_filter] if topic_filter else [])
+        has_wildcards = has_wildcard(topic_filter)
         while offset < offsets.stop:
             if request.transport is None:
                 raise ConnectionError
@@ -126,9 +132,9 @@ class Api:
             if batch is None:
                 return
             columns = batch.columns()
-            if is_name:
+            if topic_filter and not has_wildcards:
                 columns = columns.select([index for index, name in enumerate(columns.topics) if name == topic_filter])
             async for record in in_turns(columns.records()):
-                if record[0] in offsets and (is_name or matches(topic_filter, record[3])):
+                if record[0] in offsets and (not has_wildcards or matches(topic_filter, record[3])):
                     yield dated(record)
             offset = max(offset + 1, batch.end_offset)

@@ -88,7 +88,7 @@ async def trim(api: Api, request: web.Request) -> web.Response:
 
 async def _delete_before(api: Api, request: web.Request, *, dry_run: bool) -> web.Response:
     feed = api.feed(request.query.get("log", ""))
-    offset = await api.offset(request, feed, request.query.get("before", ""), b"#")
+    offset = await api.offset(request, feed, request.query.get("before", ""), b"")
     trim = partial(api.broker.core.storage.trim, feed.log.name, offset, dry_run=dry_run)
     deletion: Deletion | None = await result_of(trim)
     return web.json_response([] if deletion is None else [deletion._asdict()])

@@ -20,8 +20,8 @@ from aiohttp import web
 from highway.broker.logs.feed import Feed
 from highway.errors import StorageError
 
-from .api import Api, topic_filter_in
-from .openapi import TOPIC, operation, query
+from .api import Api, log_filter_in
+from .openapi import LOG_TOPIC, operation, query
 from .records import record_as_json
 
 STATE_INTERVAL_S = 1.0
@@ -32,11 +32,11 @@ MAX_SCANNED = 2000
 MAX_BYTES = 1 << 18  # payloads per interval
 
 
-@operation("get", "/api/v1/events", {"text/event-stream": {}}, query("log", "Follow this log"), TOPIC)
+@operation("get", "/api/v1/events", {"text/event-stream": {}}, query("log", "Follow this log"), LOG_TOPIC)
 async def events(api: Api, request: web.Request) -> web.StreamResponse:
     """Stream `history` and `state` of the broker, or with `log` its new `records`, as server-sent events."""
     feed = api.feed(request.query["log"]) if "log" in request.query else None
-    topic_filter = topic_filter_in(request, "#")
+    topic_filter = log_filter_in(request)
     begin = 0 if feed is None else feed.visible
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
     # The stream ends only if the client disconnects, or if the log can't be read. Then the dashboard connects again.

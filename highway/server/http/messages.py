@@ -6,7 +6,6 @@ from functools import partial
 
 from aiohttp import web
 
-from highway.broker.access.authorisation import is_reserved
 from highway.broker.message import Message, remaining
 from highway.callbacks import result_of
 from highway.errors import StorageError
@@ -29,8 +28,7 @@ _QOS = ("0", "1", "2")
 
 def _is_accepted(api: Api, topic_name: bytes) -> bool:
     """Return whether a client with all rights could publish on a topic. Raises MqttError and StorageError."""
-    has_log = api.broker.dispatcher.route(topic_name) is not None
-    return has_log or (topic_name.startswith(b"$") and not is_reserved(topic_name))
+    return api.broker.dispatcher.route(topic_name) is not None
 
 
 def _publish(api: Api, topic_name: bytes, payload: bytes, qos: int, *, retain: bool) -> None:

@@ -75,6 +75,7 @@ def query(name: str, text: str, schema: Schema = TEXT, *, required: bool = False
 
 
 TOPIC = query("topic", "Topic filter; default `#`")
+LOG_TOPIC = query("topic", "Topic filter; default: all topics of the log")
 
 PATHS: dict[str, dict[str, Schema]] = {}  # the operations of each path, by method
 ROUTES: list[tuple[str, str, Handler]] = []  # method, path and handler

@@ -16,8 +16,8 @@ from highway.errors import OffsetError, OffsetNotFoundError, StorageError
 from highway.exporting.rows import payload_members
 from highway.storage import Record
 
-from .api import Api, topic_filter_in
-from .openapi import COUNT, FROM, TOPIC, json_of, operation, query
+from .api import Api, log_filter_in
+from .openapi import COUNT, FROM, LOG_TOPIC, json_of, operation, query
 from .problems import Problem
 
 logger = logging.getLogger("highway.server")
@@ -55,20 +55,20 @@ async def record(api: Api, request: web.Request) -> web.Response:
     json_of("Record", "application/jsonl"),
     query("from", f"{FROM}; default `earliest`"),
     query("until", "End, exclusive, in the same form; default: the current end of the log"),
-    TOPIC,
+    LOG_TOPIC,
     query("limit", "Maximum number", COUNT),
 )
 async def records(api: Api, request: web.Request) -> web.StreamResponse:
     """Stream stored records."""
     feed = api.feed(request.match_info["log"])
-    topic_filter = topic_filter_in(request, "#")
+    topic_filter = log_filter_in(request)
     left = min(parse_number(request.query.get("limit", str(MAX_RECORDS)), "limit"), MAX_RECORDS)
     start = await api.offset(request, feed, request.query.get("from", "earliest"), topic_filter)
     end = feed.visible
     if "until" in request.query:
         end = min(end, await api.offset(request, feed, request.query["until"], topic_filter))
     if start < end:  # an error before the headers are sent still gets its own status
-        await batch_at(feed.log, start, frozenset([topic_filter]))
+        await batch_at(feed.log, start, frozenset([topic_filter] if topic_filter else []))
     response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
     with contextlib.suppress(ConnectionError):  # the client has disconnected
         await response.prepare(request)

@@ -1,31 +1,67 @@
-"""What a bridge sends besides the logs: messages on `$` topics, and retained messages that the other broker lacks.
+"""What a bridge sends besides the logs: the broker's own values, and retained messages that the other broker lacks.
 
 Owner: the event loop.
 """
 
 import asyncio
-from itertools import count, takewhile
+from itertools import takewhile
 from struct import Struct
 
 from highway.broker import Broker
-from highway.broker.core import Puts
 from highway.broker.extensions.bridging import RESTORING
 from highway.broker.message import FLAG_PUBLISHER, Message, mark_publisher
-from highway.config.bridges import TopicRule
+from highway.broker.publishing import certificates
+from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
 from highway.forwarding.sources import QueueSource
 from highway.storage import FLAG_RETAIN, Record
 
-# Of the messages on `$` topics that wait for one bridge. Beyond this, the oldest ones are lost.
-MAX_QUEUED = 10_000
-MAX_QUEUED_BYTES = 4 * 1024 * 1024
+MAX_QUEUED = 10_000  # own values that the other broker hasn't taken; beyond this, the oldest ones are lost
 TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loop
 _HEAD = Struct(">BQHI")
 
 
-class DollarQueue:
-    """The messages on `$` topics for one bridge. No log has them, so those with QoS 1 or 2 are stored as keys.
+class OwnValues:
+    """The retained values that the broker publishes itself, such as `$SYS` statistics. No log has them.
+
+    Without a connection, only the newest value of each topic waits. Nothing is stored.
+    """
+
+    def __init__(self, broker: Broker, rules: list[TopicRule], positions: Positions) -> None:
+        self.source = QueueSource("$topics")
+        self._time = broker.core.storage.time
+        self._track = positions.add_queue(self.source)
+        # Certificates outlast a restart, and may not have been sent before it. The broker publishes the others again.
+        retained = broker.core.retained
+        names = retained.find(certificates.PREFIX + b"#")
+        self._missed = {name: retained[name] for name in names if rule_for(rules, name) is not None}
+        self._certificates = len(self._missed)  # a large plant has more than the limit allows
+
+    def add(self, message: Message, *, is_connected: bool) -> None:
+        """Take a new value on a topic that the bridge forwards."""
+        self._missed[message.topic_name] = message
+        if is_connected:
+            self.queue_missed()
+
+    def queue_missed(self) -> None:
+        """Queue the values that have waited for a connection."""
+        while len(self.source.records) > MAX_QUEUED + self._certificates:
+            self.source.records.popitem(last=False)
+        for message in self._missed.values():
+            _append(self.source, message, self._time.now_ms())
+        self._missed.clear()
+
+    def trim(self) -> None:
+        """Remove the values that are done."""
+        for offset in _done(self.source, self._track):
+            del self.source.records[offset]
+
+
+class LeftOver:
+    """The messages on `$` topics that release 0.2.0 has stored for one bridge. They are sent before those of the logs.
+
+    They can't be moved to a log, because subscribers and other bridges have had them.
 
     D/<bridge> NUL <number u64>     flags u8, commit time u64, topic length u16, properties length u32, topic,
                                     properties, payload
@@ -34,52 +70,33 @@ class DollarQueue:
     def __init__(self, broker: Broker, name: str, positions: Positions) -> None:
         self.source = QueueSource("$topics")
         self._core = broker.core
-        self._track = positions.add_queue(self.source)
-        self._prefix = b"D/%b\0" % name.encode()
-        self._keys: dict[int, bytes] = {}  # by offset in the queue
-        self._bytes = 0
-        stored = sorted(broker.core.storage.meta.items(self._prefix))
-        for key, value in stored:
+        self._track = positions.add_queue(self.source, goes_first=True)
+        self._keys: list[bytes] = []  # by offset in the queue
+        for key, value in sorted(broker.core.storage.meta.items(b"D/%b\0" % name.encode())):
             flags, commit_ms, topic_length, properties_length = _HEAD.unpack_from(value)
             topic_end = _HEAD.size + topic_length
             payload_at = topic_end + properties_length
             parts = value[_HEAD.size : topic_end], value[topic_end:payload_at], value[payload_at:]
-            record = self.source.append(flags, commit_ms, *parts)
-            self._keys[record[0]] = key
-            self._bytes += _size(record)
-        self._numbers = count(int.from_bytes(stored[-1][0][-8:], "big") + 1 if stored else 0)
-
-    def add(self, message: Message) -> None:
-        """Queue a message."""
-        record = _append(self.source, message, self._core.storage.time.now_ms())
-        offset, flags, commit_ms, topic_name, properties, payload = record
-        self._bytes += _size(record)
-        puts: Puts = []
-        if message.qos:
-            key = self._keys[offset] = self._prefix + next(self._numbers).to_bytes(8, "big")
-            head = _HEAD.pack(flags, commit_ms, len(topic_name), len(properties))
-            puts.append((key, b"".join((head, topic_name, properties, payload))))
-        while len(self.source.records) > MAX_QUEUED or (self._bytes > MAX_QUEUED_BYTES and self.source.start < offset):
-            puts += self._remove(self.source.start)
-        self._core.store(puts)
+            self.source.append(flags, commit_ms, *parts)
+            self._keys.append(key)
 
     def trim(self) -> None:
-        """Remove the messages that are done."""
-        self._core.store([put for offset in _done(self.source, self._track) for put in self._remove(offset)])
-
-    def _remove(self, offset: int) -> Puts:
-        self._bytes -= _size(self.source.records.pop(offset))
-        return [(self._keys.pop(offset), None)] if offset in self._keys else []
+        """Delete the messages that are done."""
+        done = _done(self.source, self._track)
+        for offset in done:
+            del self.source.records[offset]
+        self._core.store([(self._keys[offset], None) for offset in done])
 
 
 class RetainedQueue:
     """The retained messages of this broker, for another one that is new or has lost its state."""
 
-    def __init__(self, broker: Broker, rules: list[TopicRule], positions: Positions, dollar: DollarQueue) -> None:
+    def __init__(self, broker: Broker, rules: list[TopicRule], positions: Positions, others: list[QueueSource]) -> None:
+        """`others` are the other queues of the bridge."""
         self._broker = broker
         self._rules = rules
         self._positions = positions
-        self._dollar = dollar
+        self._others = others
         self._source = QueueSource(RESTORING)
         self._track = positions.add_queue(self._source)
         self._address: str | None = None  # that the queued messages are for
@@ -98,7 +115,7 @@ class RetainedQueue:
             offsets.remove_range(0, self._source.end)
         if address not in owed:
             return
-        queued = {record[3] for record in self._dollar.source.records.values() if record[1] & FLAG_RETAIN}
+        queued = {record[3] for other in self._others for record in other.records.values() if record[1] & FLAG_RETAIN}
         for number, message in enumerate(self._matching(), 1):
             if number % TURN_MESSAGES == 0:
                 await asyncio.sleep(0)
@@ -157,8 +174,3 @@ def _done(queue: QueueSource, track: Track) -> list[int]:
     position, refusals = track.ranges[0].position, track.refusals
     answered = takewhile(lambda offset: offset < position, queue.records)
     return [offset for offset in answered if offset not in refusals.waiting and offset not in refusals.aside]
-
-
-def _size(record: Record) -> int:
-    _, _, _, topic_name, properties, payload = record
-    return len(topic_name) + len(properties) + len(payload)
