@@ -28,6 +28,7 @@ from highway.broker.extensions.bridging import (
     split_trail,
 )
 from highway.broker.logs.feed import Feed
+from highway.broker.logs.losses import counts_as_lost
 from highway.broker.message import mark_publisher
 from highway.broker.publishing.requests import NO_REQUESTS
 from highway.config.bridges import BridgeSection, rule_for
@@ -48,7 +49,6 @@ from highway.mqtt import (
 )
 from highway.mqtt.client import ClientProtocol
 from highway.mqtt.reason_codes import PacketType
-from highway.storage import SKIPPED, UNCLEAN_STOP
 
 from .connection import Connection, words
 from .handshake import Peer
@@ -99,7 +99,7 @@ def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | Non
     else:
         return packet.properties, None  # a retained message
     for offsets, reason in () if peer.is_current else gaps:  # the current version also sends notices on $gap
-        if reason not in (SKIPPED, UNCLEAN_STOP):
+        if counts_as_lost(reason):
             what = "offsets %s of the other broker are gone (%s) before the bridge got them"
             logger.warning(what, offsets, reason, extra=about(topic=packet.topic_name))
     properties[PropertyId.USER_PROPERTY] = pairs

@@ -8,6 +8,7 @@ import logging
 from collections import deque
 from itertools import cycle
 
+from highway.broker.logs.losses import counts_as_lost
 from highway.config.bridges import BridgeSection
 from highway.forwarding.policy import Backoff
 from highway.forwarding.positions import Positions
@@ -23,7 +24,6 @@ from highway.mqtt import (
     UnsubscribePacket,
 )
 from highway.mqtt.topics import has_wildcard
-from highway.storage import SKIPPED, UNCLEAN_STOP
 
 from .connection import Connection, words
 from .handshake import Peer
@@ -82,7 +82,7 @@ class Subscriptions:
         except (ValueError, KeyError, TypeError):
             return  # on a broker of another make, the topic has no special meaning
         gap = packet.topic_name, first, last
-        if reason not in (SKIPPED, UNCLEAN_STOP) and gap not in self._gaps:
+        if counts_as_lost(reason) and gap not in self._gaps:
             self._gaps.append(gap)
             self._positions.add_lost(last + 1 - first)
             log = packet.topic_name.removeprefix(GAP_TOPICS).decode()

@@ -9,11 +9,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from highway.broker.logs.feed import Feed, gaps_between, messages_between
+from highway.broker.logs.losses import counts_as_lost
 from highway.callbacks import batch_at, time_at
-from highway.storage import SKIPPED, UNCLEAN_STOP, Gap, Record
-
-# Gaps without lost messages: offsets that were never used, or whose messages the durability of the log allowed to lose.
-_HARMLESS = (SKIPPED, UNCLEAN_STOP)
+from highway.storage import Gap, Record
 
 
 class Source(ABC):
@@ -88,7 +86,7 @@ class LogSource(Source):
         return messages_between(self.feed.log, offset, end)
 
     def losses(self, offset: int, end: int) -> list[Gap]:
-        return [gap for gap in gaps_between(self.feed.log, offset, end) if gap.reason not in _HARMLESS]
+        return [gap for gap in gaps_between(self.feed.log, offset, end) if counts_as_lost(gap.reason)]
 
     async def time_at(self, offset: int) -> int | None:
         return await time_at(self.feed.log, offset)

@@ -46,6 +46,7 @@ from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.recovery.poison import SyncError, SyncWatch, create_poison, drop_caches
 from highway.storage.recovery.recovery import Recovery, recover
 from highway.storage.recovery.report import RecoveryReport
+from highway.storage.recovery.run_mark import RunMark, read_last_run
 from highway.storage.settings import Durability, LogSettings, StorageSettings, find_settings, unconfigured
 
 _POOL_THREADS = 2
@@ -88,6 +89,7 @@ class Storage:
         self.time = CommitTime(clock, recovered.last_ms, recovered.calendar)
         self._resources = ExitStack()  # closes all files
         self._threads = threads
+        self._run_mark: RunMark | None = None  # None on a read-only file system
         self._largest: list[Log] = []  # the logs that `_save_memory` has drained last
         self._mailbox = Mailbox(scheduler, inline=not threads)
         self._committer = Committer(scheduler, clock, recovered, settings)
@@ -166,20 +168,24 @@ class Storage:
         check_medium(filesystem, directory)
         with ExitStack() as resources:
             try:
+                last_run, mark = read_last_run(filesystem, layout), None
                 if not read_only:
-                    resources.callback(filesystem.close, lock_directory(filesystem, layout, clock))
+                    mark = RunMark(filesystem, layout, lock_directory(filesystem, layout, clock))
+                    resources.callback(mark.close)
                 if filesystem.exists(layout.poison):
                     _logger.error("an earlier sync failed; dropping all cached pages: directory=%s", directory)
                     drop_caches(filesystem, layout)
                 settings = fit_to_machine(settings, filesystem.total_bytes(directory))
-                recovered = recover(filesystem, layout, logs, clock, rebuild=rebuild, apply=not read_only)
+                recovered = recover(
+                    filesystem, layout, logs, clock, rebuild=rebuild, apply=not read_only, last_run=last_run
+                )
                 storage = cls(filesystem, layout, recovered, scheduler, clock, settings, logs, threads=threads)
                 resources.callback(storage._stop_threads)
                 watch.report_to(partial(storage._mailbox.post, storage._sync_failed))
-                if read_only:
+                if mark is None:
                     storage._start_read_only()
                 else:
-                    storage._start(recovered)
+                    storage._start(recovered, mark)
                     storage.maintainer.index_active_segments()
             except OSError as error:
                 fault = storage_error(error, f"can't open {directory}")
@@ -213,7 +219,8 @@ class Storage:
         )
         _logger.error("%s", self._committer.fault)
 
-    def _start(self, recovered: Recovery) -> None:
+    def _start(self, recovered: Recovery, mark: RunMark) -> None:
+        self._run_mark = mark
         files, full = self._journal_files, None
         files.recycle(recovered.first_file, recovered.last_file)
         self._journal.open()
@@ -226,6 +233,7 @@ class Storage:
             full = fault
         else:
             delete_file(self._core.filesystem, self._core.layout.poison)
+            mark.begin(self._configured.values())
         if self._threads:
             self._journal.start()
         if full is None:
@@ -350,6 +358,8 @@ class Storage:
                 checkpointer.removed.update({log.log_id: core.committer.entry for log in logs})
 
     def change_logs(self, changed: Sequence[LogSettings], released: Iterable[str] = ()) -> None:
+        if self._run_mark is not None:
+            self._run_mark.change(changed)
         self._configured.update({settings.name: settings for settings in changed})
         for name in released:
             self._configured.pop(name, None)

@@ -13,6 +13,7 @@ SKIPPED = "skipped"  # on purpose: no record ever had these offsets
 MAX_PASSED = 20
 
 _from_offset = attrgetter("from_offset")
+_kind = attrgetter("reason", "may_be_loss")
 
 
 class Gap(NamedTuple):
@@ -22,6 +23,21 @@ class Gap(NamedTuple):
     to_offset: int  # exclusive
     reason: str  # retention, corruption, unclean-stop, skipped
     when_ms: int
+
+    @property
+    def may_be_loss(self) -> bool:
+        """Whether a record that was acknowledged or visible may have had one of these offsets."""
+        return self.reason != SKIPPED
+
+
+class UnusedOffsets(Gap):
+    """A gap `unclean-stop` in which certainly nothing was lost. Its fields are those of any other gap."""
+
+    __slots__ = ()
+
+    @property
+    def may_be_loss(self) -> bool:
+        return False
 
 
 def find_gap(gaps: Sequence[Gap], offset: int) -> Gap | None:
@@ -82,13 +98,13 @@ def close_gaps(gaps: Iterable[Gap], found: Sequence[tuple[int, int]]) -> list[Ga
 def add_gap(gaps: Sequence[Gap], new: Gap) -> list[Gap]:
     """Return `gaps` with the offsets of `new` that aren't in a gap yet; existing gaps keep their reason.
 
-    Adjacent gaps with the same reason are merged, so that their number stays small.
+    Adjacent gaps of the same kind are merged, so that their number stays small.
     """
     new_ranges = subtract([(new.from_offset, new.to_offset)], gaps)
     pieces = [new._replace(from_offset=start, to_offset=end) for start, end in new_ranges]
     merged: list[Gap] = []
     for gap in sorted([*gaps, *pieces], key=_from_offset):
-        if merged and merged[-1].to_offset == gap.from_offset and merged[-1].reason == gap.reason:
+        if merged and merged[-1].to_offset == gap.from_offset and _kind(merged[-1]) == _kind(gap):
             merged[-1] = merged[-1]._replace(to_offset=gap.to_offset, when_ms=max(merged[-1].when_ms, gap.when_ms))
         else:
             merged.append(gap)

@@ -328,6 +328,11 @@ class BrokerHarness:
         """Connect a client that has sent `data`, without running the event loop or the storage."""
         return FakeClient(self, "", clean=True, connect=data, settle=False)
 
+    def reboot(self) -> None:
+        """Like `kill`, but the broker can't tell that the disk has kept everything, as after a power cut."""
+        (self.directory / "LOCK").unlink(missing_ok=True)
+        self.kill()
+
     def kill(self) -> None:
         """Kill the broker and start it again. Nothing is saved or closed cleanly."""
         self._close_descriptors()

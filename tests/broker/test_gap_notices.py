@@ -34,7 +34,7 @@ def publish(harness: BrokerHarness, *payloads: bytes) -> None:
 def read_past_a_gap(harness: BrokerHarness, size: int, *payloads: bytes, group: bool) -> FakeClient5:
     """Connect a client with a Maximum Packet Size of `size` and let it read past a gap."""
     publish(harness, b"0")
-    harness.kill()
+    harness.reboot()
     assert f"1-{harness.storage.logs['other'].log_end_offset - 1}" == GONE
     publish(harness, *payloads)
     reader = harness.connect5("r", maximum_packet_size=size)
@@ -89,7 +89,7 @@ def test_only_subscribers_of_gap_topics_receive_notices_there(
     harness: BrokerHarness, version: int, topic_filter: str | None, replayed: str
 ) -> None:
     publish(harness, b"0")
-    harness.kill()
+    harness.reboot()
     publish(harness, b"1")
     filters = [(replayed, 0)] if topic_filter is None else [(topic_filter, 0), (replayed, 0)]
     reader: FakeClient = harness.connect("r") if version == 4 else harness.connect5("r")
@@ -106,7 +106,7 @@ def test_a_session_that_returns_with_mqtt_3_1_1_gets_live_messages_after_a_gap(h
     reader.subscribe((REPLAYED, 1))
     reader.drain()
     reader.drop()
-    harness.kill()
+    harness.reboot()
     harness.connect5(
         "r", clean_start=False, session_expiry_interval=100
     ).drop()  # meets the gap, and no message behind it
@@ -121,7 +121,7 @@ def test_notices_that_are_not_acknowledged_hold_up_no_message(harness: BrokerHar
     options = {"clean_start": False, "session_expiry_interval": 100, "receive_maximum": window}
     harness.connect5("r", **options).subscribe((T, 1), ("$gap/#", 1))
     for payload in b"0", b"1", b"2":
-        harness.kill()
+        harness.reboot()
         publish(harness, payload)
     reader, got = harness.connect5("r", **options), []
     while messages := [message for message in reader.messages() if message.topic == T]:

@@ -96,7 +96,7 @@ def test_a_plain_replay_needs_the_right_to_replay(harness, topic_filter):
 
 def test_only_a_replay_gets_a_gap_without_a_subscription(harness):
     assert topics(subscribed(harness, "ordinary", "x")) == []
-    harness.kill()
+    harness.reboot()
     publish(harness, "x")
     assert topics(subscribed(harness, "replay", "$replay/0/x")) == ["x", "$gap/all", "x"]
     assert topics(harness.connect("ordinary", clean=False)) == ["x"]

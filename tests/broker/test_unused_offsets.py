@@ -54,7 +54,7 @@ def test_a_reader_continues_after_unused_offsets(harness: BrokerHarness) -> None
 def test_unused_offsets_are_not_counted_as_lost(harness: BrokerHarness, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "highway.broker")
     publish(harness.connect("p"), b"one")
-    harness.kill()
+    harness.reboot()
     publish(harness.connect("p"), b"two")
     reader = harness.connect("r").send(packets.subscribe(1, ("$replay/earliest/t", 0)))
     assert [message.payload for message in reader.messages()] == [b"one", b"two"]
@@ -66,7 +66,7 @@ def test_unused_offsets_are_not_counted_as_lost(harness: BrokerHarness, caplog: 
 def test_unused_offsets_below_the_log_start_are_not_counted_as_deleted_messages(harness: BrokerHarness) -> None:
     harness.connect("r", clean=False).send(packets.subscribe(1, ("t", 1))).drop()
     publish(harness.connect("p"), b"one", b"two")
-    harness.kill()
+    harness.reboot()
     publish(harness.connect("p"), b"three", b"four")
     log = harness.storage.logs["b"]
     log.move_start(log.high_watermark - 1)  # what retention does
@@ -128,7 +128,7 @@ def test_the_group_member_that_gets_the_next_message_is_told_about_a_gap(
     if came_back:  # the first member ends, so its two messages go to the second
         first = member("first")
         assert len(first.messages()) == 2
-    harness.kill()
+    harness.reboot()
     publish(harness.connect("p"), b"three")
     move_to_segments(harness)
     got = member("second").messages()
@@ -145,7 +145,7 @@ def test_the_group_member_that_gets_the_next_message_is_told_about_a_gap(
 def test_a_gap_notice_of_a_group_waits_for_a_member_that_can_receive_it(harness: BrokerHarness) -> None:
     publish(harness.connect("p"), b"one")
     old = harness.connect("old", clean=False).send(packets.subscribe(1, ("$share/g/t", 0)))
-    harness.kill()
+    harness.reboot()
     old = harness.connect("old", clean=False)
     publish(harness.connect("p"), b"two")
     move_to_segments(harness)

@@ -60,10 +60,11 @@ def test_a_paused_subscription_is_told_that_its_log_was_removed(harness, stop):
     assert "own/own/a" not in harness.storage.logs
     getattr(harness, stop)()
     device = wake(harness)
-    assert gaps(device.drain()) == {(0, 1)}
+    assert device.drain() == []
     publish(harness, "own/a", 3)
     configure(harness, acl=None)
-    assert [message.payload for message in device.drain()] == [b"3"]
+    notice, message = device.drain()
+    assert (notice.topic, gaps([notice]), message.payload) == ("$gap/own/own/a", {(0, 1)}, b"3")
 
 
 @pytest.mark.parametrize("turns", range(5))

@@ -199,6 +199,7 @@ class SimulatedFileSystem:
         self.read_only = False
         self.capacity: int | None = None
         self.kind_name = ""
+        self.mount = "1"  # a power cut changes it; "" for a system that can't tell
         self.bad_sectors: dict[Path, list[tuple[int, int, Iterator[bool]]]] = {}
         self._durable_names: dict[Path, _File | None] = {root.parent: None, root: None}
         self._names: dict[Path, _File | None] = {root.parent: None, root: None}
@@ -321,6 +322,7 @@ class SimulatedFileSystem:
         after.read_only = self.read_only
         after.bad_sectors = self.bad_sectors
         after.kind_name = self.kind_name
+        after.mount = self.mount
         return after
 
     def _after(
@@ -341,6 +343,7 @@ class SimulatedFileSystem:
         for name, kept in sorted(names.items(), key=lambda item: len(item[0].parts)):
             if name == self.root or name.parent in reachable:  # files in a lost directory are lost, too
                 reachable[name] = None if kept is None else copies[id(kept)]
+        after.mount = self.mount and f"{self.mount}+"
         after._names = reachable
         after._durable_names = dict(reachable)
         return after
@@ -632,3 +635,8 @@ class SimulatedFileSystem:
 
     def kind(self, path: Path) -> str:
         return self.kind_name
+
+    def identity(self, path: Path) -> tuple[str, int]:
+        with self._lock:
+            self._file(path)
+            return self.mount, 0

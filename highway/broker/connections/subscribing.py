@@ -190,6 +190,8 @@ class SubscribeOperation:
             self._refuse(index, error)
         except StorageError as error:
             self._refuse(index, ProtocolError(error.detail, REFUSED))
+            if self._rights is not None:  # the error may name the log of a denied topic
+                self._reason = self._reason or "a log can't be read now"
         else:
             self._codes[index] = request.qos
             if request.no_local:

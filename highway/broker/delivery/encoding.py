@@ -75,6 +75,8 @@ def encode_packet(
     notices = recipient.session.notices
     if not notices.gaps:
         return packet
+    if recipient.rights is not None:  # a client has lost nothing in the log of a topic that it is denied
+        notices.drop([one for one in notices.gaps if recipient.may_know(one.log.encode()) is False])
     raw += notices.take(reader.source, packet_id, room - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
     notices.drop_if_too_large(reader.source, recipient.max_packet_bytes)
     return encode_publish(version, name, payload, qos=qos, retain=retain, dup=dup, packet_id=packet_id, properties=raw)

@@ -13,6 +13,7 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
 from highway.broker.message import Message, remaining, split_publisher
+from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import V5
@@ -224,6 +225,13 @@ class Outlet:
         while notices.messages:
             topic, value, unasked = notices.messages[0]
             topic_name, payload = topic.encode(), value.encode()
+            allowed = self.recipient.may_know(log_of_notice(topic_name))
+            if allowed is None:
+                notices.withhold()
+                continue
+            if not allowed:
+                notices.message_sent()
+                continue
             plan = session.notice_plan(topic_name)
             if unasked and plan.qos < 0:
                 plan = Plan(0)

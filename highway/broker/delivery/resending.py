@@ -6,6 +6,7 @@ from highway.broker.logs.loader import READ_RETRY_S, Searched
 from highway.broker.logs.subscription import DENIED, NOTHING, Plan
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2, Entry
+from highway.broker.sessions.notices import NOTICE_TOPICS, log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.recipient import Recipient
@@ -46,6 +47,11 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
         del inflight.resend[packet_id]
         return True
     if isinstance(where, Message):  # it was kept as it was sent
+        if where.topic_name.startswith(NOTICE_TOPICS) and not recipient.may_know(log_of_notice(where.topic_name)):
+            # It waits again with the unsent notices, where `Outlet.add_notices` withholds or drops it.
+            recipient.session.own_notices().messages.append((where.topic_name.decode(), where.payload.decode(), False))
+            _give_up(recipient, [packet_id])
+            return True
         topic_name, payload, _, retain, properties, stored_ms, _, _, offset = where
         record = (offset, FLAG_RETAIN * retain, stored_ms, topic_name, properties, payload)
         plan = Plan(2, retain_as_published=True)

@@ -19,10 +19,11 @@ from typing import NamedTuple, Protocol
 
 from highway.broker.core import Puts
 from highway.log_lines import about
-from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP, Gap
+from highway.storage import RETENTION, Gap
 
 from .feed import Feed, Listed, gaps_between
 from .loader import Consumer, Loader, Searched
+from .losses import counts_as_lost, is_reported
 
 logger = logging.getLogger("highway.broker")
 
@@ -91,6 +92,10 @@ class Reader(ABC):
     @abstractmethod
     def note_gap(self, log: str, gap: Gap) -> None:
         """Tell the client about messages that it has missed for good."""
+
+    @abstractmethod
+    def sees_offsets(self, feed: Feed) -> bool:
+        """Return whether a client gets the messages of a log with their offsets."""
 
     @abstractmethod
     def needs(self, position: Cursor) -> bool:
@@ -247,15 +252,19 @@ class Cursor:
             self._loader.cancel()
             self._loader = None
 
+    def gaps_to_report(self, from_offset: int, to_offset: int) -> list[Gap]:
+        """Return the gaps in [from_offset, to_offset) that concern the reader."""
+        gaps = gaps_between(self.feed.log, from_offset, to_offset)
+        sees_offsets = bool(gaps) and self.reader.sees_offsets(self.feed)
+        return [gap for gap in gaps if is_reported(gap, sees_offsets=sees_offsets)]
+
     def report_gap(self, from_offset: int, to_offset: int, *, lost_nothing: bool = False) -> None:
         """Count, log and report the gaps in [from_offset, to_offset); see `cross`."""
         log, core, name = self.feed.log, self.feed.core, self.reader.owner.name
-        for gap in gaps_between(log, from_offset, to_offset):
-            if gap.reason == SKIPPED or (lost_nothing and gap.reason == RETENTION):
+        for gap in self.gaps_to_report(from_offset, to_offset):
+            if lost_nothing and gap.reason == RETENTION:
                 continue
-            # An unclean stop leaves reserved offsets unused. It loses no more messages than the durability of the log
-            # allows.
-            unused = gap.reason == UNCLEAN_STOP
+            unused = not counts_as_lost(gap.reason)
             if not unused:
                 core.counters.gap_messages += gap.to_offset - gap.from_offset
                 core.last_missed = name, log.name

@@ -56,7 +56,7 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
     if start.kind is FromKind.LATEST:
         return {feed: feed.visible for feed in feeds}
     if len(taking) != 1:
-        names = ", ".join(sorted(feed.log.name for feed in taking)) or "none"
+        names = ", ".join(sorted(set(map(_entry_name, taking)))) or "none"
         filters = ", ".join(repr(topic_filter.decode()) for topic_filter in topic_filters)
         raise ProtocolError(
             f"an offset needs a filter whose topics are in one log, and {filters} matches {len(taking)} logs ({names})",
@@ -66,7 +66,7 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
     if start.value > feed.visible:
         holds = describe_range(feed.log.log_start_offset, feed.visible)
         raise ProtocolError(
-            f"offset {start.value} is beyond the end of log {feed.log.name!r}: {holds}", TOPIC_FILTER_INVALID
+            f"offset {start.value} is beyond the end of log {_entry_name(feed)!r}: {holds}", TOPIC_FILTER_INVALID
         )
     starts = {one: min(one.visible, max(start.value, one.log.log_start_offset)) for one in feeds}
     # Only the log with the lowest start can report deleted messages as a gap. Later logs may start where an earlier one
@@ -74,6 +74,11 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
     oldest = min(feeds, key=lambda one: one.log.log_start_offset)
     starts[oldest] = min(oldest.visible, start.value)
     return starts
+
+
+def _entry_name(feed: Feed) -> str:
+    """Return the name of a log without its topic, which access rules may deny to the client."""
+    return feed.log.name.partition("/")[0]
 
 
 def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]) -> Steps[Starts]:

@@ -14,7 +14,7 @@ from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group, Member
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.cursor import Cursor, cursors_among
-from highway.broker.logs.feed import Feed, gaps_between, messages_between
+from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.kept import Kept
 from highway.broker.logs.lossless import own_exception
 from highway.broker.logs.searching import has_lost_nothing
@@ -26,7 +26,7 @@ from highway.broker.sessions.session import Session
 from highway.errors import HighwayError
 from highway.log_lines import about, rfc3339
 from highway.mqtt import ReasonCode
-from highway.storage import RETENTION, SKIPPED, LogTotals
+from highway.storage import RETENTION, LogTotals
 
 from .lag import Lag, groups_of, lag_in, session_lag
 
@@ -222,7 +222,7 @@ def session_detail(session: Session) -> dict[str, Any]:
     missed = list(session.history.missed)
     for cursor in session.subscriptions.cursors():
         log = cursor.feed.log
-        gaps = gaps_between(log, cursor.next_offset, cursor.feed.visible)
+        gaps = cursor.gaps_to_report(cursor.next_offset, cursor.feed.visible)
         missed += [
             (log.name, gap)
             for gap in gaps
@@ -232,7 +232,6 @@ def session_detail(session: Session) -> dict[str, Any]:
     detail["missed"] = [
         {"log": log, "from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason}
         for log, gap in dict.fromkeys(missed)
-        if gap.reason != SKIPPED
     ]
     return detail
 

@@ -6,6 +6,9 @@ acknowledged, and is resent with it.
 
 A message that was sent with QoS 0 has no acknowledgement. It is kept until the client acknowledges a later one, or
 disconnects in order.
+
+The name of a `per_topic` log has its topic. So the rights of the client are checked whenever such a notice is sent, see
+`Recipient.may_know`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from .inflight import Inflight
 
 logger = logging.getLogger("highway.broker")
 
-# These need no access rule, because they tell a client only about its own subscriptions.
+# A subscription to these needs no access rule, because they tell a client only about its other subscriptions.
 NOTICE_TOPICS = (b"$gap/", b"$end/")
 ANY_READER = b"*"  # in place of a source
 # Notices of each kind that wait for one client. Further ones replace older ones, which are counted.
@@ -33,6 +36,11 @@ MAX_NOTICES = 100
 # Messages without room for a gap notice that may be sent before the notice is dropped. A client may get large and small
 # messages, and only small ones have room.
 MAX_DELIVERIES = 100
+
+
+def log_of_notice(topic_name: bytes) -> bytes:
+    """Return the log that a message on `$gap/<log>` or `$end/<log>` is about."""
+    return topic_name.partition(b"/")[2]
 
 
 @dataclass(slots=True, eq=False)
@@ -59,6 +67,7 @@ class Notices:
     gaps: list[GapNotice] = field(default_factory=list)
     # Sent with QoS 0 on this connection, each with the number of acknowledgements after which it has arrived.
     unconfirmed: list[tuple[tuple[str, str, bool], int]] = field(default_factory=list)
+    withheld: list[tuple[str, str, bool]] = field(default_factory=list)  # until the rights of the client change
     has_changed: bool = False  # since they were stored
     _without_room: int = 0  # messages since the last notice that was sent
 
@@ -78,7 +87,20 @@ class Notices:
             del self.unconfirmed[:-MAX_NOTICES]
         self.has_changed = True
 
+    def withhold(self) -> None:
+        """Set the first message that waits aside, until `release`."""
+        self.withheld.append(self.messages.pop(0))
+        if len(self.withheld) > MAX_NOTICES:
+            del self.withheld[0]
+            self.counters.gap_notices_dropped += 1
+
+    def release(self) -> None:
+        """Let the messages that were set aside wait again."""
+        self.messages[:0] = self.withheld
+        self.withheld.clear()
+
     def connection_ended(self, *, is_orderly: bool) -> None:
+        self.release()
         if not is_orderly:
             self.messages[:0] = [message for message, _ in self.unconfirmed]
         self.unconfirmed.clear()
@@ -168,7 +190,7 @@ class Notices:
     def to_store(self) -> dict[str, Any]:
         """Return the fields that are stored with the session."""
         self.has_changed = False
-        messages = [message for message, _ in self.unconfirmed] + self.messages
+        messages = [message for message, _ in self.unconfirmed] + self.withheld + self.messages
         if not messages and not self.gaps:
             return {}
         gaps = [(one.source.decode(), one.log, one.gap, one.packet_id) for one in self.gaps]

@@ -423,6 +423,14 @@ class SessionReader(Reader):
     def key(self, feed: Feed) -> bytes:
         return position_key(self.session.client_id, feed.log.name, self.source)
 
+    def sees_offsets(self, feed: Feed) -> bool:
+        if self.is_addressed:
+            return True
+        if feed.topic_name:
+            return any(one.with_offset for one in self.selecting(feed.topic_name))
+        topic_filters = [one.topic_filter for one in self.subscriptions.values() if one.with_offset]
+        return bool(topic_filters) and feed in self.router.logs.holding(topic_filters)
+
     def note_gap(self, log: str, gap: Gap) -> None:
         """Report a gap: on `$gap/<log>` if the client subscribes to it, and with the next MQTT 5 message."""
         # An unacknowledged message may outlive its subscription, and then this reader has no next message.

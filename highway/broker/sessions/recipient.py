@@ -243,9 +243,30 @@ class Recipient:
             rights.ask_once(Question(right, topic, selects), self.recheck)
         return verdict
 
+    def may_know(self, log: bytes) -> bool | None:
+        """Return whether the client may get a notice about a log, whose name may hold a topic.
+
+        Returns None if the notice must wait for a `recheck`: the decision is pending, or a subscription to the topic is
+        paused, and continues after the gap when the client has its right again.
+        """
+        _, _, topic_name = log.partition(b"/")
+        if self.rights is None or not topic_name:
+            return True
+        # Either right will do, because a notice may outlive its subscription, as that of the end of a replay does.
+        live = self.may(Right.SUBSCRIBE, topic_name)
+        stored = live or self.may(Right.REPLAY, topic_name)
+        if stored:
+            return True
+        subscriptions = self.session.subscriptions
+        readers = (*subscriptions.readers, *subscriptions.groups.values())
+        wanted = [(reader.right, one.topic_filter) for reader in readers for one in reader.selecting(topic_name)]
+        is_paused = not all(self.may(right, topic_filter, selects=True) for right, topic_filter in wanted)
+        return None if is_paused or None in (live, stored) else False
+
     def recheck(self, lost: Iterable[bytes] = ()) -> None:
         """Schedule deliveries, which first pause the subscriptions `lost`, and resume those that are allowed again."""
         self.lost_rights = {*(self.lost_rights or ()), *lost}
+        self.session.notices.release()
         self.wake_all()
 
     def use_rights(self, rights: Rights | None) -> None:

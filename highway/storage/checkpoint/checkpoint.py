@@ -28,9 +28,10 @@ from highway.errors import CorruptionError, DataDirectoryError
 from highway.storage.disk.filesystem import FileSystem, opened
 from highway.storage.disk.layout import Layout
 from highway.storage.disk.small_files import read_file
-from highway.storage.gaps import Gap
+from highway.storage.gaps import UNCLEAN_STOP, Gap, UnusedOffsets
 
 _MAGIC = b"HWCHKP\r\n"
+_UNUSED = b"unused"  # the stored reason of `UnusedOffsets`
 _FORMAT = 1
 _FLAG_CLEAN = 1
 NO_SEGMENT = -1
@@ -111,7 +112,7 @@ def encode_log_state(state: LogState) -> bytes:
     name = state.name.encode()
     parts = [_LOG.pack(*_log_fields(state), len(name), len(state.gaps)), name]
     for gap in state.gaps:
-        reason = gap.reason.encode()
+        reason = _UNUSED if isinstance(gap, UnusedOffsets) else gap.reason.encode()
         parts += (_GAP.pack(gap.from_offset, gap.to_offset, gap.when_ms, len(reason)), reason)
     return b"".join(parts)
 
@@ -163,7 +164,11 @@ def _parse_log_state(data: bytes, at: int) -> tuple[LogState, int]:
     for _ in range(gap_count):
         from_offset, to_offset, when_ms, reason_length = _GAP.unpack_from(data, at)
         at += _GAP.size
-        state.gaps.append(Gap(from_offset, to_offset, data[at : at + reason_length].decode(), when_ms))
+        reason = data[at : at + reason_length]
+        if reason == _UNUSED:
+            state.gaps.append(UnusedOffsets(from_offset, to_offset, UNCLEAN_STOP, when_ms))
+        else:
+            state.gaps.append(Gap(from_offset, to_offset, reason.decode(), when_ms))
         at += reason_length
     return state, at
 

@@ -25,6 +25,8 @@ from typing import Any, NoReturn, cast
 from highway.errors import DiskFailedError, DiskFullError, OutOfResourcesError
 from highway.process import open_file_limit
 
+from .mounts import mount_identity
+
 DIRECTORY_MODE = 0o700  # other users must not read payloads and client ids
 FILE_MODE = 0o600
 DISK_HINT = "data written since the last successful sync may be lost; check the disk, then restart"
@@ -329,6 +331,16 @@ class FileSystem:
         buffer = (ctypes.c_ulong * 32)()
         failed = ctypes.CDLL(None).statfs(os.fsencode(path), buffer)
         return "" if failed else _KINDS.get(buffer[0] & 0xFFFF_FFFF, "")
+
+    def identity(self, path: Path) -> tuple[str, int]:
+        """Return a text for this file in this mount, and the time of its last change in ns.
+
+        While the text stays the same, no write to the file is lost. It is "" if the system can't tell.
+        """
+        is_local = self.kind(path) not in ("nfs", "smb", "9p", "fuse")  # a server may fail while its mount stays
+        mount = mount_identity(path) if is_local else ""
+        state = path.stat()
+        return mount and f"{mount} {state.st_ino}", state.st_ctime_ns
 
 
 DISK = FileSystem()

@@ -16,6 +16,7 @@ from highway.errors import CorruptionError, DataDirectoryError, DirectoryInUseEr
 from highway.storage.disk.small_files import read_file
 
 from .filesystem import FileSystem
+from .mounts import boot_id
 
 DATA_FORMAT = 2  # version 1 has segments with a single copy of their header
 _FORMAT_CRC = b', "crc32c": "'
@@ -112,12 +113,12 @@ def lock_directory(filesystem: FileSystem, layout: Layout, clock: Clock) -> int:
         raise DataDirectoryError(
             f"{layout.directory} can't be written: {error.strerror or error}", "check its owner and mode"
         ) from error
-    holder = {"pid": os.getpid(), "boot_id": _boot_id(), "start_ms": clock.now_ms()}
+    holder = {"pid": os.getpid(), "boot_id": boot_id(), "start_ms": clock.now_ms()}
     try:
         filesystem.truncate(fd, 0)
         filesystem.pwrite(fd, json.dumps(holder).encode() + b"\n", 0)
     except OSError:
-        pass  # the content is only for error messages; with a full disk the broker must still start to serve readers
+        pass  # with a full disk the broker must still start to serve readers
     return fd
 
 
@@ -151,10 +152,3 @@ def _holder(filesystem: FileSystem, layout: Layout) -> str:
         return f"in use by pid {int(holder['pid'])}"
     except (OSError, ValueError, KeyError, TypeError, CorruptionError):
         return "in use by another process"
-
-
-def _boot_id() -> str:
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return ""

@@ -17,7 +17,17 @@ from highway.storage.checkpoint.checkpoint import NO_SEGMENT, LogState
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import log_name
 from highway.storage.disk.small_files import numbered, numbers_of
-from highway.storage.gaps import CORRUPTION, SKIPPED, UNCLEAN_STOP, Gap, add_gap, close_gaps, find_gap, join_ranges
+from highway.storage.gaps import (
+    CORRUPTION,
+    SKIPPED,
+    UNCLEAN_STOP,
+    Gap,
+    UnusedOffsets,
+    add_gap,
+    close_gaps,
+    find_gap,
+    join_ranges,
+)
 from highway.storage.journal.format import BlockEntry
 from highway.storage.log.commit_time import Calendar
 from highway.storage.segment.format import FrameHeader
@@ -97,12 +107,12 @@ class RecoveredLog:
             if not from_offset:  # the log begins there. Lower offsets may have been those of a removed log of its name
                 state.log_start = to_offset
 
-    def lose(self, from_offset: int, to_offset: int, reason: str = CORRUPTION) -> None:
+    def lose(self, from_offset: int, to_offset: int, reason: str = CORRUPTION, kind: type[Gap] = Gap) -> None:
         """Record a gap, unless these offsets are in a gap already."""
         from_offset = max(from_offset, self.state.log_start)
         if from_offset >= to_offset:
             return
-        before, gap = self.state.gaps, Gap(from_offset, to_offset, reason, self.now_ms)
+        before, gap = self.state.gaps, kind(from_offset, to_offset, reason, self.now_ms)
         self.state.gaps = add_gap(before, gap)
         if self.state.gaps != before:
             self.report.gaps.append((self.state.name, gap))
@@ -111,8 +121,8 @@ class RecoveredLog:
         """Report damage to data that had been durable."""
         self.report.damaged.append(CorruptionError(str(path), position, reason))
 
-    def finish(self, *, clean: bool) -> None:
-        """Set the next offset of the log, and record the gaps before it."""
+    def finish(self, *, clean: bool, is_complete: bool = False) -> None:
+        """Set the next offset of the log, and record the gaps before it; `is_complete` if the stop took no record."""
         state = self.state
         recovered = max(self.end, state.next_offset)
         self.lose(self.end, recovered)
@@ -120,7 +130,7 @@ class RecoveredLog:
         if not clean:
             state.epoch += 1
             if state.ceiling > recovered:
-                self.lose(recovered, state.ceiling, UNCLEAN_STOP)
+                self.lose(recovered, state.ceiling, UNCLEAN_STOP, UnusedOffsets if is_complete else Gap)
                 state.next_offset = state.ceiling
         state.ceiling = 0
         state.log_start = min(state.log_start, state.next_offset)

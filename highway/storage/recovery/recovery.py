@@ -9,6 +9,7 @@
    Offsets were assigned before the records were written, so replaying an entry twice has the same result.
 5. Use intact copies of what is torn, damaged or missing, see copies.py.
 6. After an unclean stop, raise the epoch of each log, and continue FAST and BALANCED logs at their reserved ceiling.
+   run_mark.py knows whether the offsets below it were all unused.
 
 If the journal has records that are damaged in segments, these are mended (mending.py), and recovery runs again.
 Then `Recovery.apply` cuts a torn tail, deletes files that aren't needed any more, and syncs the journal, because
@@ -56,6 +57,7 @@ from .poison import SyncError
 from .quarantine import Quarantine
 from .replay import RESERVATION_BOUND, account_for, replay_frame
 from .report import RecoveryReport
+from .run_mark import UNKNOWN_RUN, LastRun
 
 _logger = logging.getLogger(__name__)
 
@@ -93,7 +95,7 @@ class Recovery:
         self.floors = self._stored_floors = Floors()
         self.removed: set[int] = set()  # ids of removed logs that may still have entries in the journal
 
-    def run(self, *, rebuild: bool) -> None:
+    def run(self, *, rebuild: bool, last_run: LastRun = UNKNOWN_RUN) -> None:
         """Recover the state of the directory, without changing it.
 
         Raises DataDirectoryError without a readable checkpoint or if a newer version wrote the directory.
@@ -108,7 +110,7 @@ class Recovery:
             if log.error is None:
                 with _stopping_at_errors(log):
                     use_intact_copies(log, self._filesystem)
-        self._finish()
+        self._finish(last_run)
 
     def mend(self) -> list[Mended]:
         """Mend segments from the journal. If any was mended, the result of `run` is out of date."""
@@ -341,7 +343,7 @@ class Recovery:
         pattern = re.compile(r".*-[0-7][0-9a-f]{7}")
         return {int(name[-8:], 16): self._layout.logs / name for name in names if pattern.fullmatch(name)}
 
-    def _finish(self) -> None:
+    def _finish(self, last_run: LastRun) -> None:
         """Account for lost frames, and set the numbers with which logs and journal continue."""
         report, scan = self.report, self._scan
         settings = {log.state.name: find_settings(self._configured, log.state.name) for log in self.logs.values()}
@@ -354,12 +356,14 @@ class Recovery:
                 self._lose_state(entries, lost.next_entry or math.inf)
         if not self._damage_entry:
             self._lose_state(None, 0)  # the snapshot is lost, with changes that the journal doesn't have any more
+        if report.rebuilt or scan.lost or scan.damaged:
+            last_run = UNKNOWN_RUN
         for log in self.logs.values():
             if report.rebuilt:
                 log.state.next_offset = max(log.state.next_offset, log.end)
                 log.state.ceiling = max(log.state.ceiling, log.end + RESERVATION_BOUND)
             log.state.ceiling = max(log.state.ceiling, self.floors.all_logs)
-            log.finish(clean=report.clean)
+            log.finish(clean=report.clean, is_complete=last_run.kept_acknowledged(log.state.name))
         self.last_ms = max([self._checkpoint.written_ms, *(log.state.last_ms for log in self.logs.values())])
         self.calendar = Calendar.decode(self.meta.get(RUNS_KEY))
         for log in self.logs.values():
@@ -435,15 +439,16 @@ def recover(
     *,
     rebuild: bool,
     apply: bool = True,
+    last_run: LastRun = UNKNOWN_RUN,
 ) -> Recovery:
     """Run recovery, and change the directory unless `apply` is False. On a full disk, delete RESERVE and try again."""
     recovery = Recovery(filesystem, layout, configured, clock.now_ms())
-    recovery.run(rebuild=rebuild)
+    recovery.run(rebuild=rebuild, last_run=last_run)
     try:
         mended = recovery.mend() if apply else []
         if mended:
             recovery = Recovery(filesystem, layout, configured, clock.now_ms())
-            recovery.run(rebuild=rebuild)
+            recovery.run(rebuild=rebuild, last_run=last_run)
         for segment in mended:
             report_remaining_losses(recovery.logs[segment.log_id], segment)
         recovery.check_refusal()
@@ -453,5 +458,5 @@ def recover(
         if not is_full(error) or not delete_file(filesystem, layout.reserve):
             raise
         _logger.warning("disk full during recovery; RESERVE was deleted: %s", error)
-        return recover(filesystem, layout, configured, clock, rebuild=rebuild)
+        return recover(filesystem, layout, configured, clock, rebuild=rebuild, last_run=last_run)
     return recovery

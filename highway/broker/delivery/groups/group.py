@@ -30,6 +30,7 @@ from highway.broker.delivery.outlet import Outlet, send_message
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader
+from highway.broker.logs.losses import is_reported
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
 from highway.broker.message import Message
@@ -416,9 +417,13 @@ class Group(Distributor):
         # A cursor may have waited for one in another log.
         return has_moved and any(feed.read_first and not cursor.live for feed, cursor in self.cursors.items())
 
+    def sees_offsets(self, _feed: Feed) -> bool:
+        return any(member.newest.with_offset for member in self.members.values())
+
     def note_gap(self, log: str, gap: Gap) -> None:
         for member in self.members.values():
-            member.session.note_gap(self.source, log, gap)
+            if is_reported(gap, sees_offsets=member.newest.with_offset):
+                member.session.note_gap(self.source, log, gap)
         # The notices are stored before the position after the gap.
         self.core.store([session.put() for session in self.members if session.persistent], Durability.FAST)
         if not any(session.version == V5 for session in self.members):

@@ -1,0 +1,56 @@
+"""Whether a file system has stayed mounted, so that it still has everything that was written to it, synced or not.
+
+Only Linux tells. Unsynced writes are lost with a restart of the machine, and with a file system that fails, which has to
+be mounted again afterwards.
+"""
+
+import ctypes
+import os
+import struct
+from pathlib import Path
+
+_AT_FDCWD = -100
+_STATX_MNT_ID_UNIQUE = 0x4000  # since Linux 6.8; the older mount id is used again after an unmount
+_STATX = struct.Struct("=I140xQ104x")  # stx_mask and stx_mnt_id, see statx(2)
+
+
+def boot_id() -> str:
+    """Return a text that changes with each start of the machine; "" if there is none."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return ""
+
+
+def mount_identity(path: Path) -> str:
+    """Return a text that changes when the file system of `path` is mounted anew; "" if that can't be noticed."""
+    boot = boot_id()
+    mount = boot and (_superblock(path) or _mount(path))
+    return mount and f"{boot} {mount}"
+
+
+def _superblock(path: Path) -> str:
+    """Identify a mounted ext4, XFS or F2FS by its directory in sysfs, which gets a new inode at each mount.
+
+    Unlike a mount id, it is the same in each new container, and in each start of a service with `ProtectSystem=`.
+    """
+    try:
+        number = path.stat().st_dev
+        device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").readlink().name
+        for kind in ("ext4", "xfs", "f2fs"):
+            directory = Path("/sys/fs", kind, device)
+            if directory.exists():
+                return f"{kind}/{device}/{directory.stat().st_ino}"
+    except OSError:
+        pass
+    return ""
+
+
+def _mount(path: Path) -> str:
+    """Identify a mount by its id. Python's os module lacks statx(2), and so do old C libraries."""
+    statx = getattr(ctypes.CDLL(None), "statx", None)
+    buffer = ctypes.create_string_buffer(_STATX.size)
+    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_MNT_ID_UNIQUE, buffer):
+        return ""
+    mask, mount_id = _STATX.unpack(buffer.raw)
+    return f"mount/{mount_id}" if mask & _STATX_MNT_ID_UNIQUE else ""

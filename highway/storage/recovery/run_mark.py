@@ -1,0 +1,103 @@
+"""What a run notes in LOCK, so that the next one can tell a killed process from a loss of unsynced writes.
+
+A BALANCED record is acknowledged when it is written. So none is lost if the next run finds the same files in the same
+mount. The mark needs no sync, because whatever loses it also changes the mount.
+
+Every process that takes the lock erases the mark, and a run writes its own only after its first checkpoint. So a mark
+always describes the run whose end is being recovered. Without a mark, every log may have lost records.
+"""
+
+import json
+import logging
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from highway.storage.disk.filesystem import FileSystem
+from highway.storage.disk.layout import Layout
+from highway.storage.disk.small_files import read_file
+from highway.storage.settings import Durability, LogSettings
+
+_logger = logging.getLogger(__name__)
+
+
+class LastRun(NamedTuple):
+    """What is known of the run before this one."""
+
+    kept_writes: bool = False  # all that it wrote is still there
+    fast: frozenset[str] = frozenset()  # the configured logs that were FAST at some time
+
+    def kept_acknowledged(self, log: str) -> bool:
+        """Return whether a log certainly has all records that were acknowledged or visible."""
+        return self.kept_writes and log.partition("/")[0] not in self.fast
+
+
+UNKNOWN_RUN = LastRun()
+
+
+def read_last_run(filesystem: FileSystem, layout: Layout) -> LastRun:
+    """Return what the mark says. Call it before taking the lock."""
+    try:
+        mark = json.loads(read_file(filesystem, layout.lock))
+        is_same = bool(mark["files"]) and mark["files"] == _identify(filesystem, layout)
+        return LastRun(is_same and not filesystem.exists(layout.poison), frozenset(mark["fast"]))
+    except (OSError, ValueError, KeyError, TypeError):
+        return UNKNOWN_RUN
+
+
+def _identify(filesystem: FileSystem, layout: Layout) -> str:
+    """Return a text that differs in another mount and in a copy of the directory; "" if that can't be noticed.
+
+    A copy that replaces all files changes FORMAT. One that replaces only changed files gives SYNCED a new inode.
+    """
+    constant, changed_ns = filesystem.identity(layout.format)
+    changing, _ = filesystem.identity(layout.synced)
+    return constant and f"{constant} {changed_ns} {changing}"
+
+
+class RunMark:
+    """Writes the mark of this run to `fd`, which holds the lock."""
+
+    def __init__(self, filesystem: FileSystem, layout: Layout, fd: int) -> None:
+        self._filesystem = filesystem
+        self._layout = layout
+        self._fd = fd
+        self._fast: set[str] = set()
+        self._is_written = False
+
+    def begin(self, logs: Iterable[LogSettings]) -> None:
+        """Write the mark, after the first checkpoint and before the first append."""
+        self._fast = _fast_among(logs)
+        self._write()
+
+    def change(self, logs: Iterable[LogSettings]) -> None:
+        """Note new settings, before they apply."""
+        added = _fast_among(logs) - self._fast
+        if added and self._is_written:
+            self._fast |= added
+            self._write()
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._filesystem.close(self._fd)
+
+    def _write(self) -> None:
+        filesystem = self._filesystem
+        self._is_written = False
+        try:
+            holder = json.loads(read_file(filesystem, self._layout.lock))
+            mark = {"files": _identify(filesystem, self._layout), "fast": sorted(self._fast)}
+            filesystem.pwrite(self._fd, json.dumps(holder | mark).encode() + b"\n", 0)  # it never gets shorter
+        except (OSError, ValueError):
+            self._erase()
+        else:
+            self._is_written = True
+
+    def _erase(self) -> None:
+        try:
+            self._filesystem.truncate(self._fd, 0)
+        except OSError as error:
+            _logger.error("can't write %s; a kill may lose FAST messages unreported: %s", self._layout.lock, error)
+
+
+def _fast_among(logs: Iterable[LogSettings]) -> set[str]:
+    return {settings.name for settings in logs if settings.durability == Durability.FAST}
