@@ -5,7 +5,7 @@ from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import READ_RETRY_S, Searched
 from highway.broker.logs.subscription import DENIED, NOTHING, Plan
 from highway.broker.message import Message
-from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2, Entry
+from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, SENT_1, SENT_2, Entry
 from highway.broker.sessions.notices import NOTICE_TOPICS, log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.reader import SessionCursor, SessionReader
@@ -17,6 +17,10 @@ from .groups.cursor import GroupCursor
 from .groups.group import Group, Member, OnlineMember
 from .groups.registry import return_to_group
 from .outlet import Outlet
+
+# Denied messages that a session keeps until it has the right to them again. Each needs its packet id, and the others
+# must have enough of those for a window of the default size.
+MAX_WITHHELD = MAX_PACKET_ID - 1000
 
 
 def resend_unacknowledged(recipient: Recipient) -> bool:
@@ -60,7 +64,7 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
         loader = recipient.resend_loader(cursor.feed)
         if loader.is_stopped or cursor.feed in recipient.stopped_logs:
             _postpone_log(recipient, cursor.feed)
-            inflight.withhold(packet_id)
+            _withhold(recipient, packet_id)
             return True
         batch = loader.read(where)
         if batch is None:
@@ -81,11 +85,17 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
         _resend(recipient, packet_id, entry, online, plan, record)
     elif isinstance(cursor, GroupCursor) and state == SENT_1:
         _return_first(recipient)  # another member may have the right
-    elif state == SENT_2 and plan is DENIED:  # like new messages on this topic, and the exchange must not stay open
-        _skip_first(recipient, "denied", record)
+    elif (state == SENT_2 and plan is DENIED) or len(inflight.withheld) >= MAX_WITHHELD:
+        _skip_first(recipient, "denied", record)  # like new messages on this topic; an exchange must not stay open
     else:  # the client had the right on its previous connection
-        inflight.withhold(packet_id)
+        _withhold(recipient, packet_id)
     return True
+
+
+def _withhold(recipient: Recipient, packet_id: int) -> None:
+    """Keep a message for later. It takes no room meanwhile, and other messages carry its notices."""
+    recipient.inflight.withhold(packet_id)
+    recipient.session.notices.put_back(packet_id)
 
 
 def _sender(recipient: Recipient, cursor: Cursor) -> OnlineReader | None:

@@ -78,7 +78,7 @@ class Inflight:
         self.limit = 0  # the lower one of the client's Receive Maximum and `limits.max_inflight`
         self._entries: dict[int, int] = {}
         self._messages: dict[int, Message] = NO_ITEMS  # that no log holds
-        self._held_bytes = 0  # total size of these messages
+        self._held_bytes = 0  # total size of those of them that aren't withheld
         self._cursors: list[Cursor | None] = [None]  # by slot
         self._slots: dict[Cursor, int] = {}
 
@@ -96,6 +96,7 @@ class Inflight:
         """Return whether one more message that no log holds may be in flight.
 
         A copy of it is kept in memory and in storage until it is acknowledged, so their total size is limited too.
+        As in the window, withheld messages don't count: no acknowledgement would make room again.
         """
         return self.quota > 0 and self._held_bytes < self._core.settings.write_buffer_bytes
 
@@ -150,7 +151,7 @@ class Inflight:
 
     def _forget_message(self, packet_id: int) -> None:
         message = self._messages.pop(packet_id, None)
-        if message is not None:
+        if message is not None and packet_id not in self.withheld:
             self._held_bytes -= _size(message)
 
     def free_ids(self, count: int) -> Sequence[int]:
@@ -289,7 +290,7 @@ class Inflight:
         """Resend all unacknowledged messages on the next connection, in their order; return False if nothing is left."""
         if not self._entries and not self.stored and not self.unsynced_writes:
             return False
-        self.resend, self.withheld = OrderedDict.fromkeys(self._entries), NO_ITEMS
+        self._resend(self._entries)
         self.full_since_ms = None
         self._forget_cursors()
         return True
@@ -298,10 +299,15 @@ class Inflight:
         """Resend a message only after `resend_withheld`."""
         self.withheld = self.withheld or {}
         self.withheld[packet_id] = self.resend.pop(packet_id)
+        self._held_bytes -= _size(self._messages.get(packet_id, NO_CONTENT))
 
     def resend_withheld(self) -> None:
         """Resend the messages that were withheld, before any newer one."""
-        self.resend, self.withheld = OrderedDict.fromkeys([*self.withheld, *self.resend]), NO_ITEMS
+        self._resend([*self.withheld, *self.resend])
+
+    def _resend(self, packet_ids: Iterable[int]) -> None:
+        self.resend, self.withheld = OrderedDict.fromkeys(packet_ids), NO_ITEMS
+        self._held_bytes = sum(map(_size, self._messages.values()))
 
     def first_to_resend(self) -> tuple[int, Entry]:
         packet_id = next(iter(self.resend))
