@@ -380,3 +380,92 @@ def test_a_stop_while_copies_are_made_logs_no_error_and_loses_no_command(harness
     assert "ERROR" not in caplog.text
     harness.restart()
     assert wake(harness)[0] == [b"open"]
+
+
+# A dead sensor takes no kept message from a living one.
+
+
+def collect(harness, name):
+    """Let a sensor get its messages and sleep again; return them like `wake`."""
+    result = wake(harness, name)
+    harness.connect(name, clean=False).drop()
+    return result
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize(("bound", "value"), [("MAX_WAITING", 2), ("MAX_WAITING_BYTES", 400)])
+def test_the_bounds_of_a_filter_hold_for_each_of_its_sessions(harness, monkeypatch, bound, value, stop):
+    monkeypatch.setattr(keeping, bound, value)
+    for name in "dead", "alive":
+        sleep(harness, name)
+    for payloads in [b"1", b"2"], [b"3", b"4"], [b"5", b"6"], [b"7"]:
+        command(harness, *payloads)
+        flood(harness)
+        getattr(harness, stop)()
+        assert collect(harness, "alive") == (payloads, False)
+    wait(harness, 60)
+    assert copies(harness) == 4
+    getattr(harness, stop)()
+    assert wake(harness, "dead") == ([b"1", b"2", b"3", b"4"], True)
+
+
+def test_what_a_dead_sensor_loses_is_not_reported_to_a_living_one(harness, monkeypatch):
+    monkeypatch.setattr(keeping, "MAX_WAITING", 1)
+    for name in "dead", "alive":
+        sleep(harness, name)
+    command(harness, b"1", b"2")
+    assert collect(harness, "alive") == ([b"1", b"2"], False)
+    command(harness, b"3")
+    flood(harness)
+    harness.restart()
+    assert wake(harness, "alive") == ([b"3"], False)
+    assert wake(harness, "dead") == ([b"1", b"3"], True)
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("topic_filter", ["lamp", "$share/g/lamp"])
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_at_the_total_bound_the_newest_copies_for_a_dead_sensor_make_room(
+    harness, monkeypatch, topic_filter, stop, is_in_flight
+):
+    monkeypatch.setattr(keeping, "MAX_KEPT_BYTES", 600)
+    sleep(harness, "lamp", topic_filter)
+    sleep(harness, "bell", "bell")
+    sleep(harness, "dead")
+    command(harness, b"1", b"2", b"3")
+    flood(harness)
+    getattr(harness, stop)()
+    command(harness, b"on", topic="lamp")
+    if is_in_flight:
+        harness.connect("lamp", clean=False).drop()
+    flood(harness)
+    getattr(harness, stop)()
+    assert copies(harness) == 3
+    assert wake(harness, "lamp") == ([b"on"], False)
+    assert wake(harness, "bell") == ([], False)
+    assert wake(harness, "dead") == ([b"1", b"2"], True)
+
+
+def test_many_dead_sensors_with_one_message_each_make_room_for_several(harness, monkeypatch):
+    monkeypatch.setattr(keeping, "MAX_KEPT_BYTES", 800)
+    for name in "abcd":
+        sleep(harness, name, name)
+        command(harness, b"x", topic=name)
+    flood(harness)
+    wait(harness, 2 * HOUR_S)
+    sleep(harness)
+    command(harness, b"1", b"2", b"3")
+    flood(harness)
+    assert wake(harness) == ([b"1", b"2", b"3"], False)
+
+
+def test_a_large_new_backlog_takes_no_command_from_a_long_sleeper(harness, monkeypatch):
+    monkeypatch.setattr(keeping, "MAX_KEPT_BYTES", 4000)
+    sleep(harness, "lamp", "lamp")
+    command(harness, b"on", topic="lamp")
+    flood(harness)
+    wait(harness, HOUR_S)
+    sleep(harness)
+    command(harness, *[bytes(3000)] * 4)
+    flood(harness)
+    assert wake(harness, "lamp") == ([b"on"], False)

@@ -5,7 +5,7 @@ under `K/<log>`, as JSON. Less knowledge is always safe: a reader is told of a g
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from highway.broker.core import Puts
@@ -56,8 +56,17 @@ class Lossless:
 
     def exclude(self, feed: Feed, topic_filters: Iterable[bytes], end: int) -> Puts:
         """Record that readers of some filters may lack messages below `end`."""
+        return self._except(feed, dict.fromkeys(topic_filters, end))
+
+    def exclude_each(self, feed: Feed, ends: Mapping[bytes, int]) -> Puts:
+        """Like `exclude`, with an end for each filter. There is nothing to store if all that is known already."""
         known = self._range_of(feed)
-        for name in topic_filters:
+        is_new = any(end > known.exceptions.get(name, known.start) for name, end in ends.items())
+        return self._except(feed, ends) if is_new else []
+
+    def _except(self, feed: Feed, ends: Mapping[bytes, int]) -> Puts:
+        known = self._range_of(feed)
+        for name, end in ends.items():
             known.exceptions[name] = max(end, known.exceptions.get(name, 0))
         is_too_large = sum(map(len, known.exceptions)) > MAX_FILTER_BYTES
         return self.begin_at(feed, max(known.exceptions.values()) if is_too_large else known.start)
