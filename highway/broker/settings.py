@@ -109,6 +109,15 @@ class BrokerSettings:
             return None if authoriser is None else Rights(None, authoriser)
         return self._rules.rights_of(user, client_id, identity.listener, authoriser)
 
+    def possible_rights(self, owner: str | None, last_user: str | None, client_id: str) -> list[Rights | None]:
+        """Return the rights that the client of an offline session has at each listener; none if they are unknown."""
+        if self.acl is None:
+            return [None]
+        user = owner if self.checks_names else owner or last_user
+        if user is None and not self.checks_names and self._rules.names_users:
+            return []  # a name that nothing checks isn't stored
+        return [self._rules.rights_of(user, client_id, listener) for listener in self._rules.listeners]
+
     def may_allow(self, user: str | None, client_id: str, right: Right, topic: bytes) -> bool:
         """Return whether the access rules allow a topic to a client at any listener."""
         listeners = self._rules.listeners

@@ -64,6 +64,7 @@ MAX_REMEMBERED = 4096
 # Rules in all cached `RuleSet`s, 150 bytes each. The set itself counts as a few.
 MAX_CACHED_RULES = 100_000
 _RULES_OF_A_SET = 2
+_OTHER_LISTENER = "\0"  # stands for all that no rule names; "" is an unknown one, to which their denials apply
 
 
 class Right(enum.IntEnum):
@@ -163,8 +164,11 @@ class RuleIndex:
     def __init__(self, rules: Iterable[AclRule], *, grants_wide: bool = False) -> None:
         self._rules = list(rules)
         self._grants_wide = grants_wide
-        self.listeners = {"", *(rule.listener or "" for rule in self._rules)}  # "" stands for the others
+        self.listeners = {_OTHER_LISTENER, *(rule.listener or _OTHER_LISTENER for rule in self._rules)}
         self.names_listeners = len(self.listeners) > 1
+        self.names_users = any(
+            rule.user is not None or rule.anonymous is not None or USERNAME in rule.topic_filter for rule in self._rules
+        )
         self._numbers: dict[tuple[str | None, str | None], list[int]] = {}
         for number, rule in enumerate(self._rules):
             self._numbers.setdefault((rule.user, rule.client), []).append(number)

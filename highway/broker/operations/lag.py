@@ -1,24 +1,29 @@
 """Consumer lag: the stored messages that a session or group will get, counted without reading the log.
 
 The number is exact if the backlogs have these messages, and nothing can exclude one of them later. Otherwise it is an
-upper bound.
+upper bound. Backlogs are empty after a restart, so a result names the logs in which a pass would refill them.
+
+An offline client is expected to return as the same user, at any listener. Plugins aren't asked.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
+from highway.broker.access.authorisation import Rights
 from highway.broker.delivery.groups.group import Group, Member
 from highway.broker.logs.backlog import offset_of, unpack
 from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.routing import Router
-from highway.broker.logs.searching import merged, tails_of
-from highway.broker.message import FLAG_PUBLISHER, expires
+from highway.broker.logs.searching import filters_in, merged, tails_of
+from highway.broker.message import FLAG_PUBLISHER, expires, remaining, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.storage import Record
 
 MAX_EXAMINED = 100  # messages of one reader in one log; a list of all sessions must stay quick
+_RETRY_MS = 60_000  # after a failed read; each failed pass logs an error, and a dashboard asks all the time
 
 
 class Lag(NamedTuple):
@@ -27,6 +32,7 @@ class Lag(NamedTuple):
     messages: int
     is_upper_bound: bool
     first_offset: int = 0  # in one log: no message below it waits
+    unlisted: frozenset[Feed] = frozenset()  # the logs for which `Refills.refill` would give a better number
 
 
 def session_lag(session: Session) -> Lag:
@@ -40,12 +46,13 @@ def session_lag(session: Session) -> Lag:
         for feed in group.cursors.keys() | group.router.logs.holding([group.topic_filter]):
             lag = lag_in(group, feed)
             may_go_to_others = lag.messages > 0 and len(group.members) > 1
-            lags.append(Lag(lag.messages, lag.is_upper_bound or may_go_to_others))
+            lags.append(lag._replace(is_upper_bound=lag.is_upper_bound or may_go_to_others))
     return _total(lags)
 
 
 def _total(lags: list[Lag]) -> Lag:
-    return Lag(sum(lag.messages for lag in lags), any(lag.is_upper_bound for lag in lags))
+    unlisted = frozenset(feed for lag in lags for feed in lag.unlisted)
+    return Lag(sum(lag.messages for lag in lags), any(lag.is_upper_bound for lag in lags), unlisted=unlisted)
 
 
 def groups_of(session: Session) -> set[Group]:
@@ -69,8 +76,8 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
         kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
-    is_certain = all(_is_certain(reader, feed, router.kept.record(feed, one)) for one in kept)
-    return Lag(lag.messages + len(kept), lag.is_upper_bound or not is_certain, min([lag.first_offset, *kept]))
+    copies = _count(reader, [router.kept.record(feed, one) for one in kept])
+    return _total([lag, copies])._replace(first_offset=min([lag.first_offset, *kept]))
 
 
 def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -> Lag:
@@ -80,30 +87,86 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     is_paused = isinstance(reader, SessionReader) and bool(reader.paused)
     tails = None if is_paused else tails_of(reader, feed, offset, router)
     if tails is None:
-        return Lag(stored, is_upper_bound=True, first_offset=offset)
+        unlisted = [feed] if not is_paused and _can_be_listed(reader, feed, offset, router) else []
+        return Lag(stored, is_upper_bound=True, first_offset=offset, unlisted=frozenset(unlisted))
     if not tails:
         return Lag(0, is_upper_bound=False, first_offset=offset)
     count = sum(len(backlog.entries) - index for backlog, index in tails)
     first_offset = min((offset_of(backlog.entries[index]) for backlog, index in tails), default=offset)
     if count > MAX_EXAMINED:
         return Lag(min(count, stored), is_upper_bound=True, first_offset=first_offset)
-    entries = list(merged(tails, end))
-    return Lag(
-        len(entries), not all(_is_certain(reader, feed, record) for _, _, record in map(unpack, entries)), first_offset
-    )
+    records = [record for _, _, record in map(unpack, merged(tails, end))]
+    return _count(reader, records)._replace(first_offset=first_offset)
 
 
-def _is_certain(reader: Reader, feed: Feed, record: Record | None) -> bool:
-    """Return whether a reader is going to get a message that matches its filters, under today's rules."""
-    if record is None:
+def _can_be_listed(reader: Reader, feed: Feed, offset: int, router: Router) -> bool:
+    """Return whether a pass may list the messages of a reader, because none has found them too many yet."""
+    topic_filters = filters_in(reader, feed)
+    log = feed.log
+    has_failed = log.read_error is not None and feed.core.time.age_ms(log.read_error_ms) < _RETRY_MS
+    if topic_filters is None or log.fault is not None or has_failed:
         return False
-    _, flags, _, topic_name, properties, _ = record
-    if flags & FLAG_PUBLISHER or expires(properties):
-        return False
-    if isinstance(reader, SessionReader) and reader.until_ms:
-        return False
-    online = reader.online
-    if not isinstance(online, OnlineReader):
-        return feed.core.settings.acl is None  # an offline client may return with other rights
-    rights = online.recipient.rights
-    return rights is None or bool(rights.verdict(online.reader.right, topic_name))  # plugins aren't asked for this
+    backlogs = [router.filters.backlogs.find(topic_filter, feed) for topic_filter in topic_filters]
+    return all(backlog is None or backlog.floor <= offset for backlog in backlogs)
+
+
+def _count(reader: Reader, records: Sequence[Record | None]) -> Lag:
+    """Return how many of the messages that match its filters a reader is going to get, under today's rules."""
+    if not records:
+        return Lag(0, is_upper_bound=False)
+    taker = reader
+    if isinstance(reader, Group) and len(reader.members) == 1:
+        (taker,) = reader.members.values()
+    if isinstance(taker, SessionReader):
+        rights = _possible_rights(taker)
+        fates = [_will_get(taker, rights, record) for record in records]
+    else:  # some member gets each message, but the rights of the members may differ
+        assert isinstance(taker, Group)
+        is_open = taker.core.settings.acl is None
+        fates = [True if is_open and record and _is_plain(record) else None for record in records]
+    return Lag(len(fates) - fates.count(False), None in fates)
+
+
+def _is_plain(record: Record) -> bool:
+    """Return whether neither No Local nor an expiry can exclude a message."""
+    _, flags, _, _, properties, _ = record
+    return not (flags & FLAG_PUBLISHER or expires(properties))
+
+
+def _possible_rights(reader: SessionReader) -> Sequence[Rights | None]:
+    """Return the rights that a client has, or those that it may return with; none if they are unknown."""
+    if isinstance(reader.online, OnlineReader):
+        return [reader.online.recipient.rights]
+    session = _session_of(reader)
+    return session.core.settings.possible_rights(session.owner, session.user, session.client_id)
+
+
+def _session_of(reader: SessionReader) -> Session:
+    assert isinstance(reader.session, Session)
+    return reader.session
+
+
+def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Record | None) -> bool | None:
+    """Return whether a reader is going to get a message that matches its filters; None if that is open."""
+    if record is None or reader.until_ms:
+        return None
+    _, flags, commit_ms, topic_name, stored, _ = record
+    publisher, properties = split_publisher(flags, stored)
+    if expires(properties):
+        age_ms = _session_of(reader).core.time.age_ms
+        return False if remaining(properties, commit_ms, age_ms) is None else None
+    if publisher == reader.session.client_id:
+        return None  # No Local may exclude it
+    verdicts = {_is_allowed(reader, one, topic_name) for one in rights}
+    return verdicts.pop() if len(verdicts) == 1 else None
+
+
+def _is_allowed(reader: SessionReader, rights: Rights | None, topic_name: bytes) -> bool | None:
+    """Return whether a message is sent or skipped; None if it waits, because its subscription is denied."""
+    if rights is None:
+        return True
+    verdict = rights.verdict(reader.right, topic_name)
+    if verdict is False:
+        topic_filters = reader.filters_of(topic_name)
+        return False if all(rights.verdict(reader.right, one, selects=True) for one in topic_filters) else None
+    return verdict

@@ -8,7 +8,10 @@ from highway.broker import Broker
 from highway.broker.devices import Refusal
 from highway.broker.operations import administration
 
+from .lags import lags_of
+
 _STEP_CLIENTS = 50  # in one turn of the event loop
+_LAGS_WAIT_S = 0.2  # the node that asks doesn't wait long for the answer
 
 
 async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:
@@ -32,6 +35,9 @@ async def active_times(broker: Broker, client_ids: list[str]) -> dict[str, int]:
 async def summaries(broker: Broker, client_ids: list[str]) -> dict[str, dict[str, Any]]:
     """Return the state of those of the clients that have a session here."""
     found = {}
+    await lags_of(
+        broker, [broker.sessions[one] for one in client_ids if one in broker.sessions], max_wait_s=_LAGS_WAIT_S
+    )
     for number, client_id in enumerate(client_ids):
         if not number % _STEP_CLIENTS:
             await asyncio.sleep(0)

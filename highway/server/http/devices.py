@@ -12,6 +12,7 @@ from highway.mqtt.topics import matches
 
 from . import models
 from .api import Api, in_turns, topic_filter_in
+from .lags import lags_of
 from .openapi import COUNT, json_of, operation, query
 from .problems import Problem
 from .records import parse_number
@@ -101,13 +102,15 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
 
 
 async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
-    """Ask the other nodes for what this one doesn't know of some rows."""
+    """Ask the other nodes and the logs for what this node doesn't know of some rows."""
     topics = api.broker.core.devices.topics
     ids = {name: name if isinstance(name, str) else "" for name in names}
     ids |= {name: topics[name].client_id for name in names if isinstance(name, bytes) and name in topics}
     unknown = [name.decode() for name in names if isinstance(name, bytes) and not ids[name]]
     for topic, client_id in await api.sampler.ask_nodes("publishers", unknown):
         ids[topic.encode()] = client_id
+    sessions = api.broker.sessions
+    await lags_of(api.broker, {sessions[client_id] for client_id in ids.values() if client_id in sessions})
     absent = {client_id for client_id in ids.values() if client_id and client_id not in api.broker.sessions}
     return _Clients(ids, dict(await api.sampler.ask_nodes("summaries", list(absent))))
 

@@ -7,11 +7,11 @@ from functools import partial
 from aiohttp import web
 
 from highway.broker.operations import administration
-from highway.broker.operations.lag import session_lag
 from highway.broker.sessions.session import Session
 from highway.callbacks import result_of, time_at
 
 from .api import Api, in_turns
+from .lags import lags_of
 from .openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
 from .records import parse_number
 
@@ -34,11 +34,9 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
     ]
     limit = parse_number(request.query.get("limit", str(len(sessions))), "limit")
     search = request.query.get("search", "").casefold()
-    found = [
-        (session_lag(session), session)
-        async for session in in_turns(sessions)
-        if not search or search in _names_of(session).casefold()
-    ]
+    if search:
+        sessions = [session async for session in in_turns(sessions) if search in _names_of(session).casefold()]
+    found = [(lag, session) for session, lag in (await lags_of(api.broker, sessions)).items()]
     furthest_behind = heapq.nlargest(limit, found, key=lambda row: row[0].messages)
     # Encoding a whole fleet at once would hold up live messages.
     rows = [
@@ -50,7 +48,9 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
 @operation("get", "/api/v1/sessions/{client}", json_of("Session"))
 async def session(api: Api, request: web.Request) -> web.Response:
     """Describe one session."""
-    session = administration.session_of(api.broker, request.match_info["client"])
+    client_id = request.match_info["client"]
+    await lags_of(api.broker, [administration.session_of(api.broker, client_id)])
+    session = administration.session_of(api.broker, client_id)  # it may have ended meanwhile
     detail = administration.session_detail(session)
     oldest = [await time_at(cursor.feed.log, at) for cursor, at in administration.unread_batches(session)]
     known = [time_ms for time_ms in oldest if time_ms is not None]

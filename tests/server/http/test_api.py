@@ -260,7 +260,7 @@ def test_a_session_can_be_shown_moved_and_deleted(broker: BrokerProcess, get: Ca
             "next_offset": 1,
             "high_watermark": 2,
             "lag": 1,
-            "lag_is_upper_bound": True,
+            "lag_is_upper_bound": False,
             "state": "OFFLINE",
         }
     ]

@@ -1,0 +1,36 @@
+"""The lags of sessions for an answer. Logs are read first where that makes a number exact, as after a restart."""
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+from highway.broker import Broker
+from highway.broker.logs.feed import Feed
+from highway.broker.operations.lag import Lag, session_lag
+from highway.broker.sessions.session import Session
+
+from .api import in_turns
+
+# After this time the answer has upper bounds. The pass that has begun goes on, so a later answer gets further.
+MAX_WAIT_S = 2.0
+
+
+async def lags_of(broker: Broker, sessions: Iterable[Session], *, max_wait_s: float = MAX_WAIT_S) -> dict[Session, Lag]:
+    """Return the lag of each session."""
+    lags = {session: session_lag(session) async for session in in_turns(sessions)}
+    inexact = [session for session, lag in lags.items() if lag.unlisted]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(max_wait_s):
+            for feed in {feed for session in inexact for feed in lags[session].unlisted}:
+                await _refill(broker, feed)
+    async for session in in_turns(inexact):
+        if broker.sessions.get(session.client_id) is session:  # it may have ended meanwhile
+            lags[session] = session_lag(session)
+    return lags
+
+
+async def _refill(broker: Broker, feed: Feed) -> None:
+    if broker.logs.feeds.get(feed.log.name) is feed:  # it may have been removed meanwhile
+        ended = asyncio.Event()
+        broker.router.refills.refill(feed, ended.set)
+        await ended.wait()
