@@ -19,7 +19,7 @@ from tests.bridge.conftest import TOPICS, Bridged, Pair
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
-from tests.harness.log_reader import log_range, read_log
+from tests.harness.log_reader import read_log
 from tests.harness.packets5 import option
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
@@ -394,5 +394,5 @@ def test_a_gateway_takes_less_than_60_mb_at_rest_and_120_mb_with_1000_messages_a
                 publish(gateway, "plant/a", *numbers(100, first=100 * batch))
                 time.sleep(max(0.0, began + (batch + 1) / 10 - time.monotonic()))  # keeps the rate
             assert resident_bytes() < 120_000_000
-            wait_until(lambda: log_range(central.port, "site7/plant/a")["high_watermark"] == 3000)
+            wait_until(lambda: len(stored(central)) == 3000, every=0.2)
             assert stored(central) == numbers(3000)
