@@ -94,6 +94,11 @@ class BrokerSettings:
         return *self.entries, replace(rest, topic_filter=DOLLAR_TOPICS)
 
     @property
+    def rules(self) -> RuleIndex:
+        """The rules of `acl`, by the clients that they name."""
+        return self._rules
+
+    @property
     def rules_name_listeners(self) -> bool:
         """Whether the rights of a client may depend on its listener."""
         return self._rules.names_listeners

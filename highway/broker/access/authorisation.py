@@ -26,9 +26,10 @@ from __future__ import annotations
 import enum
 import logging
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -158,6 +159,17 @@ def _first_covering(patterns: Iterable[_Pattern], right: Right, topic: bytes, na
     return None
 
 
+class OwnRule(NamedTuple):
+    """A rule that names a client or has a placeholder, without what it only needs to find that client."""
+
+    place: int  # the number of common rules before it
+    allow: bool
+    rights: frozenset[Right]
+    topic_filter: bytes  # with the client's names filled in
+    listener: str | None
+    anonymous: bool | None
+
+
 class RuleIndex:
     """A list of rules by user and client id, so that a login doesn't read the rules of a whole fleet."""
 
@@ -192,6 +204,53 @@ class RuleIndex:
         if rights is None:
             rights = self._shared[key] = Rights(rules, None, names, grants_wide=self._grants_wide)
         return rights
+
+    def own_rules(self, user: str | None, client_id: str, right: Right) -> tuple[OwnRule, ...]:
+        """Return all that sets a client's right to messages apart from that of others, but for being anonymous."""
+        common, with_names = self._for_everyone
+        owners = {(user, None), (None, client_id), (user, client_id)} - {(None, None)}
+        numbers = with_names + [number for owner in owners for number in self._numbers.get(owner, ())]
+        names = {b"c": client_id.encode(), b"u": (user or "").encode()}
+        own: list[OwnRule] = []
+        for number in sorted(numbers):
+            rule, place = self._rules[number], bisect_left(common, number)
+            if right in rule.rights or Right.SUBSCRIBE in rule.rights:
+                filters = _fill_in(rule, names)
+                own += [OwnRule(place, rule.allow, rule.rights, one, rule.listener, rule.anonymous) for one in filters]
+        return tuple(own)
+
+    def common_rules_allow(self, right: Right, topic: bytes, *, is_anonymous: bool) -> bool:
+        """Return whether a client without `own_rules` has the right to a topic at any listener."""
+        deciding = [rules.deciding(right, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
+        return any(rule is not None and rule.allow for rule in deciding)
+
+    def last_place(self, right: Right, topic: bytes, *, is_anonymous: bool) -> int:
+        """Return the highest `OwnRule.place` that can matter for a topic, because a common rule decides after it."""
+        found = [_first_covering(rules.patterns, right, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
+        return max(len(self._rules) if pattern is None else self._places[pattern.rule] for pattern in found)
+
+    @cached_property
+    def _places(self) -> dict[AclRule, int]:
+        """Return the number of common rules before each of them; of equal rules, before the first."""
+        common, _ = self._for_everyone
+        return {self._rules[common[place]]: place for place in reversed(range(len(common)))}
+
+    @cached_property
+    def _for_everyone(self) -> tuple[list[int], list[int]]:
+        """Return the numbers of the rules that name no client: the common ones, and those with placeholders."""
+        numbers = self._numbers.get((None, None), [])
+        with_names = {number for number in numbers if _PLACEHOLDER.search(self._rules[number].topic_filter)}
+        return [number for number in numbers if number not in with_names], list(with_names)
+
+    @cached_property
+    def _common(self) -> dict[bool, list[RuleSet]]:
+        """Return the common rules at each listener, by whether the client is anonymous."""
+        common, _ = self._for_everyone
+        patterns = [_Pattern.of(self._rules[number]) for number in common]
+        return {
+            user is None: [RuleSet(one for one in patterns if _applies(one.rule, user, at)) for at in self.listeners]
+            for user in (None, "")
+        }
 
     def _about(self, user: str | None, client_id: str, listener: str) -> RuleSet:
         """Return the rules for a client, with their placeholders."""

@@ -72,6 +72,11 @@ def node_of(holder: str) -> str:
     return holder.partition(".")[0]
 
 
+def log_of(key: bytes) -> str:
+    """Return the log that some claims are in."""
+    return key.removeprefix(GROUPS).partition(b"\0")[0].decode()
+
+
 def source_of(key: bytes) -> bytes:
     """Return the group that some claims belong to."""
     return key.removeprefix(GROUPS).partition(b"\0")[2]

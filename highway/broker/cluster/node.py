@@ -18,7 +18,7 @@ from highway.broker.scheduling import Steps
 from highway.broker.sessions.inflight import decode_entry
 from highway.storage import Cluster, Engine, Log
 
-from .claims import GROUPS, delete_abandoned, from_shared_state, source_of, to_shared_state
+from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
 from .handover import CheckOwner, Handover
 from .shared_feed import SharedFeed
 from .shared_groups import SharedGroup
@@ -176,8 +176,9 @@ class ClusterPeers(Peers):
                 self._registry.dispatcher.take_retained(key[2:])
             elif key.startswith(GROUPS):
                 group = self._registry.groups.get(source_of(key))
-                if group is not None:
-                    group.wake()
+                feed = self._registry.router.logs.feeds.get(log_of(key))
+                if group is not None and feed in group.cursors:
+                    group.cursors[feed].wake()
 
     def _delete_late_entry(self, key: bytes, value: bytes) -> None:
         """Delete the entry of a message in flight that the client's old node stored after the session continued here.
@@ -214,4 +215,5 @@ class ClusterPeers(Peers):
         self._registry.wills.start(self._registry.expiry_ms, {*self._registry.clients, *self._handover.released})
         delete_abandoned(self._core, self._cluster.claims, self._registry.groups)
         for group in self._registry.groups.values():
-            group.wake()
+            for cursor in group.cursors.values():
+                cursor.wake()  # the claims of a node that is gone are free

@@ -44,6 +44,7 @@ class SharedGroup(Group):
         super().__init__(core, router, source, topic_filter)
         assert core.storage.cluster is not None
         self.cluster = core.storage.cluster
+        self.is_durable = True  # it outlives a crash of this node if it has a member at another one
         self._answers: dict[bytes, bool | None] = {}  # see `_is_awaited`, by topic
 
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> SharedCursor:
@@ -51,7 +52,7 @@ class SharedGroup(Group):
         cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned)
         feed.cursors.add(cursor)
         self.core.scheduler.call_soon(cursor.store)
-        self.wake()
+        self.give_turn(cursor)
         return cursor
 
     def give(self, cursor: GroupCursor, record: Record) -> bool:
@@ -67,11 +68,11 @@ class SharedGroup(Group):
     def has_member_for(self, topic_name: bytes) -> bool:
         """Return whether a member at this node may get the messages on a topic, now or when it returns."""
         is_allowed = any(member.plan(topic_name) not in (DENIED, NOTHING) for member in self._online)
-        return is_allowed or bool(super()._is_awaited(topic_name))
+        return is_allowed or super()._is_awaited(topic_name) is not False  # in doubt it stays, and is considered again
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
-        if super()._is_awaited(topic_name):
-            return True
+        if (is_awaited := super()._is_awaited(topic_name)) is not False:
+            return is_awaited
         if topic_name not in self._answers:
             self._answers[topic_name] = None
             self.cluster.ask_any("may_get", (self.name, topic_name.decode()), partial(self._answered, topic_name))
@@ -87,12 +88,12 @@ class SharedGroup(Group):
         session = member.session
         if session.connection is None:
             for packet_id, (cursor, where, state) in list(session.inflight):
-                if state == SENT_1 and cursor in self.cursors.values() and isinstance(where, int):
+                if state == SENT_1 and cursor is not None and self.has_cursor(cursor) and isinstance(where, int):
                     session.inflight.remove([packet_id])
                     cast("SharedCursor", cursor).redeliver(where)
         if not self._online:
-            for position in self.cursors.values():
-                position.store_soon()
+            for position in list(self._moved):
+                cast("SharedCursor", position).store_soon()
 
     def close(self) -> None:
         self.place_missing()  # members that have never been online at this node have no cursors
@@ -103,8 +104,11 @@ class SharedGroup(Group):
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
         """Store the claims. For some `cursors`, return what must be stored with the packet ids of their messages."""
         puts: Puts = []
-        for cursor in self.cursors.values() if cursors is None else cursors:
+        self._lowest_held()
+        for cursor in list(self._moved if cursors is None else cursors):
             assert isinstance(cursor, SharedCursor)
+            if not cursor.has_claims:  # otherwise an acknowledgement changes them
+                self._moved.pop(cursor, None)
             cursor.store_soon()
             if cursors is not None:
                 puts += cursor.settled_puts()
@@ -165,6 +169,18 @@ class SharedCursor(GroupCursor):
             self._seen = value, Claims.decode(value)
         return self._seen[1]
 
+    @property
+    def has_claims(self) -> bool:
+        return bool(self._held)
+
+    @property
+    def is_idle(self) -> bool:
+        """Also a cursor at the end of its log needs turns while there are free messages that it may claim."""
+        if not super().is_idle or self._is_storing:
+            return super().is_idle  # the end of a change wakes it
+        claims = self._claims()
+        return claims is None or self._declined.issuperset(self._free(claims))
+
     def has_claimed(self, offset: int) -> bool:
         """Return whether this node has claimed the message that is given now."""
         return bool(self._returned) and self._returned[0] == offset
@@ -184,7 +200,8 @@ class SharedCursor(GroupCursor):
             if claims.next > self.next_offset:
                 self._continue_at(claims.next)
             available = max(1, (self.feed.visible - self.next_offset) // len(claims.held or (0,)))
-            held = len(self._returned) + sum(len(session.inflight) for session in self.reader.holders)
+            online = [session.inflight for session in self.reader.active_holders if session.connection is not None]
+            held = len(self._returned) + sum(len(inflight) - len(inflight.withheld) for inflight in online)
             self._room = min(self.reader.room() - len(self._returned), available, MAX_HELD - held)
             free = self._free(claims)
             if self._declined:
@@ -230,15 +247,23 @@ class SharedCursor(GroupCursor):
 
     def reconsider(self) -> None:
         self._declined.clear()
+        self.wake()
 
     def _unsettled(self) -> Iterator[int]:
-        """Also yield stored QoS 1 messages: their session deletes them when it goes offline, before the claims change."""
-        yield from super()._unsettled()
-        for session in self.reader.holders:
-            if session.inflight.stored:
-                for _, (cursor, where, state) in session.inflight:
-                    if cursor is self and state == SENT_1 and isinstance(where, int) and where in self._held:
-                        yield where
+        """Yield the messages that go to other members if this node is gone: all that it holds, but sent QoS 2 messages.
+
+        This includes stored QoS 1 messages: their session deletes them when it goes offline, before the claims change.
+        """
+        yield from self.without_member
+        for session in self.reader.active_holders:
+            for packet_id, (cursor, where, state) in session.inflight:
+                is_own = cursor is self and state == SENT_1
+                if (
+                    is_own
+                    and isinstance(where, int)
+                    and (where in self._held or packet_id not in session.inflight.stored)
+                ):
+                    yield where
 
     def settled_puts(self) -> Puts:
         """Return the change which says that some of the held messages must not go to another member."""
@@ -301,6 +326,7 @@ class SharedCursor(GroupCursor):
 
     def _begin_again(self) -> None:
         self._is_storing, self._held = False, set()
+        self.wake()
         self.store()
 
     def _changed(self, claims: Claims, wanted: list[int], freed: set[int]) -> Claims:
@@ -332,9 +358,9 @@ class SharedCursor(GroupCursor):
             key = settled_key(core.storage.node, self._key)
             if not self._held and core.storage.meta.get(key) is not None:
                 core.store([(key, None)])
+        self.wake()
         if self.reader.is_online:
             self.reader.dirty = True  # acknowledgements may have come meanwhile
-            self.reader.wake()
         elif self._was_late or change.held is not None:
             self.store()
 

@@ -243,6 +243,7 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
     elif dropped := session.drop_puts():  # the session must end with this connection, even if the broker crashes
         puts += dropped
         for group in groups_held(session):  # its messages go to other members after a crash
+            group.active_holders.add(session)
             puts += group.puts()
     core.store(puts, FAST)  # the caller has them written
     registry.connected(client)

@@ -283,9 +283,9 @@ class SubscribeOperation:
         before = self._session.subscriptions.groups.get(request.topic_filter)
         options = self._options
         until, until_ms = yield from self._find_end(topic_filter, before)
-        holding = self._logs.holding([topic_filter])
+        holding = set() if source in self._groups else self._logs.holding([topic_filter])
         if source in self._groups or special is None:
-            starts = {} if source in self._groups else {feed: self._begin(feed) for feed in holding}
+            starts = {feed: self._begin(feed) for feed in holding}
         else:
             taking = self._logs.feeds_of([topic_filter])
             starts = yield from find_starts(special.start, [topic_filter], holding, taking=taking)
@@ -483,7 +483,7 @@ class SubscribeOperation:
             if self._has_moved or (self._unstored and session.inflight and session.subscriptions.ordinary in readers):
                 puts += session.progress_puts()
             for group in self._joined:
-                puts += group.puts([cursor for cursor in group.cursors.values() if not cursor.stored])
+                puts += group.puts()
             core.store(puts)
         core.after(self._due, self._client, self._finish)
 

@@ -6,7 +6,7 @@ of a replay, the receive window and the maximum packet size.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.cursor import Cursor
@@ -44,9 +44,11 @@ class Outlet:
         self.size += len(data)
         self._payload_bytes += payload_bytes
 
-    def flush(self) -> None:
+    def flush(self, give_back: Callable[[], None] | None = None) -> None:
+        """Send the packets; see `Recipient.send`."""
         if self._parts:
-            self.recipient.send(b"".join(self._parts), self.count, self._payload_bytes, has_qos_2=self.has_qos_2)
+            data = b"".join(self._parts)
+            self.recipient.send(data, self.count, self._payload_bytes, has_qos_2=self.has_qos_2, give_back=give_back)
 
     def add(self, online: OnlineReader, cursor: Cursor, records: Iterable[Record], budget: int = NO_LIMIT) -> int:
         """Send records of a log, skip them for good, or ignore those that don't match; return how many are done.

@@ -1,12 +1,14 @@
 """The PUBLISH packets of a connection that must wait, and all later ones, which may not overtake them.
 
 A persistent session gets a QoS 2 message only when its packet id is stored. After a crash the same message must have the
-same id. Otherwise the receiver takes a repetition for a new message.
+same id. Otherwise the receiver takes a repetition for a new message. Any member of a stored group gets it only when the
+position after it is stored, because a crash would give it to another member too.
 
 A message that no log holds can't wait in the log for a CONNACK or SUBACK, so it waits here.
 """
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 
@@ -18,6 +20,7 @@ class Held:
     count: int
     payload_bytes: int
     is_ready: bool
+    give_back: Callable[[], None] | None = None  # of a group, for the case that they are never written
 
 
 class Outbox:
@@ -48,6 +51,12 @@ class Outbox:
         if self._answer is not None:
             self._answer.is_ready = True
             self._answer = None
+
+    def give_back(self) -> None:
+        """Return the messages that were not written to their groups, because the session ends."""
+        for held in self._held:
+            if held.give_back is not None:
+                held.give_back()
 
     def take_ready(self) -> list[Held]:
         """Remove and return the packets that may be written now."""

@@ -135,6 +135,8 @@ class Recipient:
     def close(self) -> None:
         """Cancel all that was scheduled, because the connection has ended."""
         self.paused.append(ENDED)
+        if self._outbox is not None and not self.session.persistent:
+            self._outbox.give_back()
         self._outbox = None
         self.due = self.stalled = self.passed_over = NO_ITEMS
         if self._resending is not None:
@@ -323,26 +325,38 @@ class Recipient:
             self._outbox.wait_for_answers()
         return True
 
-    def send(self, data: bytes, count: int, payload_bytes: int, *, has_qos_2: bool = False) -> None:
-        """Send `count` PUBLISH packets with `payload_bytes` bytes of payload; `has_qos_2` if any begins an exchange."""
+    def send(
+        self,
+        data: bytes,
+        count: int,
+        payload_bytes: int,
+        *,
+        has_qos_2: bool = False,
+        give_back: Callable[[], None] | None = None,
+    ) -> None:
+        """Send `count` PUBLISH packets with `payload_bytes` bytes of payload; `has_qos_2` if any begins an exchange.
+
+        With `give_back`, they wait for the disk whatever the session is, and it is called if the session ends before.
+        """
         if has_qos_2 or self._outbox is not None:
-            self._hold(data, count, payload_bytes, has_qos_2=has_qos_2)
+            self._hold(Held(data, count, payload_bytes, not has_qos_2, give_back))
             return
         self.link.write(data)
         counters = self.counters
         counters.publish_sent += count
         counters.publish_bytes_sent += payload_bytes
 
-    def _hold(self, data: bytes, count: int, payload_bytes: int, *, has_qos_2: bool) -> None:
+    def _hold(self, held: Held) -> None:
         if ENDED in self.paused:
             return
         session = self.session
-        held = Held(data, count, payload_bytes, is_ready=not has_qos_2 or not (session.persistent or session.received))
+        is_stored = session.persistent or held.give_back is not None
+        held.is_ready |= not (is_stored or session.received)
         self._outbox = self._outbox or Outbox()
         self._outbox.add(held)
         if held.is_ready:
             self._write_ready()
-        elif session.persistent:
+        elif is_stored:
             self.when_stored(partial(self._release, held), self._progress_puts)
         else:  # a client gets the PUBREC before its own message
             self.core.scheduler.call_soon(serve, self, self._release, held)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import count, islice
 
 from highway.broker.core import Core, Puts
@@ -33,6 +33,9 @@ class Distributor(Reader):
     matches: Remembered[bool]
 
     @abstractmethod
+    def give_turn(self, cursor: GroupCursor) -> None: ...
+
+    @abstractmethod
     def give(self, cursor: GroupCursor, record: Record) -> bool: ...
 
     @abstractmethod
@@ -43,7 +46,12 @@ class Distributor(Reader):
 
 
 class GroupCursor(Cursor):
-    """The position of a group in one log."""
+    """The position of a group in one log.
+
+    The log of a single topic has only messages for the group, so the position there never moves by itself. Its cursor
+    stays LIVE while all members are offline, and the log wakes it. So thousands of idle logs cost nothing when the last
+    member leaves or the first one returns.
+    """
 
     __slots__ = ("_aside", "_refused", "_returned", "behind_until", "exact_until", "history_until", "stored")
 
@@ -63,6 +71,37 @@ class GroupCursor(Cursor):
         self._returned = list(returned)  # offsets that members did not acknowledge, ascending
         self._aside: list[int] = []  # offsets that only offline members may get
         self._refused: Record | None = None  # the last one that no member could take; see `searching.keep_next`
+
+    @property
+    def next_offset(self) -> int:
+        return self._offset if self.feed.topic_name else super().next_offset
+
+    @property
+    def is_idle(self) -> bool:
+        """Return whether the cursor needs no turn until it is woken."""
+        return self.live and not self._returned
+
+    @property
+    def stands_still(self) -> bool:
+        """Return whether an idle cursor needs no care: its position stays, and its log has all messages below it."""
+        return bool(self.feed.topic_name) and self._offset <= self.feed.visible
+
+    def go_live(self) -> None:
+        super().go_live()
+        if self.feed.topic_name:
+            self.feed.waiting.add(self)
+
+    def fall_back(self, offset: int) -> None:
+        super().fall_back(self._offset if self.feed.topic_name else offset)
+
+    def seek(self, offset: int) -> None:
+        super().seek(offset)
+        self.wake()  # also while all members are offline
+
+    def wake(self) -> None:
+        if self.feed.topic_name:
+            self.live = False
+        self.reader.give_turn(self)
 
     @property
     def first_waiting(self) -> int:
@@ -85,6 +124,7 @@ class GroupCursor(Cursor):
         if self._aside:
             self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
         self._returned, self._aside = sorted(self.without_member), []
+        self.wake()
 
     def redeliver(self, offset: int) -> None:
         """Deliver a message again that a member did not acknowledge before its session ended."""
@@ -92,11 +132,12 @@ class GroupCursor(Cursor):
             insort(self._returned, offset)
         self.wake()
 
-    def to_store(self, lowest_held: int) -> list[int]:
+    def to_store(self, lowest_held: int, unstored: Callable[[], Mapping[Cursor, list[int]]]) -> list[int]:
         """Return the position to store, followed by the offsets below it that are delivered again after a crash.
 
         If no messages were stored as given to members, the position is the lowest offset that is neither acknowledged
-        nor stored as in flight. `lowest_held` is the lowest one that a member holds.
+        nor stored as in flight. `lowest_held` is the lowest one that a member holds, and `unstored` returns those that
+        go to other members after a crash.
         """
         if self._aside:
             self.exact_until = self.next_offset  # otherwise a crash would repeat all messages since the first of them
@@ -104,15 +145,8 @@ class GroupCursor(Cursor):
         if lowest >= self.exact_until:
             return [lowest]
         position = min(self.next_offset, self.exact_until)
-        return [position, *sorted({offset for offset in self._unsettled() if offset < position})]
-
-    def _unsettled(self) -> Iterator[int]:
-        """Yield the returned offsets, and those in flight that are not stored."""
-        yield from self.without_member
-        for session in self.reader.holders:
-            for packet_id, (cursor, where, _) in session.inflight:
-                if cursor is self and isinstance(where, int) and packet_id not in session.inflight.stored:
-                    yield where
+        again = self.without_member + unstored().get(self, [])
+        return [position, *sorted({offset for offset in again if offset < position})]
 
     def advance(self, budget: int) -> int:
         """Give up to `budget` records to members, returned ones first; return the number of records."""

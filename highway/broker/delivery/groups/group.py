@@ -8,11 +8,13 @@ or its socket is congested. When a session ends, its unacknowledged messages go 
     $share/<name>/<filter>                   the group starts with new messages
     $share/<name>/$replay/<from>/<filter>    the group starts at <from>; members that join later do not move it back
 
-QoS 2 messages for a persistent session are stored before they are sent, with their packet ids and the position of the
-group after them. After a crash, each of them is resent to the same session with the same packet id, or not sent at all.
+A QoS 2 message is sent only when the position of the group after it is stored, for a persistent session together with its
+packet id. After a crash, it is resent to the same session with the same packet id, or not at all. A group that has never
+had a persistent member ends with the broker, and doesn't wait for the disk.
 
-The logs of a group take turns. A message that access rules deny to all online members is set aside while an offline
-member may get it, and later messages go on. All members learn about gaps in the log, or
+Only the logs with something to do take turns, and only positions that may have changed are examined when they are stored.
+So idle logs cost nothing, and neither do offline members (`absent`). A message that access rules deny to all online members
+is set aside while an offline member may get it, and later messages go on. All members learn about gaps in the log, or
 if none of them can, the next one that uses MQTT 5.
 """
 
@@ -21,7 +23,7 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
@@ -34,6 +36,7 @@ from highway.broker.logs.losses import is_reported
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
 from highway.broker.message import Message
+from highway.broker.sessions.inflight import SENT_1, SENT_2
 from highway.broker.sessions.notices import MAX_NOTICES
 from highway.broker.sessions.online_reader import MAX_PLANS, OnlineReader
 from highway.broker.sessions.recipient import Recipient
@@ -46,6 +49,7 @@ from highway.mqtt import V5
 from highway.mqtt.topics import matches
 from highway.storage import Durability, Gap, Record
 
+from .absent import Absent, Reading
 from .cursor import TURN_RECORDS, Distributor, GroupCursor
 
 logger = logging.getLogger("highway.broker")
@@ -96,14 +100,9 @@ class Member(Membership):
     def matching(self, _topic_name: bytes) -> Sequence[Subscription]:
         return [self.newest]
 
-    def may_later(self, topic_name: bytes) -> bool:
-        """Return whether the access rules may allow a topic when the client returns. Plugins decide only then."""
-        session, settings = self.session, self.group.core.settings
-        return settings.may_allow(session.user or session.owner, session.client_id, self.right, topic_name)
-
     def changed(self) -> None:
         super().changed()
-        self.group.reconsider()
+        self.group.member_changed(self)
 
     def wake_group(self) -> None:
         self.group.dirty = True
@@ -114,15 +113,20 @@ class Member(Membership):
         for _, (cursor, offset, _) in self.session.inflight:
             if isinstance(cursor, GroupCursor) and isinstance(offset, int):
                 cursor.exact_until = max(cursor.exact_until, offset + 1)
+                self.group.note_move(cursor)
         return self.group.suspend_puts()
 
 
 class OnlineMember(OnlineReader):
     """A member while its client is connected."""
 
-    __slots__ = ()
+    __slots__ = ("_unread",)
 
     reader: Member
+
+    def __init__(self, reader: Member, recipient: Recipient) -> None:
+        super().__init__(reader, recipient)
+        self._unread: list[GroupCursor] = []  # positions that were before the member's `replay-until` at the last look
 
     def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
         """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
@@ -164,14 +168,16 @@ class OnlineMember(OnlineReader):
         """Return whether the group has passed the member's `replay-until` in all logs. If not, it is woken later."""
         if not knows_end(self, self.reader.group.cursors) or not self.reader.until:
             return False
-        unread = [
-            cursor
-            for feed, cursor in self.reader.group.cursors.items()
-            if cursor.first_waiting < self.reader.end_in(feed)
-        ]
-        for cursor in unread:
+        while self._unread and not self._is_unread(self._unread[-1]):
+            self._unread.pop()
+        if not self._unread:  # messages may have been returned in the others since
+            self._unread = list(filter(self._is_unread, self.reader.group.cursors.values()))
+        for cursor in self._unread[-1:]:
             cursor.feed.waiting.add(cursor)
-        return not unread
+        return not self._unread
+
+    def _is_unread(self, cursor: GroupCursor) -> bool:
+        return self.reader.group.has_cursor(cursor) and cursor.first_waiting < self.reader.end_in(cursor.feed)
 
 
 class Group(Distributor):
@@ -189,12 +195,23 @@ class Group(Distributor):
         self.end_membership: Callable[[Member], None] = lambda _: None  # set by `Groups`
         self._filters = frozenset([topic_filter])
         self._ending: set[OnlineMember] = set()  # online members with a `replay-until`
-        self._has_set_aside = False
+        self.is_durable = False  # it has had a persistent member, so a crash may not end it
+        # Each cursor is due, following, or idle at a position that stands still.
+        self._due: OrderedDict[GroupCursor, None] = OrderedDict()  # in the order of their turns
+        self._following: set[GroupCursor] = set()  # idle ones that move with the end of their log
+        self._moved: dict[GroupCursor, None] = {}  # what is stored of these may be out of date
+        self._with_aside: set[GroupCursor] = set()  # these have set messages aside
+        self._absent = Absent()
+        self._wanting_history: set[Member] = set()  # see `Member.requests_history`
         self.routed = Subscription(source, topic_filter, 2)  # the only entry of the group in the router
         self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
+        self.active_holders: set[Session] = set()  # those that are online, or haven't stored these messages
+        self._holders_kept = 0  # when sessions without a message in flight were last removed from `holders`
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._online: OrderedDict[OnlineMember, None] = OrderedDict()  # in the order of their turns
-        self._given: dict[OnlineMember, Outlet] = {}  # what members get at the end of this turn
+        self._given: dict[
+            OnlineMember, tuple[Outlet, list[int]]
+        ] = {}  # packets and offsets, until the end of this turn
         self.matches: Remembered[bool] = Remembered(MAX_PLANS, partial(matches, topic_filter))  # by topic name
         self._unreported: list[tuple[str, Gap]] = []  # for the next MQTT 5 member, because there was none
 
@@ -219,13 +236,37 @@ class Group(Distributor):
         if self._online:
             self.core.deliveries.schedule(self)
 
+    def give_turn(self, cursor: GroupCursor) -> None:
+        """Schedule a delivery in which a cursor gets a turn."""
+        if self.has_cursor(cursor):
+            self._following.discard(cursor)
+            self._due[cursor] = self._moved[cursor] = None
+            self.wake()
+
     # Positions.
+
+    def has_cursor(self, cursor: Cursor) -> bool:
+        """Return False for a cursor that is left only because a message in flight refers to it."""
+        return self.cursors.get(cursor.feed) is cursor
+
+    def note_move(self, cursor: GroupCursor) -> None:
+        """Have a position examined when positions are stored next."""
+        if self.has_cursor(cursor):
+            self._moved[cursor] = None
+
+    def _forget(self, cursor: GroupCursor) -> None:
+        cursor.suspend()
+        cursor.feed.cursors.discard(cursor)
+        self._due.pop(cursor, None)
+        self._moved.pop(cursor, None)
+        self._following.discard(cursor)
+        self._with_aside.discard(cursor)
 
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> GroupCursor:
         """Create the cursor in a log at `next_offset`; `returned` offsets are delivered first."""
         cursor = self.cursors[feed] = GroupCursor(self, feed, next_offset, returned)
         feed.cursors.add(cursor)
-        self.wake()
+        self.give_turn(cursor)
         return cursor
 
     @property
@@ -279,29 +320,26 @@ class Group(Distributor):
             position.reconsider()
             position.advance(1)  # reports that the messages are gone
             position.report_gap(position.next_offset, feed.visible)
-        position.suspend()
-        feed.cursors.discard(position)
+        self._forget(position)
         self.wake()  # another log may have waited for this one
         return puts
 
     def close(self) -> None:
         """Remove the cursors of a group that has no members any more."""
         self.router.remove(self, self.routed)
-        for feed, cursor in self.cursors.items():
-            feed.cursors.discard(cursor)
+        for cursor in self.cursors.values():
+            self._forget(cursor)
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
         """Return the positions (of some cursors) that changed since they were stored; none if the group has ended."""
         if not self.members:
             return []
         puts: Puts = []
-        chosen = list(self.cursors.values() if cursors is None else cursors)
-        held: dict[Cursor, int] = {}  # the lowest offset that is neither acknowledged nor stored
-        for session in self.holders if chosen else ():
-            for position, offset in session.inflight.lowest_offsets().items():
-                held[position] = min(offset, held.get(position, offset))
-        for cursor in chosen:
-            offsets = cursor.to_store(held.get(cursor, cursor.next_offset))
+        held, unstored = self._lowest_held(), cache(self.unstored_offsets)
+        for cursor in list(self._moved if cursors is None else cursors):
+            if cursor not in held:  # otherwise an acknowledgement changes it
+                self._moved.pop(cursor, None)
+            offsets = cursor.to_store(held.get(cursor, cursor.next_offset), unstored)
             if offsets != cursor.stored:
                 log = cursor.feed.log.name
                 if cursor.history_until and not cursor.stored:
@@ -310,10 +348,41 @@ class Group(Distributor):
                 puts.append((group_key(self.source, log), encode_offsets(*offsets)))
         return puts
 
+    def _lowest_held(self) -> dict[Cursor, int]:
+        """Return the lowest offset that is neither acknowledged nor stored, for each cursor that has one.
+
+        These cursors count as moved from now on. Sessions that can't affect any position stop being active holders.
+        """
+        held: dict[Cursor, int] = {}
+        for session in list(self.active_holders):
+            lowest = session.inflight.lowest_offsets()
+            for cursor, offset in lowest.items():
+                if isinstance(cursor, GroupCursor) and self.has_cursor(cursor):
+                    held[cursor] = min(offset, held.get(cursor, offset))
+                    self._moved[cursor] = None
+            if not session.inflight:
+                self.holders.discard(session)
+            if not session.inflight or (session.connection is None and not lowest):
+                self.active_holders.remove(session)
+        return held
+
+    def unstored_offsets(self) -> dict[Cursor, list[int]]:
+        """Return the messages in flight that go to other members after a crash: those with QoS 1 that aren't stored."""
+        found: dict[Cursor, list[int]] = {}
+        for session in self.active_holders:
+            stored = session.inflight.stored
+            for packet_id, (cursor, where, state) in session.inflight if len(stored) < len(session.inflight) else ():
+                if state == SENT_1 and cursor is not None and isinstance(where, int) and packet_id not in stored:
+                    found.setdefault(cursor, []).append(where)
+        return found
+
     def checkpoint(self) -> Puts:
         """Return the changes that store the positions, and reset `dirty`; see `Broker`."""
         self.dirty = False
-        self.holders = {session for session in self.holders if session.inflight}
+        if len(self.holders) > 2 * self._holders_kept:  # sessions that have left the group say nothing when they end
+            self.holders = {session for session in self.holders if session.inflight}
+            self._holders_kept = len(self.holders)
+        self._moved.update(dict.fromkeys(self._following))
         return self.puts()
 
     def suspend_puts(self) -> Puts:
@@ -322,12 +391,31 @@ class Group(Distributor):
         With many holders, this would take long. The next checkpoint stores the positions then.
         """
         self.dirty = True
-        return self.checkpoint() if len(self.holders) <= MANY_HOLDERS else []
+        return self.puts() if len(self.active_holders) <= MANY_HOLDERS else []
 
     def drop_puts(self, feeds: Iterable[Feed]) -> Puts:
         return [(group_key(self.source, feed.log.name, prefix), None) for feed in feeds for prefix in (b"g", b"h")]
 
     # Members.
+
+    def member_changed(self, member: Member) -> None:
+        """Note that a member has joined, left, come online or gone offline, or has other options or rights."""
+        session, is_member = member.session, bool(member.subscriptions)
+        self.is_durable |= session.persistent
+        if is_member and member.online is None:
+            self._absent.add(member, Reading(session.user or session.owner, session.client_id, member.right))
+        else:
+            self._absent.discard(member)
+        if is_member and member.requests_history:
+            self._wanting_history.add(member)
+        else:
+            self._wanting_history.discard(member)
+        if not session.inflight:
+            self.holders.discard(session)
+            self.active_holders.discard(session)
+        elif session in self.holders:
+            self.active_holders.add(session)
+        self.reconsider()
 
     def came_online(self, member: Member, recipient: Recipient) -> None:
         """Give messages to a member from now on. Call this again when its options have changed."""
@@ -344,7 +432,7 @@ class Group(Distributor):
             self._online[online] = None
             if len(self._online) == 1:
                 self.place_missing()
-                for cursor in self.cursors.values():
+                for cursor in list(self._due):
                     cursor.behind_until = cursor.feed.visible
                     if not cursor.feed.is_delayed:  # a full disk may have prevented messages from becoming visible
                         cursor.seek(min(cursor.next_offset, cursor.feed.log.high_watermark))
@@ -353,22 +441,20 @@ class Group(Distributor):
 
     def went_offline(self, member: Member) -> None:
         online, member.online = member.online, None
-        self.reconsider()
+        self.member_changed(member)
         if isinstance(online, OnlineMember):
             self._ending.discard(online)
             del self._online[online]
             if not self._online:
                 self.router.add(self, self.routed)
-                for cursor in self.cursors.values():
+                for cursor in [*self._due, *self._following]:
                     cursor.suspend()
+                    self.give_turn(cursor)
 
     def reconsider(self) -> None:
         """Offer the messages that were set aside again, because the members or their rights have changed."""
-        if self._has_set_aside:
-            self._has_set_aside = False
-            for cursor in self.cursors.values():
-                cursor.reconsider()
-            self.wake()
+        while self._with_aside:
+            self._with_aside.pop().reconsider()
 
     def _next_member(
         self, topic_name: bytes, cursor: GroupCursor | None = None, offset: int = 0
@@ -402,20 +488,28 @@ class Group(Distributor):
         """Give members what they can take now; return True if more can be delivered in the next turn."""
         if not self._online:
             return False  # the last member went offline in the meantime
-        budget, has_moved = TURN_RECORDS, False
-        for feed, cursor in list(self.cursors.items()):
-            before = cursor.next_offset
-            given = cursor.advance(budget)
+        budget, has_moved, may_wait = TURN_RECORDS, False, False
+        for _ in range(len(self._due)):
+            cursor = next(iter(self._due))
+            self._moved[cursor] = None
+            before, given = cursor.next_offset, cursor.advance(budget)
             has_moved |= cursor.next_offset > before
-            if given:
-                self.cursors[feed] = self.cursors.pop(feed)  # it is the last one next time
-                budget -= given
+            if cursor.is_idle:
+                del self._due[cursor]
+                if not cursor.stands_still:
+                    self._following.add(cursor)
+            elif given or any(member.can_take() for member in self._online):
+                self._due.move_to_end(cursor)
+                may_wait |= bool(cursor.feed.read_first)
+            else:
+                break  # it is the first one when a member has room again
+            budget -= given
             if budget <= 0:
                 return True
         for member in [member for member in self._ending if member.has_ended()]:
             self.end_membership(member.reader)
         # A cursor may have waited for one in another log.
-        return has_moved and any(feed.read_first and not cursor.live for feed, cursor in self.cursors.items())
+        return has_moved and may_wait
 
     def sees_offsets(self, _feed: Feed) -> bool:
         return any(member.newest.with_offset for member in self.members.values())
@@ -439,11 +533,12 @@ class Group(Distributor):
                 return True
             cursor.behind_until = cursor.feed.visible
             return False
-        outlet = self._given.get(member)
-        if outlet is None:
-            outlet = self._given[member] = Outlet(member.recipient)
+        if member not in self._given:
+            self._given[member] = Outlet(member.recipient), []
+        outlet, offsets = self._given[member]
         size = outlet.size
         is_given = outlet.add(member, cursor, (record,)) == 1
+        offsets.append(offset)
         if offset < cursor.behind_until:
             self.core.charge_catchup(member.recipient.name, outlet.size - size)
         return is_given
@@ -457,10 +552,9 @@ class Group(Distributor):
         It is also the case for messages that are older than the group when all members that requested them have left,
         and no online member has the right to them.
         """
-        if offset < cursor.history_until:
-            is_requested = any(member.requests_history for member in self.members.values())
-            if not is_requested and not any(member.may_replay(topic_name) for member in self._online):
-                return True
+        is_unwanted = offset < cursor.history_until and not self._wanting_history
+        if is_unwanted and not any(member.may_replay(topic_name) for member in self._online):
+            return True
         plans = {other.plan(topic_name): other for other in self._online}
         if DENIED not in plans or not plans.keys() <= {DENIED, NOTHING}:
             return False
@@ -468,15 +562,17 @@ class Group(Distributor):
         if is_awaited is None:
             return False
         if is_awaited:
-            self._has_set_aside = True
+            self._with_aside.add(cursor)
             return cursor.set_aside(offset)
         plans[DENIED].recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
         return True
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
         """Return whether an absent member may get the messages on a topic; None: the group is woken when that is known."""
-        absent = (member for member in self.members.values() if member.online is None)
-        return any(member.may_later(topic_name) for member in absent)
+        is_awaited = self._absent.may_get(self.core.settings, topic_name)
+        if is_awaited is None:
+            self.wake()
+        return is_awaited
 
     def flush(self, cursor: GroupCursor) -> None:
         """Send each member the packets of this turn.
@@ -484,12 +580,24 @@ class Group(Distributor):
         Everything that must be stored before is stored atomically.
         """
         given, self._given = self._given, {}
-        self.holders.update(member.reader.session for member in given if member.recipient.inflight)
-        sessions = [member.reader.session for member, outlet in given.items() if outlet.has_qos_2]
-        stored = [session for session in sessions if session.persistent]
-        if stored:
+        holders = [member.reader.session for member in given if member.recipient.inflight]
+        self.holders.update(holders)
+        self.active_holders.update(holders)
+        sessions = [member.reader.session for member, (outlet, _) in given.items() if outlet.has_qos_2]
+        if sessions:
             cursor.exact_until = cursor.next_offset
-            puts = [put for session in stored for put in session.progress_puts()]
+        if sessions and self.is_durable:
+            puts = [put for session in sessions if session.persistent for put in session.progress_puts()]
             self.core.store(puts + self.puts([cursor]), Durability.SAFE)
-        for outlet in given.values():
-            outlet.flush()
+        for member, (outlet, offsets) in given.items():
+            waits = outlet.has_qos_2 and self.is_durable
+            outlet.flush(partial(self._take_back, member.reader.session, cursor, offsets) if waits else None)
+
+    def _take_back(self, session: Session, cursor: GroupCursor, offsets: list[int]) -> None:
+        """Deliver QoS 2 messages to another member, because a session ends whose client has not been sent them."""
+        unsent = set(offsets)
+        for _, (position, where, state) in session.inflight:
+            if position is cursor and state == SENT_2 and isinstance(where, int) and where in unsent:
+                cursor.redeliver(where)
+        if self.has_cursor(cursor):
+            self.core.store(self.puts([cursor]))

@@ -1,0 +1,153 @@
+"""Find out whether any offline member of a group may get a topic, without asking each of them.
+
+Members differ only in their own rules: those that name them, or have `%c` or `%u`. Members with equal own rules are of
+one kind. If the common rules deny a topic, only a kind with an earlier own rule that matches it can be allowed, and
+an index finds these kinds. If they allow it, the search ends at the first kind without an own rule against it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from highway.broker.access.authorisation import MAX_REMEMBERED, OwnRule, Right
+from highway.broker.settings import BrokerSettings
+from highway.broker.topic_tables import Remembered, TopicMap
+
+# Members that are added to the index in one turn of the event loop, about 10 us each.
+TURN_MEMBERS = 200
+
+
+class Reading(NamedTuple):
+    """What access rules know of a member, and the right that it needs."""
+
+    user: str | None
+    client_id: str
+    right: Right
+
+
+_Place = tuple[bool, Right, int]  # whether members are anonymous, their right, and `OwnRule.place`
+
+
+class _Kind(NamedTuple):
+    is_anonymous: bool
+    right: Right
+    rules: tuple[OwnRule, ...]
+
+    @property
+    def exceptions(self) -> set[tuple[bytes, _Place]]:
+        """Return the filter and place of each rule that can turn a denial into a right.
+
+        For a replay, a rule that denies can do that too, by hiding another one: see `RuleSet.deciding`.
+        """
+        rules = [rule for rule in self.rules if rule.allow or self.right is Right.REPLAY]
+        return {(rule.topic_filter, (self.is_anonymous, self.right, rule.place)) for rule in rules}
+
+
+@dataclass(slots=True, eq=False)
+class _Members:
+    """The members of one kind."""
+
+    kind: _Kind
+    example: Reading
+    count: int = 0
+
+
+@dataclass(slots=True)
+class _Index:
+    """Members by their rules in one version of the settings."""
+
+    settings: BrokerSettings
+    of_member: dict[Hashable, _Members] = field(default_factory=dict)
+    # By whether they are anonymous and by right, which is all that the common rules depend on.
+    kinds: dict[tuple[bool, Right], dict[_Kind, _Members]] = field(default_factory=dict)
+    by_filter: TopicMap[dict[_Place, set[_Members]]] = field(default_factory=TopicMap)
+    answers: Remembered[bool] = field(default_factory=lambda: Remembered(MAX_REMEMBERED))  # by topic name
+
+    def add(self, member: Hashable, reading: Reading) -> None:
+        kind = _Kind(reading.user is None, reading.right, self.settings.rules.own_rules(*reading))
+        kinds = self.kinds.setdefault((kind.is_anonymous, kind.right), {})
+        members = kinds.get(kind)
+        if members is None:
+            members = kinds[kind] = _Members(kind, reading)
+            self.answers.clear()
+            for topic_filter, place in kind.exceptions:
+                if topic_filter not in self.by_filter:
+                    self.by_filter.set(topic_filter, {})
+                self.by_filter[topic_filter].setdefault(place, set()).add(members)
+        members.count += 1
+        self.of_member[member] = members
+
+    def remove(self, member: Hashable) -> None:
+        members = self.of_member.pop(member)
+        members.count -= 1
+        if members.count:
+            return
+        kind = members.kind
+        del self.kinds[kind.is_anonymous, kind.right][kind]
+        self.answers.clear()
+        for topic_filter, place in kind.exceptions:
+            by_place = self.by_filter[topic_filter]
+            by_place[place].remove(members)
+            if not by_place[place]:
+                del by_place[place]
+            if not by_place:
+                self.by_filter.delete(topic_filter)
+
+    def may_get(self, topic_name: bytes) -> bool:
+        answer = self.answers.get(topic_name)
+        if answer is None:
+            answer = any(self.settings.may_allow(*one.example, topic_name) for one in self._candidates(topic_name))
+            self.answers.remember(topic_name, answer)
+        return answer
+
+    def _candidates(self, topic_name: bytes) -> Iterator[_Members]:
+        rules = self.settings.rules
+        last_places: dict[tuple[bool, Right], int] = {}
+        for (is_anonymous, right), kinds in self.kinds.items():
+            if rules.common_rules_allow(right, topic_name, is_anonymous=is_anonymous):
+                yield from kinds.values()
+            else:
+                last_places[is_anonymous, right] = rules.last_place(right, topic_name, is_anonymous=is_anonymous)
+        for by_place in self.by_filter.match(topic_name):
+            for (is_anonymous, right, place), matching in by_place.items():
+                if place <= last_places.get((is_anonymous, right), -1):
+                    yield from matching
+
+
+class Absent:
+    """The offline members of one group. They are indexed only when a message is denied to the online ones."""
+
+    __slots__ = ("_index", "_readings", "_unindexed")
+
+    def __init__(self) -> None:
+        self._readings: dict[Hashable, Reading] = {}
+        self._index: _Index | None = None
+        self._unindexed: dict[Hashable, Reading] = {}  # while there is an index
+
+    def add(self, member: Hashable, reading: Reading) -> None:
+        """Add a member, or replace what is known of it."""
+        self.discard(member)
+        self._readings[member] = reading
+        if self._index is not None:
+            self._unindexed[member] = reading
+
+    def discard(self, member: Hashable) -> None:
+        self._readings.pop(member, None)
+        self._unindexed.pop(member, None)
+        if self._index is not None and member in self._index.of_member:
+            self._index.remove(member)
+
+    def may_get(self, settings: BrokerSettings, topic_name: bytes) -> bool | None:
+        """Return whether the rules allow a topic to any member at any listener; None: ask again in the next turn.
+
+        Plugins decide only when the client returns.
+        """
+        if settings.acl is None or not self._readings:
+            return bool(self._readings)
+        if self._index is None or self._index.settings is not settings:
+            self._index, self._unindexed = _Index(settings), self._readings.copy()
+        for _ in range(min(len(self._unindexed), TURN_MEMBERS)):
+            self._index.add(*self._unindexed.popitem())
+        return None if self._unindexed else self._index.may_get(topic_name)
