@@ -133,6 +133,24 @@ def test_a_qos_2_message_of_a_group_stays_with_its_member_if_the_node_dies_befor
     assert work([other], other.connect5("a", **SESSION)) == [[] if is_completed else [0]]
 
 
+@pytest.mark.parametrize("claims_change", [False, True])
+def test_a_qos_2_message_that_a_clean_member_got_goes_to_no_other_if_its_node_dies(pair, claims_change):
+    node, other = pair
+    absent = other.connect5("b", **SESSION)
+    absent.subscribe(("$share/workers/plant/#", 2))
+    absent.drop()
+    member = node.connect5("a")
+    member.subscribe(("$share/workers/plant/#", 2))
+    if not claims_change:
+        claims, change = node.storage.cluster.claims, node.storage.cluster.claims.change
+        claims.change = lambda *arguments: claims_at(node)[0].next or change(*arguments)
+    node.connect("p").send(packets.publish("plant/1", b"0", qos=2, packet_id=1))
+    assert len(member.messages()) == 1
+    node.engine.kill()
+    take_over(other, node)
+    assert work([other], other.connect5("b", **SESSION)) == [[]]
+
+
 def test_a_claim_counts_although_the_answer_of_the_servers_is_lost(pair):
     node, _ = pair
     member, bucket = join(node, "a"), node.storage.cluster.claims._bucket
