@@ -80,7 +80,6 @@ class Broker:
         self.sessions = Registry(core, self.router, self.dispatcher, wills, authenticator, parts.group_type)
         parts.start(self.sessions)
         self._keeper = Keeper(self.sessions)
-        self.router.store_postponed_positions()
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         remove_empty_logs(self.sessions, at_once=True)
         change_entries(self.sessions)

@@ -31,7 +31,7 @@ def harness(tmp_path: Path) -> BrokerHarness:
 
 
 def keys(harness: BrokerHarness, prefix: bytes = b"") -> list[bytes]:
-    return sorted(key for key, _ in harness.storage.meta.items(prefix) if key != LAST_ENTRIES)
+    return sorted(key for key, _ in harness.storage.meta.items(prefix) if not key.startswith(LAST_ENTRIES))
 
 
 # Ended sessions leave no stored state.

@@ -64,7 +64,7 @@ def test_a_will_topic_above_the_limit_is_refused_and_leaves_no_state(tmp_path: P
     harness.settle()
     assert peer.link.closed
     assert harness.broker.sessions == {}
-    assert [key for key, _ in harness.storage.meta.items(b"") if key != LAST_ENTRIES] == []
+    assert [key for key, _ in harness.storage.meta.items(b"") if not key.startswith(LAST_ENTRIES)] == []
 
 
 def test_topic_limits_can_change_while_the_broker_runs(tmp_path: Path) -> None:

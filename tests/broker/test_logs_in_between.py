@@ -77,7 +77,7 @@ def full(tmp_path, topic_filter):
 
 
 def forget_the_overflow(harness):
-    """Leave only positions that lead to the log `other`, as release 0.2.0 does although it has kept messages there."""
+    """Forget that `other` is a former log, as release 0.2.0 does although it has kept messages there."""
     flood(harness)
     wait(harness, 6 * 3600)
     flood(harness)
@@ -86,13 +86,12 @@ def forget_the_overflow(harness):
     assert harness.broker.logs.holding([b"door/lock"]) == set()
 
 
-def test_positions_that_release_0_2_0_has_postponed_are_stored_at_the_start(full, monkeypatch, stop):
-    with monkeypatch.context() as patch:
-        patch.setattr("highway.broker.logs.routing.Router._store_positions", lambda *_: None)
-        full.storage.put([(b"F/other\0door/lock", b"")], Durability.SAFE)
-        command(full, b"1")
-    getattr(full, stop)()
+def test_a_topic_that_release_0_2_0_has_passed_on_leads_to_its_log(full, stop):
+    command(full, b"1")
     forget_the_overflow(full)
+    full.storage.put([(b"F/other\0door/lock", b""), (b"e/layouts", None)], Durability.SAFE)
+    getattr(full, stop)()
+    getattr(full, stop)()
     assert wake(full)[0] == [b"1"]
     assert list(full.storage.meta.items(b"F/")) == []
 

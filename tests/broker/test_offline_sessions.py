@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.operations import administration
-from highway.broker.sessions.stored import encode_offsets, position_key
+from highway.broker.sessions.stored import position_key
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError, StorageError
 from highway.storage import Durability
@@ -152,7 +152,7 @@ def test_a_replay_with_the_name_of_an_ordinary_subscription_keeps_its_position(h
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("alarms", [[], [b"fire"]])
-def test_a_session_whose_topics_move_gets_a_position_only_in_a_used_log(tmp_path, alarms, is_full, stop):
+def test_a_session_whose_topics_move_needs_no_position_in_their_new_log(tmp_path, alarms, is_full, stop):
     harness = BrokerHarness(tmp_path, ((b"alarm/#", "alarm", Durability.SAFE), (b"#", "other", Durability.SAFE)))
     sleep(harness)
     command(harness, *alarms, topic="alarm/hall")
@@ -163,7 +163,7 @@ def test_a_session_whose_topics_move_gets_a_position_only_in_a_used_log(tmp_path
         harness.storage._committer.refuse(DiskFullError("no room"))
     harness.broker.reconfigure(harness.settings)
     harness.storage._committer.resume()
-    assert harness.storage.meta.get(position_key("door", "alarm", b"")) == (encode_offsets(1) if alarms else None)
+    assert harness.storage.meta.get(position_key("door", "alarm", b"")) is None
     command(harness, b"2")
     getattr(harness, stop)()
     assert wake(harness)[0] == [b"1", b"2"]

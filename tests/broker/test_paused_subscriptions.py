@@ -282,7 +282,7 @@ def test_a_paused_subscription_keeps_only_its_position_in_memory(harness: Broker
     publish(harness, *range(50))
     session = harness.broker.sessions["s"]
     (subscription,) = session.subscriptions
-    assert (subscription.is_paused, subscription.since) == (True, {"all": 0})
+    assert (subscription.is_paused, subscription.paused_at) == (True, {"all": 0})
     assert not session.inflight
     assert harness.broker.core.reads._free == MAX_READS
     router = harness.broker.router

@@ -61,12 +61,14 @@ def test_a_retained_message_whose_delay_ended_during_a_stop_is_available(harness
     assert keys(harness, b"d/") == []
 
 
-def test_a_retained_message_is_available_at_once_if_its_log_lost_its_delay(harness: BrokerHarness) -> None:
+def test_a_retained_message_keeps_its_delay_if_its_log_loses_it(harness: BrokerHarness) -> None:
     publish(harness, "late/t", b"new")
     harness.settings = replace(
         harness.settings, entries=tuple(replace(entry, delay_ms=0) for entry in harness.settings.entries)
     )
     harness.restart()
+    assert retained(harness, "late/#") == []
+    harness.advance(60.0)
     assert retained(harness, "late/#") == [b"new"]
     assert keys(harness, b"d/") == []
 

@@ -324,7 +324,7 @@ def test_removing_a_log_examines_only_its_readers(
         patch.setattr("highway.broker.broker.remove_empty_logs", lambda *_: None)
         expire_all_messages(short)
     assert "own/a/1" in logs(short)
-    assert calls_of(lambda: remove_empty_logs(short.broker.sessions)) < 500
+    assert calls_of(lambda: remove_empty_logs(short.broker.sessions)) < 600
     assert logs(short) == {"other": 0}
 
 

@@ -195,7 +195,7 @@ class ClusterPeers(Peers):
             group, feed = self._registry.groups.get(source), self._registry.router.logs.feeds.get(log)
             if group is None:
                 return
-            group.place_missing()  # it has no cursors if no member has been online at this node
+            group.enter_new_logs()  # it has no cursors if no member has been online at this node
             if feed in group.cursors:
                 group.cursors[feed].redeliver(offset)
 

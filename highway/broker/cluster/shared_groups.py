@@ -96,7 +96,7 @@ class SharedGroup(Group):
                 cast("SharedCursor", position).store_soon()
 
     def close(self) -> None:
-        self.place_missing()  # members that have never been online at this node have no cursors
+        self.enter_new_logs()  # members that have never been online at this node have no cursors
         super().close()
         for cursor in self.cursors.values():
             cursor.leave()
@@ -281,6 +281,8 @@ class SharedCursor(GroupCursor):
 
     def leave(self) -> None:
         """Give back all claims, because the group has no members at this node any more."""
+        self.release()
+        self.release()
         self._freed += self._unsettled()
         self._returned.clear()
         self.store_soon()
@@ -306,6 +308,8 @@ class SharedCursor(GroupCursor):
             return
         self._was_late = False
         if not group.is_online:  # members at other nodes may take what waits here
+            self.release()
+            self.release()
             self._freed += self._returned
             self._returned.clear()
         self.history_until = claims.history_until

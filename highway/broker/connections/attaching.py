@@ -18,7 +18,7 @@ def attach(recipient: Recipient, now_ms: int) -> None:
     if session.notices.gaps and recipient.version != V5:
         session.notices.drop(session.notices.gaps)  # they are user properties, which only MQTT 5 has
     subscriptions = session.subscriptions
-    subscriptions.place_missing()
+    subscriptions.enter_logs()
     for reader in subscriptions.readers:
         attach_reader(reader, recipient)
     for member in subscriptions.groups.values():
@@ -34,7 +34,7 @@ def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
         router.filters[subscription.topic_filter].set(reader, subscription, is_online=not subscription.is_paused)
     # Most sensors have missed nothing, and need no turn to find that out.
     is_small = len(reader.subscriptions) * len(reader.cursors) <= MANY_SUBSCRIPTIONS
-    needs_turn = not is_small or reader.source or reader.paused or recipient.inflight.resend
+    needs_turn = not is_small or reader.source or reader.paused or reader.held or recipient.inflight.resend
     for feed, cursor in reader.cursors.items():
         if needs_turn or not go_live_if_nothing_waits(cursor, router):
             reader.place(feed, cursor.next_offset)
@@ -47,8 +47,7 @@ def detach(recipient: Recipient, now_ms: int) -> Puts:
     session = recipient.session
     subscriptions = session.subscriptions
     session.connection = None
-    readers = subscriptions.readers
-    for reader in readers:
+    for reader in subscriptions.readers:
         _detach_reader(reader)
     for member in subscriptions.groups.values():
         assert isinstance(member, Member)
@@ -58,9 +57,6 @@ def detach(recipient: Recipient, now_ms: int) -> Puts:
     if not session.persistent:
         return []
     puts = [session.put(), *session.progress_puts()]
-    for reader in readers:
-        if reader.paused:
-            puts += subscriptions.puts([subscription.name for subscription in reader.paused])
     for member in subscriptions.groups.values():
         puts += member.suspend_puts()
     return puts

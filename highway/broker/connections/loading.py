@@ -7,7 +7,7 @@ under its own key.
 import logging
 from collections.abc import Iterable
 from operator import itemgetter
-from typing import Any
+from typing import Any, TypeAlias
 
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
@@ -15,9 +15,11 @@ from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups
 from highway.broker.extensions.plain_replays import is_stored_plain
 from highway.broker.extensions.replay_requests import ReplayOptions
+from highway.broker.logs.marks import load_marks
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, NO_CONTENT, RELEASED, SENT_1, Entry, decode_entry
+from highway.broker.sessions.positions import convert_starts, hold
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.snapshot import Snapshot
@@ -29,11 +31,14 @@ from highway.storage import Durability
 
 logger = logging.getLogger("highway.broker")
 
+# The readers that may have to examine messages, each with the offsets that release 0.2.0 has stored in place of marks.
+Marked: TypeAlias = "dict[SessionReader, dict[Subscription, dict[str, int]]]"
+
 
 def load_sessions(groups: Groups) -> dict[str, Session]:
     """Return the stored sessions, offline, with their stored positions, and add the groups that they belong to.
 
-    Sessions that other nodes keep are left out. `place_missing` adds positions in further logs.
+    Sessions that other nodes keep are left out. `enter_logs` adds positions in further logs.
     """
     storage = groups.core.storage
     stored = {key[2:].decode(): value for key, value in storage.meta.items(b"s/") if storage.keeps(key)}
@@ -65,16 +70,17 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     """
     meta, feeds = groups.core.storage.meta, groups.router.logs.feeds
     sessions: dict[str, Session] = {}
-    with_notices: list[tuple[Session, dict[str, Any]]] = []
+    rows_with_more: list[tuple[Session, dict[str, Any]]] = []
+    marked: Marked = {}
     for client_id, value in stored.items():
         row = parse_row(value)
-        sessions[client_id] = _load_session(groups, client_id, row)
-        if "notices" in row:
-            with_notices.append((sessions[client_id], row))
+        sessions[client_id] = _load_session(groups, client_id, row, marked)
+        if "notices" in row or "held" in row:
+            rows_with_more.append((sessions[client_id], row))
     for key, value in meta.items(b"u/" + prefix):
         owner = sessions.get(key[2:].partition(b"\0")[0].decode())
         if owner is not None:
-            _load_subscription(owner, parse_row(value), groups)
+            _load_subscription(owner, parse_row(value), groups, marked)
     for key, value in meta.items(b"p/" + prefix):
         client, log, source = key[2:].split(b"\0", 2)
         found, feed = sessions.get(client.decode()), feeds.get(log.decode())
@@ -82,27 +88,55 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
         if reader is not None and feed is not None:
             (position,) = decode_offsets(value)
             reader.place(feed, position).stored = position
-    _convert_subscriptions(groups.core, [sessions[n] for n, value in stored.items() if b'"subscriptions"' in value])
     if not prefix:
         _load_groups(groups)
     _load_packet_ids(groups, sessions, prefix)
-    for session, row in with_notices:
-        session.own_notices().load(row, session.inflight)
+    for session, row in rows_with_more:
+        _load_notices_and_held(session, row)
+    converted = {sessions[name]: None for name, value in stored.items() if b'"subscriptions"' in value}
+    for reader, starts in marked.items():
+        _examine_marks(reader)
+        if starts and convert_starts(reader, starts):
+            converted[sessions[reader.session.client_id]] = None
+    _convert_subscriptions(groups.core, converted)
     return sessions
 
 
-def _load_session(groups: Groups, client_id: str, stored: dict[str, Any]) -> Session:
+def _load_notices_and_held(session: Session, row: dict[str, Any]) -> None:
+    if "notices" in row:
+        session.own_notices().load(row, session.inflight)
+    for source, log, topic_filter, offset in row.get("held", ()):
+        reader, feed = (
+            session.subscriptions.reader_with(source.encode()),
+            session.subscriptions.router.logs.feeds.get(log),
+        )
+        if reader is not None and feed is not None:
+            hold(reader, feed, topic_filter.encode(), offset)
+
+
+def _examine_marks(reader: SessionReader) -> None:
+    """Let a reader compare messages with the marks that it has not passed, and with the time of `history_ms`."""
+    for subscription in reader.subscriptions.values():
+        for read in reader.logs_of(subscription) if subscription.history_ms else ():
+            reader.examine_until(read, read.log.log_end_offset)
+        for log, marks in subscription.marks.items():
+            feed, offset = reader.logs.feeds.get(log), max(mark.offset for mark in marks)
+            if feed is not None and offset > reader.position_in(feed):
+                reader.examine_until(feed, offset)
+
+
+def _load_session(groups: Groups, client_id: str, stored: dict[str, Any], marked: Marked) -> Session:
     session = Session(groups.core, groups.router, client_id)
     session.load(stored, groups.core.time.now_ms())
     owed = stored.get("snapshots", ())
     for row in stored.get("subscriptions", ()):
         row.setdefault("retained_owed", row["name"] in owed)
-        _load_subscription(session, row, groups)
+        _load_subscription(session, row, groups, marked)
     return session
 
 
-def _load_subscription(session: Session, row: dict[str, Any], groups: Groups) -> None:
-    source = row["source"].encode()
+def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, marked: Marked) -> None:
+    source, begun_ms = row["source"].encode(), row.get("begun_ms", 0)
     subscription = Subscription(
         row["name"].encode(),
         row["filter"].encode(),
@@ -110,7 +144,7 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups) ->
         row["no_local"],
         row["retain_as_published"],
         row["identifier"],
-        row.get("begun_ms", 0),
+        begun_ms if begun_ms <= groups.core.time.now_ms() else 0,  # a clock was wrong, so any layout may be newer
         is_plain=is_stored_plain(row),
         history_ms=row.get("history_ms", 0),
         with_offset=(row.get("replay") or row).get("with_offset", False),
@@ -119,8 +153,14 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups) ->
         _load_options(groups.join(session, source, subscription).members[session], row)
         return
     subscription.is_paused = row.get("paused_at") is not None
-    subscription.since = (row["paused_at"] if subscription.is_paused else row["since"]) or NO_ITEMS
+    subscription.paused_at = row.get("paused_at") or NO_ITEMS
     reader = session.reader(source)
+    if "marks" in row:
+        subscription.marks = load_marks(row["marks"]) or NO_ITEMS
+    elif starts := subscription.paused_at or row["since"]:
+        marked.setdefault(reader, {})[subscription] = starts
+    if subscription.marks or subscription.history_ms:
+        marked.setdefault(reader, {})
     reader.add(subscription)
     _load_options(reader, row)
     if row["retained_owed"]:
@@ -188,7 +228,7 @@ def _load_entry(
         if group is None:
             group = Group(groups.core, groups.router, source, source.split(b"/", 2)[2])
         else:
-            group.place_missing()
+            group.enter_new_logs()
         return group.cursors.get(feed) or GroupCursor(group, feed, offset), offset, state
     reader = session.subscriptions.reader_with(source) or SessionReader(session, groups.router, source)
     cursor = reader.cursors.get(feed) or ended.setdefault((session, source, log), SessionCursor(reader, feed, offset))
@@ -222,11 +262,11 @@ def _offset_order(row: tuple[int, Entry]) -> tuple[bytes, int, str]:
 
 
 def _convert_subscriptions(core: Core, sessions: Iterable[Session]) -> None:
-    """Store each subscription of these sessions under its own key. An earlier format stored them with the session."""
+    """Store the subscriptions of these sessions in today's format."""
     for session in sessions:
         names = [subscription.name for subscription in session.subscriptions]
         try:
-            core.storage.put([session.put(), *session.subscriptions.puts(names)], Durability.BALANCED)
+            core.storage.put(session.change_puts(names), Durability.BALANCED)
         except StorageError as error:  # nothing can be stored until the next start
             what = "subscriptions could not be converted to the new format, the next start will retry: %s"
             logger.warning(what, error)

@@ -13,6 +13,7 @@ filters that don't fit into one turn of the event loop.
 
 import json
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -40,6 +41,7 @@ from highway.broker.logs.subscription import Plan, Subscription
 from highway.broker.message import Message
 from highway.broker.publishing.fetching import UNREADABLE, fetch, reach
 from highway.broker.scheduling import Steps
+from highway.broker.sessions import positions
 from highway.broker.sessions.notices import ANY_READER, NOTICE_TOPICS
 from highway.broker.sessions.reader import ORDINARY, SessionReader
 from highway.broker.sessions.recipient import ANSWER, Recipient
@@ -95,6 +97,30 @@ def on_subscribe(client: Client, recipient: Recipient, packet: SubscribePacket) 
         grant_again(client, recipient, packet)
         return
     operation = SubscribeOperation(client, recipient, packet)
+    if unknown := _unknown_logs(client, recipient.session, packet):
+        client.run(_when_known(unknown, partial(_start, client, operation)))
+    else:
+        _start(client, operation)
+
+
+def _unknown_logs(client: Client, session: Session, packet: SubscribePacket) -> list[Feed]:
+    """Return the delayed logs of a SUBSCRIBE that have not found their visible end since the start."""
+    logs, now_ms, found = client.router.logs, client.core.clock.now_ms(), []
+    for request in packet.subscriptions if logs.has_unknown_ends else ():
+        with suppress(ProtocolError):  # the filter will be refused
+            _, _, question = _parse(session, request.topic_filter, NO_OPTIONS, None, now_ms)
+            found += [feed for feed in logs.holding([question.topic]) if not feed.is_known]
+    return found
+
+
+def _when_known(feeds: list[Feed], then: Callable[[], None]) -> Steps[None]:
+    for feed in feeds:
+        if not feed.is_known:
+            yield feed.when_known
+    then()
+
+
+def _start(client: Client, operation: "SubscribeOperation") -> None:
     if client.core.peers.may_publish:
         # The offsets of messages that were accepted before are unknown until they are stored.
         client.core.after(Durability.BALANCED, client, client.wait(lambda _: operation.run()))
@@ -127,7 +153,7 @@ class SubscribeOperation:
         self._puts: Puts = []  # changes other than those of the session, its subscriptions and positions
         self._unstored: set[bytes] = set()  # filters that can only be granted once they are stored
         self._changed: dict[bytes, None] = {}  # names of changed subscriptions
-        self._has_moved = False  # a subscription continues with another reader
+        self._has_moved = False  # a subscription continues with another reader, or a cursor has stepped back
         self._waiting: dict[bytes, list[tuple[int, Steps[None]]]] = {}  # (index, its lookup) by filter
         self._room = self._core.settings.write_buffer_bytes  # bytes left for replies
         # The SUBACK waits until earlier messages are visible and their retained messages are set.
@@ -236,38 +262,53 @@ class SubscribeOperation:
 
     def _ordinary(self, request: Request) -> None:
         name = request.topic_filter
-        session, subscriptions = self._session, self._session.subscriptions
+        subscriptions = self._session.subscriptions
         reader, before = subscriptions.ordinary, subscriptions.reader_of(name)
-        if reader.paused:
-            settle_rights(self._recipient)  # the client may have the right to this filter again
-        subscription = self._subscription(request, name)
-        reader.add(subscription)
-        if before is not None and before is not reader:  # it had replay options: 5.0 [MQTT-3.8.4-4]
-            subscription.history_ms = subscription.begun_ms or self._core.time.now_ms()
-            changed = reader.continue_at(subscription, before.positions_of(before.subscriptions[name]))
-            self._changed.update(dict.fromkeys(changed))
-            session.notices.move(before.source, ORDINARY)
-            self._puts += subscriptions.end(before)
-            self._has_moved = True
-        is_new = before is None
-        # Also in former logs, because a reader begins at the start of each log in which it has no position.
-        feeds = self._logs.holding([name])
-        for feed in feeds:
-            start = self._begin(feed)
-            cursor = reader.cursors.get(feed) or reader.place(feed, feed.visible)
-            if is_new and start > cursor.next_offset:
-                # The reader still has older messages to read here, which this subscription must not get.
-                reader.begins_at(subscription, feed.log.name, start)
-                cursor.fall_back(cursor.next_offset)
-        self._changed[name] = None
+        subscription, is_new = self._subscription(request, name), before is None
+        subscriptions.enter_logs()
+        feeds = self._logs.read_by(subscription)
+        starts = {feed: self._begin(feed) for feed in feeds}
+        if before is reader:
+            self._replace(reader, subscription)
+        elif before is None:
+            self._note_changed(positions.begin(reader, subscription, starts))
+        else:
+            self._take_over(before, subscription, starts)
         # 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9], [MQTT-3.3.1-10], [MQTT-3.3.1-11]. They are sent after the SUBACK.
         is_owed = name in subscriptions.snapshots  # the subscription that this one replaces did not get all of them
         wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
         if is_owed or (wants_retained and may_have_retained(self._core, name, feeds)):
             subscriptions.send_retained(Snapshot(subscription, feeds, *self._core.order.take(1)))
 
+    def _note_changed(self, names: list[bytes]) -> None:
+        self._changed.update(dict.fromkeys(names))
+        self._has_moved |= len(names) > 1
+
+    def _replace(self, reader: SessionReader, subscription: Subscription) -> None:
+        """Give a subscription other options. The client has the right to it, so it is not paused afterwards."""
+        before = reader.subscriptions[subscription.name]
+        if before.is_paused:
+            settle_rights(self._recipient)  # all together
+        if before.is_paused:
+            self._note_changed(positions.resume(reader, [before]))
+        reader.add(subscription)
+        self._changed[subscription.name] = None
+
+    def _take_over(self, replay: SessionReader, subscription: Subscription, starts: dict[Feed, int]) -> None:
+        """Let an ordinary subscription continue a replay with the same name: 5.0 [MQTT-3.8.4-4]."""
+        session, reader = self._session, self._session.subscriptions.ordinary
+        before = replay.subscriptions[subscription.name]
+        subscription.history_ms = subscription.begun_ms or self._core.time.now_ms()
+        self._note_changed(positions.take_over(reader, subscription, starts, replay, before))
+        for feed in starts:
+            reader.examine_until(feed, feed.accepted)  # for `history_ms`
+        session.notices.move(replay.source, ORDINARY)
+        self._puts += session.subscriptions.end(replay)
+        self._has_moved = True
+
     def _begin(self, feed: Feed) -> int:
         """Return the start of a new subscription in a log, which is after all messages that were published before."""
+        feed.check_known()
         if feed.accepted > feed.visible:
             self._due = max(self._due, feed.log.acknowledge_at)
         return feed.accepted
@@ -283,7 +324,8 @@ class SubscribeOperation:
         before = self._session.subscriptions.groups.get(request.topic_filter)
         options = self._options
         until, until_ms = yield from self._find_end(topic_filter, before)
-        holding = set() if source in self._groups else self._logs.holding([topic_filter])
+        subscription = self._subscription(request, topic_filter, special)
+        holding = set() if source in self._groups else self._logs.read_by(subscription)
         if source in self._groups or special is None:
             starts = {feed: self._begin(feed) for feed in holding}
         else:
@@ -292,13 +334,18 @@ class SubscribeOperation:
         self._check_count(request.topic_filter)  # other subscriptions may have been added
         is_new = source not in self._groups  # another session may have joined it first
         self._check_positions(len(starts) if is_new else 0)
-        group = self._groups.join(self._session, source, self._subscription(request, topic_filter, special))
+        group = self._groups.join(self._session, source, subscription)
         group.members[self._session].set_options(options, until, until_ms)
         if is_new:
-            for feed, offset in starts.items():
+            for feed, offset in self._still_there(starts).items():
                 group.place(feed, offset).history_until = feed.accepted if offset < feed.accepted else 0
+        group.enter_new_logs()
         self._changed[request.topic_filter] = None
         self._joined.append(group)
+
+    def _still_there(self, starts: dict[Feed, int]) -> dict[Feed, int]:
+        """Return the result of a look-up without the logs that were removed meanwhile."""
+        return {feed: offset for feed, offset in starts.items() if self._logs.feeds.get(feed.log.name) is feed}
 
     def _subscription(self, request: Request, topic_filter: bytes, special: LogRequest | None = None) -> Subscription:
         identifiers = self._packet.properties.subscription_identifiers
@@ -380,7 +427,7 @@ class SubscribeOperation:
                 self._change_options(reader, subscription, options, until, until_ms)
                 return
         filters = [special.topic_filter]
-        feeds, taking = self._logs.holding(filters), self._logs.feeds_of(filters)
+        feeds, taking = self._logs.read_by(subscription), self._logs.feeds_of(filters)
         starts = yield from find_starts(special.start, filters, feeds, taking=taking)
         until, until_ms = yield from self._find_end(special.topic_filter, None)
         self._check_count(name)  # other subscriptions may have been added
@@ -388,20 +435,25 @@ class SubscribeOperation:
         ordinary, reader = session.subscriptions.ordinary, session.reader(source_of(name))
         if reader.online is None:
             attach_reader(reader, self._recipient)
-        if name in ordinary.subscriptions:  # the new subscription gets what this one had missed: 5.0 [MQTT-3.8.4-4]
-            for feed, offset in ordinary.positions_of(ordinary.subscriptions[name]).items():
+        starts, before = self._still_there(starts), ordinary.subscriptions.get(name)
+        if before is not None:  # the new subscription gets what this one had missed: 5.0 [MQTT-3.8.4-4]
+            for feed in ordinary.logs_of(before):
+                offset = ordinary.position_of(before, feed)
                 starts[feed] = min(offset, starts.get(feed, offset))
             self._has_moved = True
         for other in list(reader.subscriptions):
             reader.remove(other)
             self._changed[other] = None
-        reader.set_options(options, until, until_ms)
+        reader.set_options(options, {})
+        positions.start_over(reader)
         for feed, offset in starts.items():
             reader.place(feed, offset)
         self._changed[name] = None
         reader.add(subscription)
-        if name in ordinary.subscriptions:
-            ordinary.remove(name)  # only now, so that the filter keeps its backlogs
+        reader.enter_logs(None)  # those that began during the look-up
+        reader.set_options(options, until, until_ms)
+        if before is not None:  # only now, so that the filter keeps its backlogs
+            self._note_changed(positions.end(ordinary, [before]))
             session.notices.move(ORDINARY, ANY_READER)
             self._puts += drop_unneeded(ordinary)
 
@@ -414,16 +466,13 @@ class SubscribeOperation:
         until_ms: int,
     ) -> None:
         """Replace the subscription of a replay, and keep its positions."""
-        if reader.paused:
-            settle_rights(self._recipient)
+        self._replace(reader, subscription)
         if reader.until and reader.until is not until:  # it continues in the logs in which it had reached its end
-            for feed in self._logs.holding([subscription.topic_filter]) - reader.cursors.keys():
-                reader.place(feed, reader.until.get(feed.log.name, feed.origin))
+            for feed in self._logs.read_by(subscription) - reader.cursors.keys():
+                reader.place(feed, reader.until.get(feed.log.name, reader.position_in(feed)))
         if reader.options.start_text:
             options = replace(options, start_text=reader.options.start_text)
         reader.set_options(options, until, until_ms)
-        reader.add(subscription)
-        self._changed[subscription.name] = None
 
     def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> Steps[tuple[dict[str, int], int]]:
         """Return the end of a replay as (offset by log, time in the future); see `delivery.ending`.
@@ -468,9 +517,9 @@ class SubscribeOperation:
         session, core, registry = self._session, self._core, self._client.registry
         self._note_refused()
         if not self._alive():
-            # Positions were stored when the connection ended. Store nothing for a session that has ended.
+            # Store nothing for a session that has ended.
             if session.persistent and registry.get(session.client_id) is session:
-                core.store([*self._puts, *session.subscriptions.puts(self._changed)])
+                core.store([*self._puts, *session.change_puts(self._changed)])
             return
         if session.persistent:
             meta = core.storage.meta

@@ -1,6 +1,8 @@
 """Handle UNSUBSCRIBE."""
 
 from highway.broker.core import Puts
+from highway.broker.logs.subscription import Subscription
+from highway.broker.sessions import positions
 from highway.broker.sessions.reader import MANY_SUBSCRIPTIONS, SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
@@ -45,20 +47,22 @@ def _end_subscriptions(client: Client, session: Session, packet: UnsubscribePack
     """
     codes: list[int] = []
     subscriptions, ordinary = session.subscriptions, session.subscriptions.ordinary
-    count = len(ordinary.subscriptions)
+    ended: dict[bytes, Subscription] = {}
     for name in packet.topic_filters:
         withdrawn = [withdraw(name) for withdraw in client.withdrawals]
         existed = any(withdrawn)
-        reader = subscriptions.reader_of(name)
+        reader = None if name in ended else subscriptions.reader_of(name)
         subscriptions.snapshots.pop(name, None)  # a replay may have replaced the subscription that it belongs to
         if name in subscriptions.groups:
             puts += client.registry.groups.leave(session, name)
         elif reader is ordinary:
-            ordinary.remove(name)
+            ended[name] = ordinary.subscriptions[name]
         elif reader is not None:
             puts += subscriptions.end(reader)
         codes.append(ReasonCode.SUCCESS if existed or reader else ReasonCode.NO_SUBSCRIPTION_EXISTED)
-    if len(ordinary.subscriptions) < count:
+    if ended:
+        if changed := positions.end(ordinary, ended.values()):
+            puts += session.change_puts(changed)
         puts += drop_unneeded(ordinary)
     session.wake()  # a cursor may have waited for one in a log that the session has left
     return codes
@@ -68,6 +72,8 @@ def drop_unneeded(reader: SessionReader) -> Puts:
     """Remove the positions in logs that no subscription reads any more; return the changes to store."""
     if len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
         return []  # finding the logs that they need takes long, and an unneeded position costs little
-    needed = reader.router.logs.holding(reader.topic_filters)
-    needed |= reader.logs_with_deleted(reader.topic_filters)
+    needed = {feed for subscription in reader.reading() for feed in reader.logs.read_by(subscription)}
+    # An ended subscription may have left topics to another one, and their gap may be in a log that only it has read.
+    unreported = {feed for feed in reader.cursors if reader.position_in(feed) < feed.log.log_start_offset}
+    needed.update(feed for feed in unreported if reader.reading(feed))
     return [reader.drop(feed) for feed in list(reader.cursors) if feed not in needed]

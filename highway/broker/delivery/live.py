@@ -90,9 +90,7 @@ class _Delivery:
         feed, reached = self._feed, self._batch.base_offset
         cursor = reader.cursors.get(feed)
         if cursor is None:
-            if reader.reaches(feed):
-                reader.place(feed, feed.log.log_start_offset)
-            return False
+            return False  # a replay that has ended in this log
         # A group chooses a member for each message. A reader that is behind in another log gets older messages first.
         online = reader.online
         if (
@@ -131,8 +129,8 @@ class _Delivery:
             outlet = Outlet(recipient)
             reached = outlet.add_slice(cursor, shared, batch.base_offset, end)
         outlet.flush()
-        if online.reader.since and reached == end:
-            online.reader.forget_starts(cursor)
+        if online.reader.marked_until and reached == end:
+            online.reader.pass_marks(cursor)
         return reached
 
     def _send_each(self, outlet: Outlet, online: OnlineReader, cursor: Cursor, indexes: Sequence[int]) -> int:

@@ -8,11 +8,14 @@ from bisect import bisect_right
 from collections.abc import Sequence
 
 from highway.broker.logs.cursor import Cursor, Found
-from highway.broker.logs.feed import NO_LIMIT, Listed
+from highway.broker.logs.feed import Listed
+from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.searching import find_next, go_live, keep_next
+from highway.broker.sessions import positions
 from highway.broker.sessions.merging import INTERRUPTED
 from highway.broker.sessions.online_reader import OnlineReader
-from highway.storage import Record, RecordBatch
+from highway.broker.small_mappings import NO_ITEMS
+from highway.storage import Durability, Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
 from .ending import end_replay, knows_end
@@ -88,9 +91,12 @@ class Turn:
 
     def _step(self, cursor: Cursor, last: int) -> _Step:
         """Send the next messages of one log whose order is at most `last`, or cross a range without any."""
-        reader, feed, start = self._reader, cursor.feed, cursor.next_offset
+        reader, feed = self._reader, cursor.feed
         if feed in self._recipient.stopped_logs:
             return _OTHER_LOG
+        if feed in reader.held:
+            self._release(cursor)
+        start = cursor.next_offset
         end = min(feed.visible, reader.end_in(feed))
         if start >= end:
             self._at_end(cursor)
@@ -114,7 +120,9 @@ class Turn:
 
     def _at_end(self, cursor: Cursor) -> None:
         reader, feed = self._reader, cursor.feed
-        if cursor.next_offset >= reader.end_in(feed):
+        if feed in reader.held:
+            feed.waiting.add(cursor)  # a LIVE cursor would not pass over the held topics
+        elif cursor.next_offset >= reader.end_in(feed):
             end_replay(self._recipient.session, reader, feed)
             self._online.behind.has_moved = True
         elif reader.has_end:
@@ -131,18 +139,32 @@ class Turn:
         if order > last:
             self._online.behind.add(cursor, order)
             return _OTHER_LOG
-        end = min(end, cursor.limit() if feed.read_first else NO_LIMIT)
-        if cursor.next_offset >= end:
-            return _OTHER_LOG
+        moved = self._moved_topics(cursor, end) if feed.read_first else None
         if isinstance(found, Found):
-            return self._send_each(cursor, found.entries, min(end, found.end), last)
-        return self._send_batch(cursor, found, end, last)
+            return self._send_each(cursor, found.entries, min(end, found.end), last, moved)
+        return self._send_batch(cursor, found, end, last, moved)
 
-    def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int) -> _Step:
+    def _moved_topics(self, cursor: Cursor, end: int) -> MovedTopics | None:
+        """Return the topics that may have to wait below `end`; None if there are none."""
+        moved = MovedTopics(cursor, self._reader.held.get(cursor.feed, NO_ITEMS), self._recipient.stopped_logs)
+        return moved if moved.first_offset < end else None
+
+    def _release(self, cursor: Cursor) -> None:
+        """Step back for the held topics whose former logs the reader has read."""
+        reader, session = self._reader, self._recipient.session
+        if due := MovedTopics(cursor, reader.held[cursor.feed]).released():
+            self._core.store(session.change_puts(positions.release(reader, cursor.feed, due)), Durability.FAST)
+
+    def _hold(self, cursor: Cursor, topic_filter: bytes, offset: int) -> None:
+        session = self._recipient.session
+        if positions.hold(self._reader, cursor.feed, topic_filter, offset) and session.persistent:
+            self._core.store([session.put()], Durability.FAST)  # before the position after the message
+
+    def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int, moved: MovedTopics | None) -> _Step:
         feed, columns, outlet = cursor.feed, batch.columns(), self._outlet
         start = batch.index_of(cursor.next_offset)
         first = start - start % SLICE_RECORDS
-        shared = find_slice(batch, self._online, first)
+        shared = find_slice(batch, self._online, first) if moved is None else None
         if shared is not None and not shared.fits(self._online):
             shared = None
         stop = bisect_right(columns.times, last, start + 1, key=feed.order_at)
@@ -150,17 +172,28 @@ class Turn:
         # Compaction may leave unused offsets after the last record of a batch: skip them too.
         end = min(end, columns.offsets[stop] if stop < batch.count else batch.end_offset)
         if shared is None:
-            return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, last)
+            return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, last, moved)
         cursor.handed_over(outlet.add_slice(cursor, shared, cursor.next_offset, end, self._budget - outlet.size))
         return _SAME_LOG if cursor.next_offset == end or self._recipient.inflight.free_id() else _WAIT
 
-    def _send_each(self, cursor: Cursor, entries: Sequence[Listed], end: int, last: int) -> _Step:
+    def _send_each(
+        self, cursor: Cursor, entries: Sequence[Listed], end: int, last: int, moved: MovedTopics | None
+    ) -> _Step:
         records: list[Record] = []
         for offset, order, record in entries:
             if offset >= end or record is None or order > last or len(records) == _STEP_RECORDS:
                 end = min(end, offset)
                 break
-            records.append(record)
+            held = None if moved is None else moved.examine(record[3], offset)
+            if held is None:
+                records.append(record)
+            elif held:
+                self._hold(cursor, held, offset)
+            elif offset > cursor.next_offset:
+                end = offset
+                break
+            else:
+                return _OTHER_LOG
         done = self._outlet.add(self._online, cursor, records, self._budget)
         if done == len(records):
             cursor.handed_over(end)

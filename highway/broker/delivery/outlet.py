@@ -87,7 +87,7 @@ class Outlet:
         """Handle one record for `add`, with any options; `plan` is that of its topic. Return False if it must wait."""
         recipient = self.recipient
         offset, flags, stored_ms, topic_name, stored, payload = record
-        if online.reader.since:
+        if cursor.feed in online.reader.marked_until:
             plan = online.plan_at(plan, cursor.feed, record)
         if stored:
             plan, stored = self._without_publisher(plan, record)

@@ -4,16 +4,16 @@ An access rule may be wrong for a minute, or a plugin may fail. This must not co
 
     a message is denied    `plan_of` finds that the client may not subscribe to the filter any more. The message waits in
                            the log, and the subscription is added to `Recipient.lost_rights`
-    the next delivery      the position of the subscription in each log is stored, and the router does not know it any
-                           more. The other subscriptions of the reader continue
-    the rights change      the reader moves back to that position. Messages that the other subscriptions already got are
-                           not sent to them again (`Subscription.since`)
+    the next delivery      all subscriptions without a right are paused, with their position in each log. The others
+                           continue
+    the rights change      the reader steps back to that position, and sends what it hasn't sent: see `positions`
 
 It is a different case if a rule denies only some topics of a subscription: the client may subscribe to `a/#`, but not
 read `a/secret`. Such messages are skipped for good, counted and logged (`Recipient.skip`).
 """
 
 from highway.broker.access.authorisation import Rights
+from highway.broker.sessions import positions
 from highway.broker.sessions.online_reader import online_part
 from highway.broker.sessions.recipient import Recipient
 
@@ -34,24 +34,21 @@ def change_rights(recipient: Recipient, rights: Rights | None) -> None:
 
 
 def settle_rights(recipient: Recipient) -> None:
-    """Pause the subscriptions in `lost_rights`, and resume all that are allowed again."""
+    """Pause the subscriptions without a right if `lost_rights` has any, and resume all that are allowed again.
+
+    Each kind is changed together, because each change makes the reader examine all its subscriptions.
+    """
     lost, recipient.lost_rights = recipient.lost_rights, None
-    session, subscriptions = recipient.session, recipient.session.subscriptions
-    changed: dict[bytes, None] = {}
-    for name in lost or ():
-        reader = subscriptions.reader_of(name)
-        if reader is None or reader.online is None:
-            continue
-        subscription = reader.subscriptions[name]
-        if not subscription.is_paused and not online_part(reader).has_right(subscription):
-            reader.pause(subscription)
-            changed[name] = None
-    for reader in subscriptions.readers:
-        for subscription in list(reader.paused):
-            if online_part(reader).has_right(subscription):
-                subscriptions.place_missing()
-                changed.update(dict.fromkeys(reader.resume(subscription)))
-    if changed and session.persistent:
-        # After a crash, a subscription gets no message below its start again, unless it is stored as in flight.
-        progress = session.progress_puts()
-        recipient.core.store([*subscriptions.puts(changed), *progress])
+    session = recipient.session
+    session.subscriptions.enter_logs()
+    changed: list[bytes] = []
+    for reader in session.subscriptions.readers:
+        online = online_part(reader)
+        for subscription in list(reader.subscriptions.values()) if lost else ():
+            if not subscription.is_paused and online.has_right(subscription) is False:
+                positions.pause(reader, subscription)
+                changed.append(subscription.name)
+        if allowed := [subscription for subscription in reader.paused if online.has_right(subscription)]:
+            changed += positions.resume(reader, allowed)
+    if changed:
+        recipient.core.store(session.change_puts(dict.fromkeys(changed)))

@@ -1,7 +1,7 @@
 """Readers, and their positions in the logs.
 
-The invariant: every offset that a cursor has passed was delivered, matched none of the reader's filters, or was reported
-as missed. Only this module changes a position, and there are three moves:
+The invariant: every offset that a cursor has passed was delivered, matched none of the reader's filters, was reported as
+missed, or is one that the reader comes back to. Only this module changes a position, and there are three moves:
 
     handed_over(end)     the reader has got its messages below `end`
     cross(searched)      a range has no message for the reader; its gaps are reported
@@ -14,16 +14,18 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple, Protocol
 
 from highway.broker.core import Puts
 from highway.log_lines import about
 from highway.storage import RETENTION, Gap
 
-from .feed import Feed, Listed, gaps_between
+from .feed import Feed, Former, Listed, gaps_between
 from .loader import Consumer, Loader, Searched
 from .losses import counts_as_lost, is_reported
+from .subscription import Subscription
+from .topic_logs import Logs
 
 logger = logging.getLogger("highway.broker")
 
@@ -74,6 +76,14 @@ class Reader(ABC):
     def filters(self) -> frozenset[bytes]:
         """Return the topic filters that are not paused; while it is online, the same object until they change."""
 
+    @property
+    @abstractmethod
+    def logs(self) -> Logs: ...
+
+    @abstractmethod
+    def reading(self, feed: Feed | None = None) -> Collection[Subscription]:
+        """Return the subscriptions, also paused ones; with a log, at least those that may have messages there."""
+
     @abstractmethod
     def filters_of(self, topic_name: bytes) -> Collection[bytes]:
         """Return those of `filters` that match a topic."""
@@ -81,13 +91,6 @@ class Reader(ABC):
     @abstractmethod
     def place(self, feed: Feed, next_offset: int) -> Cursor:
         """Set the position in a log, and create it if there is none."""
-
-    @abstractmethod
-    def place_at_origin(self, feed: Feed) -> Puts:
-        """Give an offline reader the position that it has in a log without one; return the changes to store at once.
-
-        If its topics leave the log and retention follows, nothing else leads it to its kept messages and gaps there.
-        """
 
     @abstractmethod
     def note_gap(self, log: str, gap: Gap) -> None:
@@ -109,25 +112,50 @@ class Reader(ABC):
         """Return whether the reader is certainly older than the messages from an offset on, unlike a replay."""
         return False
 
-    def first_position_puts(self, _feed: Feed, _topic_filter: bytes) -> Puts:
-        """Return the changes without which a crash would forget that the subscriptions to a filter read a log."""
-        return []
-
     def reaches(self, _feed: Feed) -> bool:
         """Return whether the reader reads a log that matches its filters."""
         return True
 
     def starts_in(self, _feed: Feed) -> Mapping[bytes, int]:
-        """Return the offsets at which filters begin that were added while the reader was behind."""
+        """Return the offsets below which all topics of some filters are done, although the cursor may be lower."""
         return {}
 
-    def has_position(self, feed: Feed) -> bool:
-        return feed in self.cursors
+    def position_of(self, subscription: Subscription, feed: Feed) -> int:
+        """Return the lowest offset of a log at which a message may be owed for a subscription."""
+        log = feed.log.name
+        if subscription.is_paused:
+            position = subscription.paused_at.get(log)
+        else:
+            cursor = self.cursors.get(feed)
+            position = None if cursor is None else cursor.first_unread
+        if position is None:
+            position = self.logs.start_in(feed, subscription)
+        if position is None:
+            return feed.accepted
+        return max(position, subscription.marked_in(log)) if subscription.marks else position
 
     def position_in(self, feed: Feed) -> int:
-        """Return the next offset in a log. A reader without a position there has read nothing of it."""
+        """Return the offset from which the reader reads a log."""
         cursor = self.cursors.get(feed)
-        return feed.origin if cursor is None else cursor.next_offset
+        if cursor is not None:
+            return cursor.first_unread
+        return min((self.position_of(one, feed) for one in self.reading(feed)), default=feed.accepted)
+
+    def missing_logs(self, begun: Iterable[Feed] | None) -> list[Feed]:
+        """Return the logs that the reader reads and has no cursor in.
+
+        They are among the logs of single topics in `begun`; None if they may be any.
+        """
+        if begun is None:
+            found: Iterable[Feed] = {feed for one in self.reading() for feed in self.logs.starts(one)}
+        else:
+            found = [feed for feed in begun if feed not in self.cursors and self.reading(feed)]
+        return [feed for feed in found if feed not in self.cursors and self.reaches(feed)]
+
+    def enter_logs(self, begun: Iterable[Feed] | None) -> None:
+        """Create the cursors in `missing_logs`."""
+        for feed in self.missing_logs(begun):
+            self.place(feed, self.position_in(feed))
 
 
 class Found(NamedTuple):
@@ -166,6 +194,20 @@ class Cursor:
     def next_offset(self) -> int:
         """Return the first offset that was not passed to a connection yet."""
         return self.feed.visible if self.live and self.feed.visible > self._offset else self._offset
+
+    @property
+    def first_unread(self) -> int:
+        """Return the first offset that the reader still has to read, or to read again for topics that wait."""
+        return self.next_offset
+
+    def has_passed_on(self, end: int) -> bool:
+        """Return whether the messages below `end` were passed to connections, so that newer ones may follow."""
+        return self.first_unread >= end
+
+    @property
+    def has_failed(self) -> bool:
+        """Return whether the log can't be read now."""
+        return self._loader is not None and self._loader.has_failed
 
     @property
     def loader(self) -> Loader:
@@ -209,14 +251,16 @@ class Cursor:
         if not self.live or self._offset > base_offset:
             return False
         feed = self.feed
-        return not feed.read_first or feed.limit(self.reader.cursors) >= feed.visible
+        return not feed.read_first or all(former.end >= feed.visible for former in self.unread_formers())
 
-    def limit(self) -> int:
-        """Return the offset at which the reader must stop until it has read older messages in other logs."""
-        for end, earlier in self.feed.read_first:
-            if earlier.visible < end:
-                earlier.waiting.add(self)
-        return self.feed.limit(self.reader.cursors)
+    def unread_formers(self) -> list[Former]:
+        """Return the former logs of this log's topics in which the reader still has older messages."""
+        cursors = self.reader.cursors
+        return [
+            former
+            for former in self.feed.read_first
+            if former.feed in cursors and not cursors[former.feed].has_passed_on(former.end)
+        ]
 
     def go_live(self) -> None:
         """Change from CATCHUP to LIVE, without a gap or a duplicate, because nothing visible is left.

@@ -2,10 +2,12 @@
 
 Messages of a delayed log are stored and acknowledged at once, and subscribers see them some time later. Commit times
 never decrease within a log. So one offset, the visible end, separates the messages that are old enough from the others.
+If the delay was shortened, a message also waits for those before it, which keep theirs: see `delays`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from highway.broker.core import Core, Puts
@@ -13,7 +15,8 @@ from highway.broker.scheduling import TURN_S
 from highway.errors import StorageError
 from highway.storage import Durability, Log, RecordBatch
 
-from .feed import Batch, Deliver, Feed
+from .delays import Span
+from .feed import NO_LIMIT, Batch, Deliver, Feed
 
 # Seconds between two updates of the visible end of a delayed log: a twentieth of the delay, within these bounds.
 MIN_STEP_S, MAX_STEP_S = 0.02, 1.0
@@ -22,13 +25,15 @@ MIN_STEP_S, MAX_STEP_S = 0.02, 1.0
 class DelayedFeed(Feed):
     """The feed of a delayed log, which asks for the visible end at regular intervals."""
 
-    __slots__ = ("_appended", "_asked", "_is_known", "_timer_set")
+    __slots__ = ("_appended", "_asked", "_earlier", "_timer_set", "_when_known", "is_known")
 
     is_delayed = True
 
-    def __init__(self, log: Log, deliver: Deliver, core: Core, delay_ms: int) -> None:
+    def __init__(self, log: Log, deliver: Deliver, core: Core, delay_ms: int, earlier: Sequence[Span] = ()) -> None:
         super().__init__(log, deliver, core, delay_ms)
-        self._is_known = False  # whether the visible end was determined since the start
+        self._earlier = earlier
+        self.is_known = log.log_start_offset == log.log_end_offset
+        self._when_known: list[Callable[[None], None]] = []
         self._appended = 0  # end of the last appended batch, which a shared log may not have yet
         self._asked = False
         self._timer_set = False
@@ -59,17 +64,37 @@ class DelayedFeed(Feed):
         self.has_advanced = True
         if not self._asked and not self._timer_set:
             self._asked = True
-            self.log.offset_younger_than(self.delay_ms, self._set_visible)
+            self._find_due(self.visible)
 
-    def _set_visible(self, found: int | StorageError) -> None:
+    def _span_at(self, offset: int) -> Span:
+        return next((span for span in self._earlier if offset < span.end), None) or Span(NO_LIMIT, self.delay_ms, 0)
+
+    def _find_due(self, start: int) -> None:
+        """Look for the first message from `start` on that isn't due."""
+        span = self._span_at(start)
+        self.log.offset_younger_than(span.delay_ms, partial(self._set_visible, start, span))
+
+    def _set_visible(self, start: int, span: Span, found: int | StorageError) -> None:
         if isinstance(found, StorageError):
             self._show_due(self.visible)  # the timer asks again
+        elif found >= span.end:
+            self._find_due(span.end)
             return
-        end = min(found, self.log.high_watermark)
-        if not self._is_known:
-            self._is_known = True
-            self._jump(end)
-        self._show_due(end)
+        else:
+            end = min(max(start, found), self.log.high_watermark)
+            if not self.is_known:
+                self.is_known = True
+                self._jump(end)
+            self._show_due(end)
+        while self._when_known:
+            self._when_known.pop(0)(None)
+
+    def when_known(self, done: Callable[[None], None]) -> None:
+        if self.is_known:
+            done(None)
+        else:
+            self._when_known.append(done)
+            self.advance()
 
     def _show_due(self, end: int, loaded: RecordBatch | StorageError | None = None) -> None:
         """Read the messages below `end` from the log, and route them; `loaded` is the result of the last read."""
@@ -115,9 +140,9 @@ class DelayedFeed(Feed):
 
     def _ask_later(self) -> None:
         self._asked = False
-        if self.visible < self.log.high_watermark and not self._timer_set:
+        if (self.visible < self.log.high_watermark or not self.is_known) and not self._timer_set:
             self._timer_set = True
-            step_s = min(MAX_STEP_S, max(MIN_STEP_S, self.delay_ms / 20_000))
+            step_s = min(MAX_STEP_S, max(MIN_STEP_S, self._span_at(self.visible).delay_ms / 20_000))
             self.core.scheduler.call_later(step_s, self._step)
 
     def _step(self) -> None:

@@ -64,6 +64,11 @@ class Lossless:
         is_new = any(end > known.exceptions.get(name, known.start) for name, end in ends.items())
         return self._except(feed, ends) if is_new else []
 
+    def inherit(self, feeds: Mapping[str, Feed], topic_filter: bytes, heir: bytes) -> Puts:
+        """Record that the readers of the filter `heir` may lack what those of another one do."""
+        ends = {log: known.exceptions.get(topic_filter) for log, known in self._ranges.items() if log in feeds}
+        return [put for log, end in ends.items() if end for put in self.exclude_each(feeds[log], {heir: end})]
+
     def _except(self, feed: Feed, ends: Mapping[bytes, int]) -> Puts:
         known = self._range_of(feed)
         for name, end in ends.items():

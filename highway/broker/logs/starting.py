@@ -34,6 +34,11 @@ def find_starts(
     be read now.
     """
     reachable = list(feeds)
+    for feed in reachable:
+        if not feed.is_known:
+            yield None
+            yield feed.when_known
+            feed.check_known()
     if start.kind is FromKind.TIME:
         yield None
         starts: Starts = {}

@@ -45,17 +45,15 @@ class Subscribers:
 
     def may_read(self, feed: Feed, logs: Logs) -> bool:
         """Return whether one of `Filters.in_log` has readers for which a log may have messages."""
-        if not self.online and not self.offline:
-            return False
-        if feed.topic_name or any(reader.has_position(feed) for reader in chain(self.online, self.offline)):
-            return True
-        return feed in logs.holding([self.topic_filter])
+        return any(
+            feed in reader.cursors or logs.start_in(feed, subscription) is not None
+            for reader, subscription in chain(self.online.items(), self.offline.items())
+        )
 
     def positions(self, feed: Feed) -> Iterator[tuple[Subscription, int]]:
         """Yield each subscription with the offset at which it continues in a log."""
         for reader, subscription in chain(self.online.items(), self.offline.items()):
-            since = subscription.since.get(feed.log.name, feed.origin)
-            yield subscription, since if subscription.is_paused else max(since, reader.position_in(feed))
+            yield subscription, reader.position_of(subscription, feed)
 
     def needed_from(self, feed: Feed, backlog: Backlog) -> int:
         """Return an offset below which no reader can use a backlog."""

@@ -5,7 +5,7 @@ A reader gets one copy of each message for all of its subscriptions that match t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -14,6 +14,8 @@ from highway.broker.small_mappings import NO_ITEMS
 from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.mqtt.wire import encode_varint
+
+from .marks import Mark
 
 _SUBSCRIPTION_IDENTIFIER = bytes((PropertyId.SUBSCRIPTION_IDENTIFIER,))
 
@@ -32,11 +34,8 @@ class Subscription:
     retain_as_published: bool = False
     identifier: int = 0  # 0: none
     begun_ms: int = 0  # commit time; 0 if an earlier version stored the subscription without it
-    # The offset at which the subscription begins, by log, if it differs from that of its reader: it was added while the
-    # reader was behind, or it is paused.
-    since: dict[str, int] = field(default_factory=lambda: NO_ITEMS)
-    # Those of these offsets that the reader has passed. They stay stored, because a crash may move the reader back.
-    passed: dict[str, int] = field(default_factory=lambda: NO_ITEMS)
+    marks: dict[str, Sequence[Mark]] = field(default_factory=lambda: NO_ITEMS)  # by log
+    paused_at: dict[str, int] = field(default_factory=lambda: NO_ITEMS)  # where it continues, by log
     is_paused: bool = False  # until the client has the right to it again
     # If it has replaced a replay: the commit time before which its messages still need the right to replay.
     history_ms: int = field(default=0, kw_only=True)
@@ -49,15 +48,11 @@ class Subscription:
         is_usual = not (self.identifier or self.no_local or self.retain_as_published or self.with_offset)
         self.plan = _BY_QOS[self.qos] if is_usual else make_plan([self])
 
-    def begin_at(self, log: str, offset: int) -> None:
-        self.since = self.since or {}
-        self.since[log] = offset
-
-    def pass_start(self, log: str) -> None:
-        """Note that the reader has passed the offset at which the subscription begins in a log."""
-        self.passed = self.passed or {}
-        self.passed[log] = self.since.pop(log)
-        self.since = self.since or NO_ITEMS
+    def marked_in(self, log: str) -> int:
+        """Return an offset below which all topics of the filter are done in a log."""
+        marks = self.marks.get(log, ())
+        whole = [mark.offset for mark in marks if mark.topic_filter == self.topic_filter and not mark.unless]
+        return max(whole, default=0)
 
     @property
     def topic_prefix(self) -> bytes:

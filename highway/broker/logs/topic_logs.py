@@ -15,7 +15,7 @@ messages of topics whose newer messages are in another log:
 
 A replay reads every log that may hold the requested topics, even if no entry names the log any more. Every reader also
 gets the messages of a topic in their order [MQTT-4.6.0-6]: a log that takes over topics of X continues at offset E or
-above, and a reader passes E there only after it has read X up to E. So the offsets of a topic always increase, also
+above, and a reader gets these topics there only after it has read X up to E. So the offsets of a topic always increase, also
 across logs. Two logs never wait for each other, because readers only wait at the log with the higher offset.
 
 A similar case occurs when an entry has reached its maximum number of topic logs (`max_logs`). Further topics go to the
@@ -32,7 +32,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from difflib import SequenceMatcher
 from itertools import chain, takewhile
-from typing import NamedTuple
 
 from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
 from highway.broker.core import Core, Puts
@@ -44,15 +43,19 @@ from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_level
 from highway.storage import Durability, KeyValues, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
-from .feed import Counts, Deliver, Feed
+from .delays import Delays
+from .feed import Counts, Deliver, Feed, Former
 from .kept import Kept
+from .layouts import Kind, Layout, Layouts, Step, without_history
 from .shapes import Shapes
+from .subscription import Subscription
 
 logger = logging.getLogger("highway.broker")
 
 LAST_ENTRIES = b"e/"  # the key of the topic entries of the last run
 _FLOOR = b"n/"  # the key of `Logs._floor`, u64
 _ORIGIN = b"a/"  # the prefix of the key of `Feed.origin`, u64, for the log of a single topic
+_PASSED_ON = b"F/"  # the prefix of keys of release 0.2.0: a log, NUL, and a topic that was passed on to it
 _OFFSET_BYTES = 8
 _BUILT_IN = (*RESERVED, BRIDGE_STATES, DOLLAR_TOPICS)  # their levels decide about logs, like those of the entries
 
@@ -65,6 +68,7 @@ class TopicLogs(TopicMap[Feed]):
         self.name = name  # of the entry's log; each log of a topic has the name `<name>/<topic>`
         self.max_logs = 0
         self.passed_on = 0  # number of times that a topic without a log was passed to the next entry
+        self.has_layout = False  # whether the current layout is known to say that this happens
 
     def takes(self, topic_name: bytes) -> bool:
         """Return whether a log can be created for a topic."""
@@ -74,14 +78,6 @@ class TopicLogs(TopicMap[Feed]):
     @property
     def is_full(self) -> bool:
         return len(self) >= self.max_logs
-
-
-class Former(NamedTuple):
-    """A log that holds messages of the topics that match a filter, at offsets below `end`."""
-
-    feed: Feed
-    topic_filter: bytes
-    end: int
 
 
 class FormerLogs:
@@ -140,16 +136,19 @@ class Logs:
         self._feed_type = feed_type  # for logs without a delay
         self.feeds: dict[str, Feed] = {}
         self.entries: Sequence[TopicEntry] = ()
-        self.begun = 0  # number of topic logs created since the start, plus the number of changes of the entries
-        self._changed = 0  # value of `begun` when topics last began to use other logs that exist
+        self.begun = 0  # number of topic logs created since the start, plus the number of layouts
+        self._changed = 0  # value of `begun` when the last layout began
         self.counts: dict[str, Counts] = {}  # by name of the entry's log
         self._topic_logs: dict[str, TopicLogs] = {}  # by name of the entry's log
         self._numbers: TopicMap[list[int]] = TopicMap()  # indexes of the entries with each topic filter
-        self._delays: dict[str, int] = {}  # ms, by name of the entry's log
+        self._delays = Delays(core)
+        self._unknown: list[Feed] = []  # delayed logs that may not have found their visible end yet
         self._configure(self._last_entries())
         self.kept = Kept(core.storage.meta, self.feeds)
         self._former = FormerLogs(core.storage.meta, self.feeds)
         self._forget_holding()
+        self._layouts = Layouts(core.storage.meta)
+        self._adopt_layout()
         # New topic logs start at this offset, which is above the end of all removed logs.
         self._floor = int.from_bytes(core.storage.meta.get(_FLOOR) or b"", "big")
 
@@ -167,9 +166,56 @@ class Logs:
         found = {(name.partition("/")[0], "/" in name) for name in storage.logs}
         return [*entries, *(TopicEntry(b"#", log, 0, per_topic) for log, per_topic in sorted(found - known))]
 
+    def _adopt_layout(self) -> None:
+        """Begin a layout if the entries of the last run have none, because it was the first run or an earlier release."""
+        current, meta = self._layouts.current, self._core.storage.meta
+        known = [(entry.topic_filter, entry.log) for entry in self.entries]
+        steps = [] if current is None else [one for one in current.entries if one.kind or one.log in self.feeds]
+        if current is not None and [(step.topic_filter, step.log) for step in steps] == known:
+            return
+        passed_on = [key for key, _ in meta.items(_PASSED_ON)]
+        earlier = [(key.partition(b"\0")[2], key[2:].partition(b"\0")[0].decode()) for key in passed_on]
+        earlier += [
+            (topic_filter, feed.log.name)
+            for feed in self.kept.feeds
+            for topic_filter in {name for copy in self.kept.copies(feed).values() for name in copy.topic_filters}
+            if not feed.topic_name and feed not in self.holding([topic_filter])
+        ]
+        steps = self._steps({logs.name for logs in self._topic_logs.values()})
+        since_ms = 0 if current is None else self._core.time.now_ms()
+        puts = self._layouts.add(without_history(since_ms, steps, [*earlier, *self._moved()]), self._moved())
+        self._core.store([*puts, *((key, None) for key in passed_on)], Durability.FAST)
+
+    def _moved(self) -> list[tuple[bytes, str]]:
+        return [(one.topic_filter, one.feed.log.name) for one in self._former if not one.feed.topic_name]
+
+    def _steps(self, passing: Collection[str]) -> list[Step]:
+        """Return the entries as steps; those with the logs `passing` pass topics on if they are full."""
+        full = {name for name in passing if name in self._topic_logs and self._topic_logs[name].is_full}
+        return [
+            Step(
+                one.topic_filter,
+                one.log,
+                (Kind.FULL if one.log in full else Kind.TOPIC_LOGS) if one.per_topic else Kind.LOG,
+            )
+            for one in self.entries
+        ]
+
+    def _begin_layout(self, *passing: str) -> Puts:
+        """Begin a layout unless the entries lead all topics where the last one does; return the changes to store."""
+        current = self._layouts.current
+        assert current is not None
+        steps = tuple(self._steps({*passing, *(step.log for step in current.steps if step.kind is Kind.FULL)}))
+        if steps == current.entries:
+            return []
+        self.begun += 1
+        self._changed = self.begun
+        end_of = self._core.peers.end_before_change
+        ends = {step.log: end_of(self.feeds[step.log].log) for step in steps if step.kind is Kind.LOG}
+        return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends), self._moved())
+
     def _configure(self, entries: Sequence[TopicEntry]) -> None:
         """Open new logs, and use `entries` from now on. Logs without an entry get no new messages, but can be read."""
-        self._delays = {entry.log: entry.delay_ms for entry in self._core.settings.entries}
         for log in self._core.storage.logs.values():
             if log.name not in self.feeds:
                 self._open(log)
@@ -180,19 +226,14 @@ class Logs:
             self._numbers.set(entry.topic_filter, [*self._numbers.get(entry.topic_filter, ()), number])
             if entry.per_topic:
                 logs = self._topic_logs.setdefault(entry.log, TopicLogs(entry.log))
-                logs.max_logs, logs.passed_on = entry.max_logs, 0
-
-    def would_move(self, entries: Sequence[TopicEntry]) -> bool:
-        """Return whether any topic may go to another log with other topic entries."""
-        return [(_identity(one), one.max_logs) for one in entries] != [
-            (_identity(one), one.max_logs) for one in self.entries
-        ]
+                logs.max_logs, logs.passed_on, logs.has_layout = entry.max_logs, 0, False
 
     def change(self, entries: Sequence[TopicEntry]) -> None:
         """Use other topic entries, and record which topics move from one log to another."""
         before = self.entries
+        puts = self._delays.configure(entries, self.feeds)
         self._configure(entries)
-        puts = self._former.forget_deleted(self.kept)
+        puts += self._former.forget_deleted(self.kept)
         for feed, topic_filter in self._moved_topics(before):
             puts += self._record_move(feed, topic_filter)
         limits = {entry.log: entry.max_logs for entry in before if entry.per_topic}
@@ -202,7 +243,7 @@ class Logs:
                 puts += self._give_room(number, entry.topic_filter)
         self._forget_holding()
         rows = [(entry.topic_filter.decode(), entry.log, 0, entry.per_topic, entry.max_logs) for entry in entries]
-        self.note_change()
+        puts += self._begin_layout()
         value = json.dumps(rows).encode()
         if value != self._core.storage.meta.get(LAST_ENTRIES):
             puts.append((LAST_ENTRIES, value))
@@ -272,29 +313,32 @@ class Logs:
                 topic_name.decode(),
             )
         full.passed_on += 1
+        if full.is_full and not full.has_layout:
+            full.has_layout = True
+            self._core.store(self._begin_layout(full.name), Durability.FAST)
         if feed is None:
             return
         former = [older for older in self._former.of(topic_name) if older.feed is not feed]
         feed.log.skip_to(max([self._floor, *(older.end for older in former)]))
-        self._follow(feed, {*feed.read_first, *((older.end, older.feed) for older in former)})
+        self._follow(feed, {*feed.read_first, *former})
 
     def _keep_order(self) -> None:
         """Make readers get the messages of each topic in order if they are in several logs."""
-        follows: dict[Feed, set[tuple[int, Feed]]] = defaultdict(set)
+        follows: dict[Feed, set[Former]] = defaultdict(set)
         for former in self._former:
             for feed in self.feeds_of([former.topic_filter]) - {former.feed}:
                 feed.log.skip_to(former.end)  # the logs that these topics used in between may have no message of them
             for feed in self.holding([former.topic_filter]) - {former.feed}:
-                follows[feed].add((former.end, former.feed))
+                follows[feed].add(former)
                 # Messages that the topic has in logs of other entries are older than its own log.
                 if "/" in feed.log.name:
                     start = skip_gaps(feed.log.gaps, feed.log.log_start_offset)
-                    follows[feed].add((min(start, former.end), former.feed))
+                    follows[feed].add(former._replace(end=min(start, former.end)))
         for feed in self.feeds.values():
             self._follow(feed, follows.get(feed, set()))
 
-    def _follow(self, feed: Feed, earlier: set[tuple[int, Feed]]) -> None:
-        """Make readers of a log wait until they have read the `earlier` logs."""
+    def _follow(self, feed: Feed, earlier: set[Former]) -> None:
+        """Make the moved topics of a log wait until their readers have read the `earlier` logs."""
         if earlier != set(feed.read_first):
             feed.read_first = tuple(earlier)
             for cursor in feed.cursors:
@@ -346,12 +390,27 @@ class Logs:
             found |= self._search_holding(topic_filter) if fixed is None else fixed
         return found
 
-    def shared_holding(self, topic_filter: bytes) -> frozenset[Feed]:
-        """Like `holding`, without the logs of single topics."""
-        fixed = self._shapes.result_for(topic_filter)
-        if fixed is not None:
-            return fixed
-        return frozenset(feed for feed in self._search_holding(topic_filter) if feed.all_cursors is None)
+    def starts(self, subscription: Subscription) -> dict[Feed, int]:
+        """Return the logs that a subscription reads, each with the offset at which it begins without a position.
+
+        It has a position in each log that it has read from its beginning. So the others have no older message for it.
+        """
+        topic_filter, feeds = subscription.topic_filter, self.feeds
+        by_name = self._layouts.starts(topic_filter, subscription.begun_ms)
+        found = {feeds[log]: offset for log, offset in by_name.items() if log in feeds}
+        for logs in self._topic_logs.values():
+            found.update((feed, feed.origin) for feed in logs.match(topic_filter))
+        return found
+
+    def start_in(self, feed: Feed, subscription: Subscription) -> int | None:
+        """Return one of `starts`, without a search for the others; None if the subscription doesn't read the log."""
+        if feed.topic_name:
+            return feed.origin if matches(subscription.topic_filter, feed.topic_name) else None
+        return self._layouts.starts(subscription.topic_filter, subscription.begun_ms).get(feed.log.name)
+
+    def read_by(self, subscription: Subscription) -> set[Feed]:
+        """Return the logs in which a subscription may have messages or a gap."""
+        return self.holding([subscription.topic_filter]).union(self.starts(subscription))
 
     def _search_holding(self, topic_filter: bytes) -> set[Feed]:
         return {*self._feeds_of(topic_filter), *(former.feed for former in self._former.of(topic_filter))}
@@ -370,12 +429,14 @@ class Logs:
 
     def _open(self, log: Log) -> Feed:
         head, slash, topic_name = log.name.partition("/")
-        delay_ms = self._delays.get(head, 0)
-        if delay_ms:
-            feed: Feed = DelayedFeed(log, self._deliver, self._core, delay_ms)
+        delay_ms, earlier = self._delays.of(log), self._delays.earlier(log)
+        if delay_ms or earlier:
+            feed: Feed = DelayedFeed(log, self._deliver, self._core, delay_ms, earlier)
         else:
             feed = self._feed_type(log, self._deliver, self._core)
         self.feeds[log.name] = feed
+        if not feed.is_known:
+            self._unknown.append(feed)
         feed.counts = self.counts.setdefault(head, feed.counts)
         if slash:
             origin = self._core.storage.meta.get(_ORIGIN + log.name.encode())
@@ -395,25 +456,26 @@ class Logs:
         start = max([self._floor, *(older.end for older in former)])  # the offsets of a topic always increase
         self._core.store([(_ORIGIN + name.encode(), start.to_bytes(_OFFSET_BYTES, "big"))], Durability.FAST)
         feed = self._open(storage.add_topic_log(logs.name, name, start))
-        feed.read_first = tuple((older.end, older.feed) for older in former)
+        feed.read_first = tuple(former)
         self.begun += 1
         feed.begun = self.begun
         return feed
 
-    def note_change(self) -> None:
-        """Note that topics may use other logs now, so that `begun_since` doesn't know all of them."""
-        self.begun += 1
-        self._changed = self.begun
-
-    def begun_since(self, count: int) -> list[tuple[bytes, Feed]] | None:
-        """Return (topic, log) of the topic logs that were created since `begun` was `count`.
+    def begun_since(self, count: int) -> list[Feed] | None:
+        """Return the topic logs that were created since `begun` was `count`.
 
         Returns None if readers may also need a position in other logs.
         """
         if count < self._changed:
             return None
-        newest = takewhile(lambda feed: feed.begun > count, reversed(self.feeds.values()))
-        return [(feed.log.name.partition("/")[2].encode(), feed) for feed in newest]
+        return list(takewhile(lambda feed: feed.begun > count, reversed(self.feeds.values())))
+
+    @property
+    def has_unknown_ends(self) -> bool:
+        """Return whether any delayed log has not found its visible end since the start."""
+        while self._unknown and self._unknown[-1].is_known:
+            self._unknown.pop()
+        return bool(self._unknown)
 
     def of_topics(self) -> Iterator[Feed]:
         return chain.from_iterable(logs.values() for logs in self._topic_logs.values())
@@ -436,7 +498,7 @@ class Logs:
             self._topic_logs[name].delete(topic_name.encode())
         for feed in self.feeds.values():
             if feed.read_first:
-                feed.read_first = tuple(item for item in feed.read_first if item[1] not in gone)
+                feed.read_first = tuple(former for former in feed.read_first if former.feed not in gone)
         self._floor = max(self._floor, *(feed.log.log_end_offset for feed in gone))
         self._core.storage.remove_logs([feed.log.name for feed in gone])
         return [*puts, (_FLOOR, self._floor.to_bytes(8, "big"))]

@@ -21,6 +21,7 @@ from highway.broker.logs.searching import has_lost_nothing
 from highway.broker.logs.starting import find_starts
 from highway.broker.logs.subscription import Subscription
 from highway.broker.scheduling import Steps
+from highway.broker.sessions.positions import start_over
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.errors import HighwayError
@@ -262,7 +263,7 @@ def _unacked(group: Group) -> dict[Cursor, dict[str, list[int]]]:
 def _filter(session: Session, subscription: Subscription) -> dict[str, Any]:
     """Return the state of one subscription; if it is paused, with its position in each log."""
     feeds = session.subscriptions.router.logs.feeds
-    paused_at = subscription.since if subscription.is_paused else {}
+    paused_at = subscription.paused_at
     return {
         "filter": subscription.name.decode(),
         "begun_ms": session.core.storage.time.wall_ms(subscription.begun_ms) if subscription.begun_ms else None,
@@ -291,7 +292,7 @@ def reset_session(
 ) -> None:
     """Move the ordinary subscriptions of a session to `<from>`; `done` gets the new offset by log, or an error."""
     session = session_of(broker, client_id)
-    session.subscriptions.place_missing()
+    session.subscriptions.enter_logs()
     reader = session.subscriptions.ordinary
     filters, feeds = reader.topic_filters, list(reader.cursors)
 
@@ -309,7 +310,7 @@ def reset_session(
                 reader.place(feed, starts[feed])
                 if starts[feed] < feed.visible:  # nothing was kept for it there
                     broker.core.store(broker.router.lossless.exclude(feed, [own_exception(client_id)], feed.visible))
-        reader.start_over()
+        start_over(reader)
         session.note(logging.INFO, "session moved to %r by an operator", text)
         if session.persistent:
             puts = [session.put(), *session.subscriptions.puts(reader.subscriptions), *session.position_puts()]

@@ -18,6 +18,7 @@ from highway.broker.logs.routing import Router
 from highway.broker.logs.searching import filters_in, merged, tails_of
 from highway.broker.message import FLAG_PUBLISHER, expires, remaining, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
+from highway.broker.sessions.positions import is_owed
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.storage import Record
@@ -43,7 +44,7 @@ def session_lag(session: Session) -> Lag:
         for feed in [*reader.cursors, *session.subscriptions.missing_logs(reader)]
     ]
     for group in groups_of(session):
-        for feed in group.cursors.keys() | group.router.logs.holding([group.topic_filter]):
+        for feed in [*group.cursors, *group.missing_logs(None)]:
             lag = lag_in(group, feed)
             may_go_to_others = lag.messages > 0 and len(group.members) > 1
             lags.append(lag._replace(is_upper_bound=lag.is_upper_bound or may_go_to_others))
@@ -76,7 +77,7 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
         kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
-    copies = _count(reader, [router.kept.record(feed, one) for one in kept])
+    copies = _count(reader, feed, [router.kept.record(feed, one) for one in kept])
     return _total([lag, copies])._replace(first_offset=min([lag.first_offset, *kept]))
 
 
@@ -96,7 +97,7 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     if count > MAX_EXAMINED:
         return Lag(min(count, stored), is_upper_bound=True, first_offset=first_offset)
     records = [record for _, _, record in map(unpack, merged(tails, end))]
-    return _count(reader, records)._replace(first_offset=first_offset)
+    return _count(reader, feed, records)._replace(first_offset=first_offset)
 
 
 def _can_be_listed(reader: Reader, feed: Feed, offset: int, router: Router) -> bool:
@@ -110,10 +111,12 @@ def _can_be_listed(reader: Reader, feed: Feed, offset: int, router: Router) -> b
     return all(backlog is None or backlog.floor <= offset for backlog in backlogs)
 
 
-def _count(reader: Reader, records: Sequence[Record | None]) -> Lag:
+def _count(reader: Reader, feed: Feed, records: Sequence[Record | None]) -> Lag:
     """Return how many of the messages that match its filters a reader is going to get, under today's rules."""
     if not records:
         return Lag(0, is_upper_bound=False)
+    if isinstance(reader, SessionReader) and (feed in reader.marked_until or feed in reader.held):
+        records = [record for record in records if record is None or is_owed(reader, feed, record[3], record[0])]
     taker = reader
     if isinstance(reader, Group) and len(reader.members) == 1:
         (taker,) = reader.members.values()

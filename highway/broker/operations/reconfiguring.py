@@ -4,9 +4,8 @@ When the topic entries change, the following is updated:
 
     the feeds        a new log gets a feed; a log without an entry keeps its feed, but gets no new messages
     the routes       which entry stores a topic
-    the positions    sessions and groups get a position at the end of logs that their filters match only now. A
-                     reader begins at the start of a log in which it has no position. Offline ones get that position
-                     now, because their topics may leave the log
+    the positions    online sessions and all groups enter the logs that their topics go to now. Offline sessions do so
+                     when they return, at the same offsets: see `layouts`
 
 If a topic moves to another log, its older messages stay in the old log, and readers get them first: see `topic_logs`.
 
@@ -18,11 +17,9 @@ stands for two messages.
 
 from highway.broker.connections.registry import Registry
 from highway.broker.core import Puts
-from highway.broker.delivery.groups.group import Group
 from highway.broker.logs.cursor import Cursor, cursors_among
-from highway.broker.logs.feed import Feed, is_unused
+from highway.broker.logs.feed import Feed
 from highway.broker.logs.routing import Router
-from highway.broker.sessions.reader import SessionReader
 
 # Limits for one turn of the event loop: logs that are removed, and readers that are examined.
 MAX_LOGS, MAX_READERS = 50, 1000
@@ -31,40 +28,16 @@ PAUSE_S = 0.5  # because each removal clears the table of routes
 
 def change_entries(sessions: Registry) -> None:
     """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
-    core, router, logs = sessions.core, sessions.router, sessions.router.logs
-    readers: list[SessionReader | Group] = []
-    if logs.would_move(core.settings.all_entries):
-        readers += sessions.groups.values()
-        for session in sessions.values():
-            readers += session.subscriptions.readers
-    topic_filters = {name for reader in readers for name in reader.topic_filters}
-    before = {name: logs.shared_holding(name) for name in topic_filters}
-    logs.change(core.settings.all_entries)
+    core, router = sessions.core, sessions.router
+    begun = router.logs.begun
+    router.logs.change(core.settings.all_entries)
     router.clear()
-    after = {name: logs.shared_holding(name) for name in topic_filters}
-    unused = {feed for feed in logs.feeds.values() if feed.all_cursors is None and is_unused(feed)}
-    if core.peers.may_publish:
-        unused.clear()  # other nodes may still use the earlier entries
-    puts: Puts = []
-    for reader in readers:
-        earlier: set[Feed] = set()
-        new: set[Feed] = set()
-        for name in reader.topic_filters:
-            earlier |= before[name]
-            new |= after[name]
-        new.difference_update(reader.cursors)
-        if not reader.is_online:
-            new -= earlier  # it will read them from their start
-            for feed in earlier.difference(reader.cursors, unused):
-                if reader.reaches(feed):
-                    puts += reader.place_at_origin(feed)
-        for feed in new:
-            end = min(feed.accepted, core.peers.end_before_change(feed.log))
-            if isinstance(reader, Group):
-                puts += reader.place_at_end(feed, end)
-            elif reader.reaches(feed):
-                puts += sessions[reader.session.client_id].place_at_end(reader, feed, end)
-    core.store(puts)
+    if router.logs.begun == begun:
+        return
+    router.follow_layout()
+    for group in sessions.groups.values():  # a member at another node would begin the group at the end of such a log
+        group.enter_new_logs()
+        core.store(group.puts())
 
 
 def remove_empty_logs(sessions: Registry, *, at_once: bool = False) -> None:
@@ -110,6 +83,5 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
 def _place_absent(router: Router, feed: Feed) -> list[Cursor]:
     """Give positions to the readers that were offline for the whole life of a log, so that they learn of their loss."""
     readers = {reader for subscribers in router.filters.match(feed.topic_name) for reader in subscribers.offline}
-    return [
-        reader.place(feed, feed.origin) for reader in readers if feed not in reader.cursors and reader.reaches(feed)
-    ]
+    absent = [reader for reader in readers if feed not in reader.cursors and reader.reaches(feed)]
+    return [reader.place(feed, reader.position_in(feed)) for reader in absent]

@@ -56,7 +56,7 @@ class OnlineReader:
         self.plans: dict[bytes, Plan] = {}  # by topic name
         self.filters: frozenset[bytes] | None = None  # see `Reader.filters`
         self.is_examined = False  # each message needs a packet of its own for this reader
-        if reader.source or reader.since or recipient.topic_aliases is not None or recipient.bridge:
+        if reader.source or reader.marked_until or recipient.topic_aliases is not None or recipient.bridge:
             self.changed()
 
     def changed(self) -> None:
@@ -70,7 +70,7 @@ class OnlineReader:
         elif self.pace is None or self.pace.rate.amount != rate:
             self.pace = TokenBucket(Rate(rate, 1), self._now(), max(MIN_BURST, rate * BURST_S), left=1)
         has_offsets = reader.is_addressed or recipient.bridge.is_highway
-        self.is_examined = bool(has_offsets or rate or reader.since or recipient.topic_aliases is not None)
+        self.is_examined = bool(has_offsets or rate or reader.marked_until or recipient.topic_aliases is not None)
 
     # Cursors that are behind.
 
@@ -140,9 +140,9 @@ class OnlineReader:
 
     # Plans.
 
-    def has_right(self, subscription: Subscription) -> bool:
-        """Return whether the client may have a subscription; False while the decision is pending."""
-        return bool(self.recipient.may(self.reader.right, subscription.topic_filter, selects=True))
+    def has_right(self, subscription: Subscription) -> bool | None:
+        """Return whether the client may have a subscription; None while the decision is pending."""
+        return self.recipient.may(self.reader.right, subscription.topic_filter, selects=True)
 
     def plan(self, topic_name: bytes) -> Plan:
         return self.plans.get(topic_name) or self.make_plan(topic_name)
@@ -187,13 +187,12 @@ class OnlineReader:
     def plan_at(self, plan: Plan, feed: Feed, record: Record) -> Plan:
         """Return the plan for a record that may be older than the subscriptions; `plan` is that of its topic.
 
-        Call this only if the reader's `since` is not empty.
+        Call this only if the log is in the reader's `marked_until`.
         """
         offset, _, commit_ms, topic_name, _, _ = record
-        begun = [s for s in self.reader.matching(topic_name) if s.since.get(feed.log.name, 0) <= offset]
-        if not begun:
+        if plan is NOTHING or self.reader.is_done(feed, topic_name, offset):
             return NOTHING
-        if plan.qos < 0 or any(s.history_ms <= commit_ms + feed.delay_ms for s in begun):
+        if plan.qos < 0 or any(s.history_ms <= commit_ms + feed.delay_ms for s in self.reader.matching(topic_name)):
             return plan
         allowed = self.recipient.may(Right.REPLAY, topic_name)
         if allowed is None:

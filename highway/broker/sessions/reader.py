@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
@@ -12,16 +11,18 @@ from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
 from highway.broker.logs.cursor import Cursor, Reader, Tracked
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Consumer
+from highway.broker.logs.marks import NO_TOPICS, Mark, with_mark
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
+from highway.broker.logs.topic_logs import Logs
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
-from highway.mqtt.topics import matches
+from highway.mqtt.topics import has_wildcard, intersection, matches
 from highway.storage import Gap
 
 from .inflight import Inflight
 from .merging import Merge
 from .notices import ANY_READER, Notices
-from .stored import encode_offsets, position_key
+from .stored import position_key
 
 ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
@@ -37,6 +38,7 @@ class Owner(Tracked, Protocol):
     client_id: str
     persistent: bool
     uses_no_local: bool
+    has_held: bool
     inflight: Inflight
     notices: Notices
 
@@ -47,8 +49,6 @@ class Owner(Tracked, Protocol):
     def note_gap(self, source: bytes, log: str, gap: Gap, *, is_plain: bool = False) -> None: ...
 
     def put(self) -> tuple[bytes, bytes]: ...
-
-    def progress_puts(self) -> Puts: ...
 
     def subscription_puts(self, names: Iterable[bytes]) -> Puts: ...
 
@@ -91,6 +91,11 @@ class SessionCursor(Cursor):
         super().__init__(reader, feed, next_offset)
         self.stored = -1
 
+    @property
+    def first_unread(self) -> int:
+        held = self.reader.held
+        return min(self.next_offset, *held[self.feed].values()) if self.feed in held else self.next_offset
+
     def _is_behind(self) -> None:
         online = self.reader.online
         assert online is not None
@@ -112,8 +117,8 @@ class SessionCursor(Cursor):
         reader = self.reader
         assert reader.online is not None
         reader.online.caught_up(self)
-        if reader.since:
-            reader.forget_starts(self)
+        if reader.marked_until:
+            reader.pass_marks(self)
 
 
 class SessionReader(Reader):
@@ -121,14 +126,15 @@ class SessionReader(Reader):
 
     __slots__ = (
         "cursors",
+        "held",
         "is_plain",
+        "marked_until",
         "online",
         "options",
         "paused",
         "prefix",
         "router",
         "session",
-        "since",
         "source",
         "subscriptions",
         "until",
@@ -142,7 +148,9 @@ class SessionReader(Reader):
         self.online: Online | None = None  # while the client is connected
         self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
         self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
-        self.since: dict[Subscription, None] = NO_ITEMS  # active subscriptions with start offsets in some logs
+        self.marked_until: dict[Feed, int] = NO_ITEMS  # below these offsets, each message is compared with the marks
+        # The filters whose topics a cursor passes over, each with the first such offset: see `positions.hold`.
+        self.held: dict[Feed, dict[bytes, int]] = NO_ITEMS
         self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.pausing`
         # The rest is for replays.
         self.prefix = b""  # see `Subscription.topic_prefix`
@@ -154,6 +162,10 @@ class SessionReader(Reader):
     @property
     def owner(self) -> Owner:
         return self.session
+
+    @property
+    def logs(self) -> Logs:
+        return self.router.logs
 
     @property
     def consumer(self) -> Consumer:
@@ -213,7 +225,9 @@ class SessionReader(Reader):
         return [subscription.topic_filter for subscription in self.matching(topic_name)]
 
     def starts_in(self, feed: Feed) -> Mapping[bytes, int]:
-        return {s.topic_filter: s.since.get(feed.log.name, 0) for s in self.since} if self.since else NO_ITEMS
+        if feed not in self.marked_until:
+            return NO_ITEMS  # type: ignore[no-any-return]
+        return {one.topic_filter: one.marked_in(feed.log.name) for one in self.reading(feed) if one.marks}
 
     @property
     def topic_filters(self) -> list[bytes]:
@@ -223,15 +237,11 @@ class SessionReader(Reader):
         """Add a subscription, or replace the one with the same filter. [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4]"""
         before = self.subscriptions.get(subscription.name)
         if before is not None:
-            subscription.since, subscription.passed = before.since, before.passed
-            subscription.history_ms = before.history_ms
-            self.since.pop(before, None)
+            subscription.marks, subscription.history_ms = before.marks, before.history_ms
             self.paused.pop(before, None)
         if subscription.is_paused:
             self.paused = self.paused or {}
             self.paused[subscription] = None
-        elif subscription.since:
-            self._has_own_start(subscription)
         self.router.add(self, subscription)  # first, because this may replace its name by an equal one
         self.subscriptions = with_item(self.subscriptions, subscription.name, subscription)
         if subscription.no_local:
@@ -241,112 +251,74 @@ class SessionReader(Reader):
             self.is_plain = subscription.is_plain
         self.changed()
 
-    def _has_own_start(self, subscription: Subscription) -> None:
-        self.since = self.since or {}
-        self.since[subscription] = None
-
     def remove(self, name: bytes) -> None:
         """Remove a subscription. The caller removes cursors that are no longer needed."""
         subscription = self.subscriptions.get(name)
         if subscription is not None:
             self.subscriptions = without(self.subscriptions, name)
             self.router.remove(self, subscription)
-            self.since.pop(subscription, None)
             self.paused.pop(subscription, None)
             self.changed()
-
-    def positions_of(self, subscription: Subscription) -> dict[Feed, int]:
-        """Return the offset in each log at which one subscription continues."""
-        feeds = self.router.logs.holding([subscription.topic_filter]) & self.cursors.keys()
-        since = subscription.since
-        if subscription.is_paused:
-            # A former log is forgotten when its messages are deleted, but their loss must still be reported.
-            feeds.update(feed for feed in self.cursors if feed.log.name in since)
-            # A log without an offset was created while the subscription was paused.
-            return {feed: since.get(feed.log.name, feed.origin) for feed in feeds}
-        feeds |= self.logs_with_deleted([subscription.topic_filter])
-        return {feed: max(self.cursors[feed].next_offset, since.get(feed.log.name, 0)) for feed in feeds}
-
-    def continue_at(self, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
-        """Let one subscription continue at other offsets; return the names of all changed subscriptions.
-
-        If the reader has to move back, the other subscriptions don't get their messages again.
-        """
-        changed = [subscription.name]
-        for feed, start in starts.items():
-            cursor, log = self.cursors.get(feed) or self.place(feed, start), feed.log.name
-            end = cursor.next_offset
-            if start != end or (subscription.history_ms and not cursor.live):
-                self.begins_at(subscription, log, start)
-            if start < end:
-                for other in self.subscriptions.values():
-                    if other is not subscription and not other.is_paused and other.since.get(log, 0) < end:
-                        self.begins_at(other, log, end)
-                        changed.append(other.name)
-                self.place(feed, start)
-        return changed
-
-    def pause(self, subscription: Subscription) -> None:
-        """Pause a subscription that the client has lost the right to, and keep its position in each log."""
-        subscription.since = {feed.log.name: offset for feed, offset in self.positions_of(subscription).items()}
-        subscription.is_paused = True
-        self.add(subscription)
-        what = "subscription paused, the access rules deny it: %r"
-        self.session.note(logging.WARNING, what, subscription.name.decode())
-
-    def paused_at(self, subscription: Subscription) -> dict[str, int]:
-        """Return the offset by log at which a paused subscription continues after a crash.
-
-        The crash loses which messages are in flight, unless that is stored. So these are sent again.
-        """
-        lowest, continues = self.session.inflight.lowest_offsets(), dict(subscription.since)
-        for feed, cursor in self.cursors.items():
-            offset = continues.get(feed.log.name)
-            if offset is not None and offset <= cursor.next_offset:  # otherwise the subscription begins there
-                continues[feed.log.name] = min(offset, lowest.get(cursor, offset))
-        return continues
-
-    def resume(self, subscription: Subscription) -> list[bytes]:
-        """Move back to where a subscription was paused; return the names of all changed subscriptions."""
-        starts = self.positions_of(subscription)
-        subscription.is_paused = False
-        self.add(subscription)
-        changed = self.continue_at(subscription, starts)
-        what = "subscription resumed, the access rules allow it again: %r"
-        self.session.note(logging.INFO, what, subscription.name.decode())
-        return changed
-
-    def begins_at(self, subscription: Subscription, log: str, offset: int) -> None:
-        """Let a subscription begin at `offset` of a log that the reader has not read up to there."""
-        subscription.begin_at(log, offset)
-        self._has_own_start(subscription)
-        self.changed()
 
     def changed(self) -> None:
         """Let the connection compute again what depends on the subscriptions."""
         if self.online is not None:
             self.online.changed()
 
-    def start_over(self) -> None:
-        """Let all subscriptions begin at the current position, after an operator has moved the reader."""
-        positions = {feed.log.name: cursor.next_offset for feed, cursor in self.cursors.items()}
-        for subscription in self.subscriptions.values():
-            subscription.since = dict(positions) if subscription.is_paused else NO_ITEMS
-            subscription.passed, subscription.history_ms = NO_ITEMS, 0
-        self.since = NO_ITEMS
+    # Marks: `positions` decides about them.
+
+    def mark(self, subscription: Subscription, feed: Feed, mark: Mark) -> bool:
+        """Add a mark to a subscription; return False if it says nothing new."""
+        if feed.topic_name:
+            if not mark.covers(feed.topic_name):
+                return False
+            mark = Mark(mark.offset, subscription.topic_filter, NO_TOPICS)
+        before = subscription.marks.get(feed.log.name, ())
+        marks = with_mark(before, mark, subscription.topic_filter)
+        if marks is before:
+            return False
+        subscription.marks = subscription.marks or {}
+        subscription.marks[feed.log.name] = marks
+        if mark.offset > self.position_in(feed):
+            self.examine_until(feed, mark.offset)
+        return True
+
+    def examine_until(self, feed: Feed, offset: int) -> None:
+        """Compare the messages of a log with the marks, until the cursor has passed an offset."""
+        self.marked_until = self.marked_until or {}
+        self.marked_until[feed] = max(offset, self.marked_until.get(feed, 0))
         self.changed()
+
+    def pass_marks(self, cursor: Cursor) -> None:
+        """Stop comparing the messages of a log with the marks if the cursor has passed them all."""
+        if self.marked_until.get(cursor.feed, NO_LIMIT) <= cursor.first_unread:
+            del self.marked_until[cursor.feed]
+            self.marked_until = self.marked_until or NO_ITEMS
+            if not self.marked_until:
+                self.changed()
+
+    def is_done(self, feed: Feed, topic_name: bytes, offset: int) -> bool:
+        """Return whether a mark says that a message is not owed."""
+        marks = (mark for one in self.selecting(topic_name) for mark in one.marks.get(feed.log.name, ()))
+        return any(offset < mark.offset and mark.covers(topic_name) for mark in marks)
+
+    def prune_marks(self, subscription: Subscription) -> None:
+        """Remove the marks of a subscription to which not even a crash can bring the cursors back."""
+        if subscription.is_paused:
+            return
+        kept = {}
+        for log, marks in subscription.marks.items():
+            cursor = self.cursors.get(self.logs.feeds.get(log))  # type: ignore[arg-type]  # None is no key
+            if cursor is not None:
+                position = min(cursor.first_unread, cursor.stored) if self.session.persistent else cursor.first_unread
+                kept[log] = tuple(mark for mark in marks if mark.offset > position)
+        subscription.marks = {log: marks for log, marks in kept.items() if marks} or NO_ITEMS
 
     # Positions.
 
-    def forget_starts(self, cursor: Cursor) -> None:
-        """Remove the start offsets that the reader has passed in a log."""
-        log = cursor.feed.log.name
-        for subscription in self.since:
-            if subscription.since.get(log, NO_LIMIT) <= cursor.next_offset:
-                subscription.pass_start(log)
-        self.since = {subscription: None for subscription in self.since if subscription.since} or NO_ITEMS
-        if not self.since:
-            self.changed()
+    def logs_of(self, subscription: Subscription) -> set[Feed]:
+        """Return those logs of the reader in which a subscription may have messages or a gap."""
+        return {feed for feed in self.logs.read_by(subscription) if feed in self.cursors}
 
     def place(self, feed: Feed, next_offset: int) -> SessionCursor:
         """Set the position in a log to `next_offset`, and create a cursor if there is none.
@@ -362,43 +334,15 @@ class SessionReader(Reader):
             self.online.is_resuming = True
         return cursor
 
-    def place_at_origin(self, feed: Feed) -> Puts:
-        self.place(feed, feed.origin).stored = feed.origin
-        for subscription in self.paused:
-            subscription.begin_at(feed.log.name, subscription.since.get(feed.log.name, feed.origin))
-        paused = self.session.subscription_puts([subscription.name for subscription in self.paused])
-        return [(self.key(feed), encode_offsets(feed.origin)), *paused]
-
-    def first_position_puts(self, feed: Feed, topic_filter: bytes) -> Puts:
-        session, log = self.session, feed.log.name
-        paused = [one for one in self.paused if one.topic_filter == topic_filter and log not in one.since]
-        for subscription in paused:
-            subscription.begin_at(log, feed.origin)
-        if not session.persistent:
-            return []
-        puts = session.subscription_puts([subscription.name for subscription in paused])
-        if feed.core.storage.meta.get(self.key(feed)) is None:
-            puts += session.progress_puts()
-        return puts
-
-    def logs_with_deleted(self, topic_filters: Collection[bytes]) -> set[Feed]:
-        """Return the logs in which kept messages or a gap may wait. `Logs.holding` forgets a former log before that."""
-        in_flight = self.session.inflight.lowest_offsets()
-        found = set()
-        for feed, cursor in self.cursors.items():
-            if not any(not feed.topic_name or matches(name, feed.topic_name) for name in topic_filters):
-                continue
-            paused_at = [subscription.since.get(feed.log.name, NO_LIMIT) for subscription in self.paused]
-            if min(cursor.next_offset, in_flight.get(cursor, NO_LIMIT), *paused_at) < feed.log.log_start_offset:
-                found.add(feed)
-        return found
-
     def drop(self, feed: Feed) -> tuple[bytes, None]:
         """Remove the position in a log that no subscription needs any more; return the change that deletes it."""
         cursor = self.cursors[feed]
         self.cursors = without(self.cursors, feed)
         cursor.suspend()
         feed.cursors.discard(cursor)
+        self.held.pop(feed, None)
+        if self.marked_until.pop(feed, None) is not None:
+            self.changed()
         if self.online is not None:
             self.online.behind.discard(cursor)
         return self.key(feed), None
@@ -411,9 +355,12 @@ class SessionReader(Reader):
         """Remove the position in a log that is about to be removed; return the changes to store."""
         cursor = self.cursors[feed]
         # The cursor has passed the messages of paused subscriptions.
-        paused = [subscription for subscription in self.paused if matches(subscription.topic_filter, feed.topic_name)]
-        starts = [subscription.since.pop(feed.log.name, feed.origin) for subscription in paused]
-        cursor.report_gap(min([cursor.next_offset, *starts]), feed.visible)
+        reading = self.reading(feed)
+        paused = [subscription for subscription in reading if subscription.is_paused]
+        cursor.report_gap(min([cursor.first_unread, *(self.position_of(one, feed) for one in paused)]), feed.visible)
+        for subscription in reading:
+            subscription.paused_at.pop(feed.log.name, None)
+            subscription.marks.pop(feed.log.name, None)
         drop = self.drop(feed)
         self.session.wake()  # another log may have waited for this one
         if not self.session.persistent:
@@ -444,24 +391,23 @@ class SessionReader(Reader):
         """
         return not self.until or feed in self.cursors
 
-    def missing_logs(self, begun: Iterable[tuple[bytes, Feed]] | None) -> list[Feed]:
-        """Return the logs without a cursor, which had no messages for the subscriptions when those began.
-
-        `begun` has these logs with their topics, or None if any log may be missing.
-        """
-        if begun is None:
-            holding = self.router.logs.holding(self.topic_filters)
-            found: Iterable[Feed] = holding - self.cursors.keys()
-        else:
-            found = [feed for topic, feed in begun if feed not in self.cursors and self.selecting(topic)]
-        return [feed for feed in found if self.reaches(feed)]
-
     # Topics.
 
     def matching(self, topic_name: bytes) -> Sequence[Subscription]:
         """Return the subscriptions that match a topic, without paused ones."""
         selecting = self.selecting(topic_name)
         return [subscription for subscription in selecting if not subscription.is_paused] if self.paused else selecting
+
+    def reading(self, feed: Feed | None = None) -> Collection[Subscription]:
+        return self.selecting(feed.topic_name) if feed is not None and feed.topic_name else self.subscriptions.values()
+
+    def overlapping(self, topic_filter: bytes) -> Sequence[Subscription]:
+        """Return the subscriptions to other filters that have a topic in common with this one, including paused ones."""
+        if not has_wildcard(topic_filter) or len(self.subscriptions) > MANY_SUBSCRIPTIONS:
+            found = self.selecting(topic_filter)
+        else:
+            found = [one for one in self.subscriptions.values() if intersection(one.topic_filter, topic_filter)]
+        return [one for one in found if one.topic_filter != topic_filter]
 
     def selecting(self, topic_name: bytes) -> Sequence[Subscription]:
         """Return the subscriptions that match a topic, including paused ones."""

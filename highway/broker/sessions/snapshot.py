@@ -38,14 +38,18 @@ class Snapshot:
     def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
         """Return whether the ordinary reader has got all older messages. If not, it is woken when it can get them."""
         assert reader.online is not None
-        if self._topic_names is None and reader.online.behind.first_order() < self.order:
-            return False
+        behind = reader.online.behind
+        if self._topic_names is None:
+            if behind.has_moved:
+                behind.retry()  # a cursor that was set aside may have waited for the one that has moved
+            if behind.first_order() < self.order:
+                return False
         while self._unread:
             feed = self._unread[-1]
             cursor = reader.cursors.get(feed)
             # With a full disk, accepted messages stay above the high watermark.
             end = min(self._starts[feed.log.name], feed.log.high_watermark)
-            is_unread = cursor is not None and cursor.next_offset < end and feed not in stopped_logs
+            is_unread = cursor is not None and min(cursor.next_offset, feed.visible) < end and feed not in stopped_logs
             if cursor is not None and is_unread and not cursor.loader.is_stopped:
                 feed.waiting.add(cursor)
                 return False

@@ -12,6 +12,7 @@ from typing import Any, cast
 from highway.broker.core import Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
 from highway.broker.logs.feed import Feed
+from highway.broker.logs.marks import marks_to_store
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.small_mappings import NO_ITEMS
@@ -102,26 +103,27 @@ class Subscriptions:
             return self.ordinary.cursors.values()
         return [cursor for reader in self.readers for cursor in reader.cursors.values()]
 
-    def place_missing(self) -> None:
-        """Add cursors for logs that got their first messages for the session since the last call."""
+    def enter_logs(self) -> None:
+        """Create the cursors in logs that the subscriptions have begun to read since the last call."""
         begun = self.ordinary.router.logs.begun
         if self._logs_seen == begun:
             return
         for reader in self.readers:
-            for feed in self.missing_logs(reader):
-                reader.place(feed, feed.origin)
+            if reader.subscriptions:
+                reader.enter_logs(self._begun_for(reader))
         self._logs_seen = begun
 
     def missing_logs(self, reader: SessionReader) -> list[Feed]:
-        """Return the logs in which `place_missing` would give a reader a position."""
+        """Return the logs in which `enter_logs` would create a cursor of a reader."""
         if not reader.subscriptions:
             return []  # also after the session has ended, when it has no router
+        return [] if self._logs_seen == self.router.logs.begun else reader.missing_logs(self._begun_for(reader))
+
+    def _begun_for(self, reader: SessionReader) -> list[Feed] | None:
         logs = self.router.logs
-        if self._logs_seen == logs.begun:
-            return []
         # Looking up each filter is quicker than comparing it with the logs of thousands of other sensors.
         is_many = logs.begun - self._logs_seen > MANY_SUBSCRIPTIONS * len(reader.subscriptions)
-        return reader.missing_logs(None if is_many else logs.begun_since(self._logs_seen))
+        return None if is_many else logs.begun_since(self._logs_seen)
 
     def send_retained(self, snapshot: Snapshot) -> None:
         """Send the retained messages that a subscription selects, after those of earlier subscriptions."""
@@ -171,6 +173,16 @@ class Subscriptions:
         """Return the changes that store or delete the subscriptions with these names."""
         return [(self._key(name), self._row(name)) for name in names]
 
+    def held_to_store(self) -> dict[str, Any]:
+        """Return the field of the session with the topics that its cursors pass over, if there are any."""
+        rows = [
+            (reader.source.decode(), feed.log.name, topic_filter.decode(), offset)
+            for reader in self.readers
+            for feed, held in reader.held.items()
+            for topic_filter, offset in held.items()
+        ]
+        return {"held": rows} if rows else {}
+
     def _key(self, name: bytes) -> bytes:
         return subscription_key(self.ordinary.session.client_id, name)
 
@@ -201,7 +213,7 @@ class Subscriptions:
             "filter": subscription.topic_filter.decode(),
             "qos": subscription.qos,
             "source": reader.source.decode(),
-            "since": {} if subscription.is_paused else subscription.passed | subscription.since,
+            "since": {},  # earlier releases require it
             "no_local": subscription.no_local,
             "retain_as_published": subscription.retain_as_published,
             "identifier": subscription.identifier,
@@ -209,8 +221,12 @@ class Subscriptions:
             "retained_owed": name in self.snapshots,
         }
         # The engine keeps each row in memory, so those of a fleet leave out what no release requires.
+        if subscription.marks:
+            reader.prune_marks(subscription)
+        if subscription.marks or subscription.is_paused:
+            row["marks"] = marks_to_store(subscription.marks)
         if subscription.is_paused:
-            row["paused_at"] = reader.paused_at(subscription)
+            row["paused_at"] = dict(subscription.paused_at)
         if reader.source:
             row["plain"] = subscription.is_plain
         if replay is not None:

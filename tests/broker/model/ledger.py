@@ -52,7 +52,7 @@ class Ledger:
         """Mark the messages that follow a move, by a change of entries or by `max_logs`."""
         for message in self.published:
             feed = self.harness.broker.logs.feeds.get(message.log)
-            message.meets_move |= feed is not None and any(end <= message.offset for end, _ in feed.read_first)
+            message.meets_move |= feed is not None and any(one.end <= message.offset for one in feed.read_first)
 
     def time_passes(self):
         count = len(self.published)

@@ -9,11 +9,13 @@ from itertools import count, islice
 
 from highway.broker.core import Core, Puts
 from highway.broker.logs.cursor import Cursor, Found, Reader
-from highway.broker.logs.feed import Feed
+from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Searched
+from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.routing import Router
 from highway.broker.logs.searching import find_next, go_live
 from highway.broker.sessions.session import Session
+from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import Remembered
 from highway.storage import Record
 
@@ -53,7 +55,18 @@ class GroupCursor(Cursor):
     member leaves or the first one returns.
     """
 
-    __slots__ = ("_aside", "_refused", "_returned", "behind_until", "exact_until", "history_until", "stored")
+    __slots__ = (
+        "_aside",
+        "_behind_former",
+        "_holding",
+        "_refused",
+        "_returned",
+        "behind_until",
+        "exact_until",
+        "history_until",
+        "moved",
+        "stored",
+    )
 
     reader: Distributor
 
@@ -70,6 +83,10 @@ class GroupCursor(Cursor):
         self.history_until = 0
         self._returned = list(returned)  # offsets that members did not acknowledge, ascending
         self._aside: list[int] = []  # offsets that only offline members may get
+        # Offsets on topics that wait for their former log, and the first of them by filter: see `moved_topics`.
+        self._behind_former: list[int] = []
+        self._holding: dict[bytes, int] = NO_ITEMS
+        self.moved: MovedTopics | None = None  # during a turn, if the log has such topics
         self._refused: Record | None = None  # the last one that no member could take; see `searching.keep_next`
 
     @property
@@ -79,7 +96,7 @@ class GroupCursor(Cursor):
     @property
     def is_idle(self) -> bool:
         """Return whether the cursor needs no turn until it is woken."""
-        return self.live and not self._returned
+        return self.live and not self._returned and not self._holding
 
     @property
     def stands_still(self) -> bool:
@@ -111,7 +128,7 @@ class GroupCursor(Cursor):
     @property
     def without_member(self) -> list[int]:
         """Return the offsets below the position that still have to be given to a member."""
-        return self._returned + self._aside
+        return self._returned + self._aside + self._behind_former
 
     def set_aside(self, offset: int) -> bool:
         """Keep a message for later while the group goes on; return False if too many are kept."""
@@ -120,10 +137,27 @@ class GroupCursor(Cursor):
         self._aside.append(offset)
         return True
 
+    def has_passed_on(self, end: int) -> bool:
+        return min([self.first_waiting, *self._holding.values()]) >= end
+
+    def hold(self, topic_filter: bytes, offset: int) -> bool:
+        """Keep a message until the group has read the former log of its topic; return False if too many are kept."""
+        if len(self._behind_former) >= MAX_SET_ASIDE:
+            return False
+        self._behind_former.append(offset)
+        if offset < self._holding.get(topic_filter, NO_LIMIT):
+            self._holding = {**self._holding, topic_filter: offset}
+        return True
+
+    def release(self) -> None:
+        """Examine the messages again that have waited for a former log."""
+        self._returned = sorted(self._returned + self._behind_former)
+        self._behind_former, self._holding = [], NO_ITEMS
+
     def reconsider(self) -> None:
         if self._aside:
             self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
-        self._returned, self._aside = sorted(self.without_member), []
+        self._returned, self._aside = sorted(self._returned + self._aside), []
         self.wake()
 
     def redeliver(self, offset: int) -> None:
@@ -139,9 +173,9 @@ class GroupCursor(Cursor):
         nor stored as in flight. `lowest_held` is the lowest one that a member holds, and `unstored` returns those that
         go to other members after a crash.
         """
-        if self._aside:
+        if self._aside or self._behind_former:
             self.exact_until = self.next_offset  # otherwise a crash would repeat all messages since the first of them
-        lowest = min([self.first_waiting, lowest_held, *self._aside])
+        lowest = min([self.first_waiting, lowest_held, *self._aside, *self._holding.values()])
         if lowest >= self.exact_until:
             return [lowest]
         position = min(self.next_offset, self.exact_until)
@@ -150,15 +184,19 @@ class GroupCursor(Cursor):
 
     def advance(self, budget: int) -> int:
         """Give up to `budget` records to members, returned ones first; return the number of records."""
+        if self._holding and MovedTopics(self, self._holding).released():
+            self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
+            self.release()
         if self.live and not self._returned:
             return 0
-        given = 0
+        given, self.moved = 0, MovedTopics(self, self._holding) if self.feed.read_first else None
         for record in islice(self._records(), budget):
             if self.reader.matches[record[3]] and not self.reader.give(self, record):
                 self._refused = record
                 break
             self._pass_to(record[0] + 1)
             given += 1
+        self.moved = None
         self.reader.flush(self)
         return given
 
@@ -194,7 +232,7 @@ class GroupCursor(Cursor):
 
     def _new_records(self) -> Iterator[Record]:
         router, core = self.reader.router, self.reader.core
-        while (start := self.next_offset) < (end := min(self.feed.visible, self.limit())):
+        while (start := self.next_offset) < (end := self.feed.visible):
             found = find_next(self, end, router)
             if isinstance(found, Found):
                 for offset, _, record in found.entries:

@@ -33,8 +33,10 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader
 from highway.broker.logs.losses import is_reported
+from highway.broker.logs.moved_topics import WAIT
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
+from highway.broker.logs.topic_logs import Logs
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import SENT_1, SENT_2
 from highway.broker.sessions.notices import MAX_NOTICES
@@ -274,8 +276,11 @@ class Group(Distributor):
         return bool(self._online)
 
     @property
-    def topic_filters(self) -> list[bytes]:
-        return [self.topic_filter]
+    def logs(self) -> Logs:
+        return self.router.logs
+
+    def reading(self, feed: Feed | None = None) -> Collection[Subscription]:
+        return () if feed is not None and feed.topic_name and not self.matches[feed.topic_name] else (self.routed,)
 
     @property
     def filters(self) -> frozenset[bytes]:
@@ -289,24 +294,11 @@ class Group(Distributor):
         # In a cluster, another node may have begun the group.
         return cursor is not None and start >= cursor.history_until and not self.core.peers.may_subscribe
 
-    def place_at_end(self, feed: Feed, end: int | None = None) -> Puts:
-        """Begin to read a log that the filter matches only now; return the changes to store."""
-        return self.puts([self.place(feed, feed.accepted if end is None else end)])
-
-    def place_at_origin(self, feed: Feed) -> Puts:
-        return self.puts([self.place(feed, feed.origin)])
-
-    def first_position_puts(self, feed: Feed, _topic_filter: bytes) -> Puts:
-        cursor = self.cursors[feed]
-        return [] if cursor.stored else self.puts([cursor])
-
-    def place_missing(self) -> None:
-        """Add cursors at the start of logs that got their first messages for the group since the last call."""
-        logs = self.router.logs
-        if self._logs_seen != logs.begun:
-            self._logs_seen = logs.begun
-            for feed in logs.holding([self.topic_filter]) - self.cursors.keys():
-                self.place(feed, feed.origin)
+    def enter_new_logs(self) -> None:
+        """Create the cursors in logs that the group has begun to read since the last call."""
+        if self._logs_seen != self.logs.begun:
+            self.enter_logs(self.logs.begun_since(self._logs_seen))
+            self._logs_seen = self.logs.begun
 
     def needs(self, position: Cursor) -> bool:
         """Return whether a client may still acknowledge a message of this log."""
@@ -431,7 +423,7 @@ class Group(Distributor):
         if online not in self._online:
             self._online[online] = None
             if len(self._online) == 1:
-                self.place_missing()
+                self.enter_new_logs()
                 for cursor in list(self._due):
                     cursor.behind_until = cursor.feed.visible
                     if not cursor.feed.is_delayed:  # a full disk may have prevented messages from becoming visible
@@ -493,7 +485,7 @@ class Group(Distributor):
             cursor = next(iter(self._due))
             self._moved[cursor] = None
             before, given = cursor.next_offset, cursor.advance(budget)
-            has_moved |= cursor.next_offset > before
+            has_moved |= cursor.next_offset > before or given > 0
             if cursor.is_idle:
                 del self._due[cursor]
                 if not cursor.stands_still:
@@ -527,6 +519,8 @@ class Group(Distributor):
     def give(self, cursor: GroupCursor, record: Record) -> bool:
         """Give a record to the next member in turn; return False if no member can take it now."""
         offset, _, _, topic_name, _, _ = record
+        if cursor.moved is not None and (held := cursor.moved.examine(topic_name, offset)) is not None:
+            return held != WAIT and cursor.hold(held, offset)
         member = self._next_member(topic_name, cursor, offset)
         if member is None:
             if self._pass_over(cursor, topic_name, offset):

@@ -25,7 +25,10 @@ class Groups(dict[bytes, Group]):
         if group is None:
             group = self[source] = self._kind(self.core, self.router, source, subscription.topic_filter)
             group.end_membership = self._end_replay
+            group.routed.begun_ms = subscription.begun_ms
             self.router.add(group, group.routed)
+        # When a member joins, the group has a position in each of its logs. So the oldest one stands for its start.
+        group.routed.begun_ms = min(group.routed.begun_ms, subscription.begun_ms)
         member = group.members.get(session)
         if member is None:
             member = group.members[session] = Member(session, group)

@@ -1,0 +1,74 @@
+"""The delay with which each message was stored, which it keeps whatever happens to its entry.
+
+    e/delays    JSON: the delay of new messages by log of the entry, and by log the spans that had another one
+
+The delay of a log that exists changes only at a start. A log without an entry keeps its last one.
+"""
+
+import json
+import logging
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from highway.broker.core import Core, Puts
+from highway.broker.settings import TopicEntry
+from highway.log_lines import about
+from highway.storage import Log
+
+logger = logging.getLogger("highway.broker")
+
+KEY = b"e/delays"
+
+
+class Span(NamedTuple):
+    """Messages with one delay: those below `end` that no earlier span has."""
+
+    end: int
+    delay_ms: int
+    last_ms: int  # commit time of the last one
+
+
+class Delays:
+    """The delays of all logs."""
+
+    def __init__(self, core: Core) -> None:
+        """Use the delays of the settings for the messages from now on."""
+        self._core = core
+        configured = {entry.log: entry.delay_ms for entry in core.settings.entries}
+        stored = core.storage.meta.get(KEY)
+        # Release 0.2.0 has stored no delays.
+        before, spans = (configured, {}) if stored is None else json.loads(stored)
+        heads = {_head(name) for name in core.storage.logs}
+        self._of_entry: dict[str, int] = {head: ms for head, ms in before.items() if head in heads} | configured
+        self._earlier: dict[str, list[Span]] = {}
+        for name, log in core.storage.logs.items():
+            found = [Span(*span) for span in spans.get(name, ())]
+            if before.get(_head(name), 0) != self.of(log) and log.last_ms:
+                found.append(Span(log.log_end_offset, before.get(_head(name), 0), log.last_ms))
+            longest_ms = max([self.of(log), *(span.delay_ms for span in found)])
+            if found and (not core.time.settled or core.time.age_ms(found[-1].last_ms) < longest_ms):
+                self._earlier[name] = found
+
+    def of(self, log: Log) -> int:
+        """Return the delay of the next messages of a log."""
+        return self._of_entry.get(_head(log.name), 0)
+
+    def earlier(self, log: Log) -> Sequence[Span]:
+        """Return the spans of a log with other delays, as long as these may make a difference."""
+        return self._earlier.get(log.name, ())
+
+    def configure(self, entries: Iterable[TopicEntry], open_logs: Iterable[str]) -> Puts:
+        """Take the delays of entries that have none of the `open_logs`; return the changes to store."""
+        in_use = set(map(_head, open_logs))
+        for entry in entries:
+            if entry.log not in in_use:
+                self._of_entry[entry.log] = entry.delay_ms
+            elif entry.delay_ms != self._of_entry.get(entry.log, 0):
+                logger.warning("the new delay takes effect after a restart", extra=about(log=entry.log))
+        value = json.dumps([{head: ms for head, ms in self._of_entry.items() if ms}, self._earlier]).encode()
+        return [] if value == self._core.storage.meta.get(KEY) else [(KEY, value)]
+
+
+def _head(log: str) -> str:
+    """Return the name that the entry of a log has for it."""
+    return log.partition("/")[0]

@@ -1,0 +1,130 @@
+"""Layouts: which topics went to which logs since when, and so where a subscription begins in a log that it reads later.
+
+Each change of the topic entries begins a layout, and so does a `per_topic` entry that has to pass a topic on. A layout
+has the end of each log at that moment. No earlier message there is on a topic that only this layout leads to the log.
+So a reload touches no offline session, and deleted messages of other topics are not reported as their loss.
+
+The logs of single topics are not listed: each has only its own topic, from its origin on.
+
+    e/layouts    JSON: [[commit time, [[filter, log, kind], ...], {log: end}], ...]
+"""
+
+import enum
+import json
+from collections.abc import Iterable, Mapping
+from itertools import chain
+from typing import NamedTuple
+
+from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
+from highway.broker.core import Puts
+from highway.broker.topic_tables import MAX_NAME_BYTES
+from highway.mqtt.topics import has_wildcard, intersection, levels_cover, split_levels
+from highway.storage import KeyValues
+
+from .shapes import Shapes
+
+KEY = b"e/layouts"
+# With more, the oldest ones become one, in which all logs are read from their start. That costs a session which has
+# slept through all of them only time, and perhaps a needless notice.
+MAX_LAYOUTS = 32
+
+
+class Kind(enum.IntEnum):
+    """Where the topics of a step go."""
+
+    LOG = 0  # to its log
+    TOPIC_LOGS = 1  # to their own logs
+    FULL = 2  # to their own logs, or to the next steps
+    EARLIER = 3  # to the next steps; its log may have older messages of them
+
+
+class Step(NamedTuple):
+    """A topic entry, as far as it decides about the log of a topic."""
+
+    topic_filter: bytes
+    log: str
+    kind: Kind
+
+
+class Layout(NamedTuple):
+    """The steps that were in force from a commit time on, and the end of each log at that time."""
+
+    since_ms: int
+    steps: tuple[Step, ...]
+    ends: Mapping[str, int]  # a log that is missing counts from offset 0
+
+    def logs_of(self, topic_filter: bytes) -> list[str]:
+        """Return the logs to which the topics of a filter went."""
+        found, levels = [], split_levels(topic_filter)
+        may_have_own_log = not has_wildcard(topic_filter) and len(topic_filter) <= MAX_NAME_BYTES
+        for step in self.steps:
+            if intersection(step.topic_filter, topic_filter) is None:
+                continue
+            if step.kind in (Kind.LOG, Kind.EARLIER):
+                found.append(step.log)
+            takes_all = step.kind is Kind.LOG or (step.kind is Kind.TOPIC_LOGS and may_have_own_log)
+            if takes_all and levels_cover(split_levels(step.topic_filter), levels):
+                break
+        return found
+
+    @property
+    def entries(self) -> tuple[Step, ...]:
+        return tuple(step for step in self.steps if step.kind is not Kind.EARLIER)
+
+
+class Layouts:
+    """The layouts of a broker, the oldest first. The methods that add one return the changes to store."""
+
+    def __init__(self, meta: KeyValues) -> None:
+        self._layouts = [
+            Layout(since_ms, tuple(Step(name.encode(), log, Kind(kind)) for name, log, kind in steps), ends)
+            for since_ms, steps, ends in json.loads(meta.get(KEY) or b"[]")
+        ]
+        self._forget_results()
+
+    @property
+    def current(self) -> Layout | None:
+        return self._layouts[-1] if self._layouts else None
+
+    def starts(self, topic_filter: bytes, begun_ms: int) -> dict[str, int]:
+        """Return the logs that the topics of a filter have used since a time, each with the offset of the first use."""
+        if len(topic_filter) <= MAX_NAME_BYTES:
+            logs_by_layout = self._shapes.result_for(topic_filter)
+        else:
+            logs_by_layout = self._search(topic_filter)
+        found = {}
+        for since_ms, starts in logs_by_layout:
+            found.update(starts)
+            if since_ms < begun_ms:
+                break
+        return found
+
+    def _search(self, topic_filter: bytes) -> list[tuple[int, dict[str, int]]]:
+        """Return the time of each layout with the ends of the logs of a filter, the newest first."""
+        return [
+            (layout.since_ms, {log: layout.ends.get(log, 0) for log in layout.logs_of(topic_filter)})
+            for layout in reversed(self._layouts)
+            if not is_all_reserved(topic_filter)
+        ]
+
+    def add(self, layout: Layout, earlier: Iterable[tuple[bytes, str]]) -> Puts:
+        """Begin a layout. `earlier` are the filters and logs of all topics that have moved and left messages behind."""
+        self._layouts.append(layout)
+        if len(self._layouts) > MAX_LAYOUTS:
+            self._layouts[:2] = [without_history(0, self._layouts[1].entries, earlier)]
+        self._forget_results()
+        rows = [
+            (since_ms, [(name.decode(), log, kind) for name, log, kind in steps], ends)
+            for since_ms, steps, ends in self._layouts
+        ]
+        return [(KEY, json.dumps(rows).encode())]
+
+    def _forget_results(self) -> None:
+        known = {step.topic_filter for step in chain.from_iterable(layout.steps for layout in self._layouts)}
+        self._shapes = Shapes([*RESERVED, BRIDGE_STATES, *known], self._search)
+
+
+def without_history(since_ms: int, steps: Iterable[Step], earlier: Iterable[tuple[bytes, str]]) -> Layout:
+    """Return a layout that also stands for the unknown ones before it; see `Layouts.add` for `earlier`."""
+    first = [Step(topic_filter, log, Kind.EARLIER) for topic_filter, log in sorted(set(earlier))]
+    return Layout(since_ms, (*first, *steps), {})

@@ -1,0 +1,84 @@
+"""Keep the order of topics that have moved to a log, without holding up its other topics.
+
+A message on such a topic follows the older ones in its former log (see `topic_logs`). While the reader advances there, it
+waits for that, because these messages are older than all others too. But the former log may have a delay, or a fault.
+Then the reader holds the topic: it passes over its messages, and comes back to them when it has read the former log.
+
+No two logs wait for each other, because a message only waits for lower offsets.
+"""
+
+from collections.abc import Container, Iterable, Mapping
+
+from highway.mqtt.topics import has_wildcard, intersection, matches
+
+from .cursor import Cursor
+from .feed import NO_LIMIT, Feed, Former
+
+WAIT = b""  # in place of the filter to hold
+
+
+class MovedTopics:
+    """The topics for which a cursor has to wait at this moment."""
+
+    def __init__(self, cursor: Cursor, held: Mapping[bytes, int], stopped: Container[Feed] = ()) -> None:
+        """`held` has the first offset of each filter that it holds already. The reader can't read the logs `stopped`."""
+        self._cursor = cursor
+        self._held = held
+        self._stopped = stopped
+        self._formers = cursor.unread_formers()
+        self._by_name: dict[bytes, list[Former]] = {}  # a `per_topic` entry may have left thousands
+        self._with_wildcards: list[Former] = []
+        for former in self._formers:
+            if has_wildcard(former.topic_filter):
+                self._with_wildcards.append(former)
+            else:
+                self._by_name.setdefault(former.topic_filter, []).append(former)
+            if former.feed.visible < former.end:
+                former.feed.waiting.add(cursor)
+        self.first_offset = min([*held.values(), *(former.end for former in self._formers)], default=NO_LIMIT)
+
+    def examine(self, topic_name: bytes, offset: int) -> bytes | None:
+        """Return None if a message may be sent, WAIT if the cursor stops before it, and else the filter to hold."""
+        if offset < self.first_offset or not self._cursor.reader.filters_of(topic_name):
+            return None
+        for topic_filter, start in self._held.items():
+            if start <= offset and matches(topic_filter, topic_name):
+                return topic_filter
+        wide = [former for former in self._with_wildcards if matches(former.topic_filter, topic_name)]
+        awaited = [former for former in (*self._by_name.get(topic_name, ()), *wide) if former.end <= offset]
+        if not awaited:
+            return None
+        stuck = next(filter(self._is_stuck, awaited), None)
+        if stuck is None:
+            return WAIT
+        topic_filter = self._filter_for(stuck)
+        self._held = {**self._held, topic_filter: offset}
+        return topic_filter
+
+    def _is_stuck(self, former: Former) -> bool:
+        """Return whether reading on in a former log would not bring the reader to its last moved message."""
+        other = self._cursor.reader.cursors[former.feed]
+        is_at_end = other.next_offset >= min(former.end, former.feed.visible)
+        return is_at_end or other.has_failed or former.feed in self._stopped
+
+    def _filter_for(self, former: Former) -> bytes:
+        """Return the filter to hold for a former log. All logs of a `per_topic` entry get one, and so one step back."""
+        head, slash, _ = former.feed.log.name.partition("/")
+        if not slash:
+            return former.topic_filter
+        return _common_filter(one.topic_filter for one in self._formers if one.feed.log.name.startswith(head + slash))
+
+    def released(self) -> list[bytes]:
+        """Return the held filters whose first message doesn't have to wait any more."""
+        return [
+            topic_filter
+            for topic_filter, start in self._held.items()
+            if not any(one.end <= start and intersection(one.topic_filter, topic_filter) for one in self._formers)
+        ]
+
+
+def _common_filter(topic_names: Iterable[bytes]) -> bytes:
+    """Return the narrowest filter that matches some topics of one entry."""
+    names = [topic_name.split(b"/") for topic_name in topic_names]
+    levels = [column[0] if len(set(column)) == 1 else b"+" for column in zip(*names, strict=False)]
+    return b"/".join([*levels, b"#"] if len(set(map(len, names))) > 1 else levels)

@@ -1,0 +1,156 @@
+"""A wait concerns only its own topics, and a message keeps the delay with which it was stored."""
+
+import logging
+from dataclasses import replace
+
+import pytest
+
+from highway.broker.delivery.groups import cursor as group_cursor
+from highway.broker.operations.lag import session_lag
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness
+from tests.broker.test_keeping import wait
+from tests.broker.test_paused_subscriptions import publish, received
+from tests.harness import packets
+
+HOUR_S = 3600
+ENTRIES = (b"public/#", "public", Durability.SAFE), (b"#", "other", Durability.SAFE)
+with_each_reader = pytest.mark.parametrize("topic_filter", ["#", "$share/g/#"])
+with_each_stop = pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
+
+
+@pytest.fixture(params=[{}, {"public": 10}], ids=["one log", "per_topic"])
+def harness(tmp_path, request):
+    return BrokerHarness(tmp_path, ENTRIES, delays={"public": HOUR_S * 1000}, per_topic=request.param)
+
+
+def archive(harness, *filters):
+    peer = harness.connect("archive", clean=False)
+    return peer.send(packets.subscribe(1, *((name, 2) for name in filters))) if filters else peer
+
+
+def remove_the_entry(harness):
+    harness.settings = replace(harness.settings, entries=harness.settings.entries[1:])
+    harness.broker.reconfigure(harness.settings)
+
+
+def set_delay(harness, seconds):
+    public, other = harness.settings.entries
+    harness.settings = replace(harness.settings, entries=(replace(public, delay_ms=seconds * 1000), other))
+
+
+@with_each_reader
+@with_each_stop
+def test_only_the_moved_topics_wait_for_a_delayed_log(harness, topic_filter, stop):
+    peer = archive(harness, topic_filter)
+    publish(harness, 1, topic="public/a")
+    publish(harness, 2, topic="public/b/c")
+    remove_the_entry(harness)
+    for number, topic in enumerate(["alarm", "public/a", "alarm", "public/b/c", "alarm"], 3):
+        publish(harness, number, topic=topic)
+    assert received(peer) == [3, 5, 7]
+    assert session_lag(harness.broker.sessions["archive"]).messages >= 2
+    getattr(harness, stop)()
+    peer = archive(harness)
+    publish(harness, 8, topic="public/a")
+    publish(harness, 9, topic="alarm")
+    assert received(peer) == [9]
+    wait(harness, HOUR_S + 10)
+    got = received(peer)
+    assert sorted(got) == [1, 2, 4, 6, 8]
+    assert [number for number in got if number in (1, 4, 8)] == [1, 4, 8]
+    assert got.index(2) < got.index(6)
+    getattr(harness, stop)()
+    peer = archive(harness)
+    publish(harness, 10, topic="public/a")
+    assert received(peer) == [10]
+
+
+@with_each_stop
+def test_a_subscription_that_begins_while_topics_are_held_gets_nothing_from_before(harness, stop):
+    peer = archive(harness, "public/a", "alarm")
+    publish(harness, 1, topic="public/a")
+    remove_the_entry(harness)
+    publish(harness, 2, topic="public/a")
+    publish(harness, 3, topic="public/z")
+    publish(harness, 4, topic="news")
+    peer.send(packets.subscribe(1, ("#", 2)))
+    publish(harness, 5, topic="news")
+    assert received(peer) == [5]
+    getattr(harness, stop)()
+    peer = archive(harness)
+    wait(harness, HOUR_S + 10)
+    assert received(peer) == [1, 2]
+
+
+def test_a_group_that_holds_too_many_messages_waits_and_loses_none(harness, monkeypatch):
+    monkeypatch.setattr(group_cursor, "MAX_SET_ASIDE", 2)
+    peer = archive(harness, "$share/g/#")
+    publish(harness, 0, topic="public/a")
+    remove_the_entry(harness)
+    publish(harness, 1, 2, 3, topic="public/a")
+    publish(harness, 4, topic="alarm")
+    assert received(peer) == []
+    wait(harness, HOUR_S + 10)
+    assert received(peer) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("stop", ["restart", "kill"])
+def test_a_message_keeps_its_delay_when_the_delay_is_removed(harness, stop):
+    archive(harness, "#")
+    publish(harness, 1, topic="public/a")
+    set_delay(harness, 0)
+    for _ in range(2):
+        getattr(harness, stop)()
+    peer = archive(harness)
+    publish(harness, 2, topic="public/a")
+    wait(harness, HOUR_S - 10)
+    assert received(peer) == []
+    wait(harness, 20)
+    assert received(peer) == [1, 2]
+    publish(harness, 3, topic="public/a")
+    harness.advance(0.1)
+    assert received(peer) == [3]
+
+
+@pytest.mark.parametrize("stop", ["restart", "kill"])
+def test_a_message_keeps_its_delay_when_a_longer_one_is_set(harness, stop):
+    archive(harness, "#")
+    publish(harness, 1, topic="public/a")
+    set_delay(harness, 3 * HOUR_S)
+    getattr(harness, stop)()
+    peer = archive(harness)
+    publish(harness, 2, topic="public/a")
+    wait(harness, HOUR_S + 10)
+    assert received(peer) == [1]
+    wait(harness, 2 * HOUR_S)
+    assert received(peer) == [2]
+
+
+def test_a_message_without_a_delay_does_not_get_one_later(tmp_path):
+    harness = BrokerHarness(tmp_path, ENTRIES)
+    archive(harness, "#").drop()
+    publish(harness, 1, topic="public/a")
+    set_delay(harness, HOUR_S)
+    harness.restart()
+    publish(harness, 2, topic="public/a")
+    assert received(archive(harness)) == [1]
+
+
+def test_the_delayed_messages_of_release_0_2_0_keep_the_delay_of_their_entry(harness):
+    archive(harness, "#")
+    publish(harness, 1, topic="public/a")
+    harness.storage.put([(b"e/delays", None)], Durability.SAFE)
+    harness.restart()
+    peer = archive(harness)
+    assert received(peer) == []
+    wait(harness, HOUR_S + 10)
+    assert received(peer) == [1]
+
+
+def test_a_reload_that_cannot_change_a_delay_says_so(harness, caplog):
+    publish(harness, 1, topic="public/a")
+    set_delay(harness, 0)
+    with caplog.at_level(logging.WARNING):
+        harness.broker.reconfigure(harness.settings)
+    assert "the new delay takes effect after a restart" in caplog.text
