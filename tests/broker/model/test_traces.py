@@ -275,9 +275,6 @@ def test_a_subscription_that_gets_its_right_back_repeats_nothing_that_another_on
     )
 
 
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="a cursor that waits for a former log doesn't hold up retained messages"
-)
 def test_a_retained_message_waits_for_the_missed_ones_of_a_moved_topic():
     repeat(
         {"MAX_ENTRIES": 4},
