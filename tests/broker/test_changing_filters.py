@@ -128,6 +128,30 @@ def test_a_new_filter_gets_what_a_paused_one_is_owed_on_its_topics(harness, inte
     assert received(peer) == [1]
 
 
+@pytest.mark.parametrize("paused", [COMMAND, "plant/+/cmd"])
+def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harness, interrupt, monkeypatch, paused):
+    monkeypatch.setattr(positions, "MAX_DENIED_TOPICS", 1)
+    peer = subscribe(harness.connect("s", clean=False), "plant/#", paused)
+    change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/+/cmd"), *RIGHT))
+    for number, topic in enumerate([COMMAND, READING, "plant/8/cmd", COMMAND, READING]):
+        publish(harness, number, topic=topic)
+    assert received(peer) == [1, 4]
+    peer = interrupt(peer)
+    change(harness, RIGHT)
+    assert sorted(received(peer)) == ([0, 3] if paused == COMMAND else [0, 2, 3])
+
+
+def test_a_denied_topic_of_a_paused_filter_holds_up_no_other_topic(harness, interrupt):
+    peer = subscribe(harness.connect("s", clean=False), "plant/#", "plant/7/#")
+    change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/7/key"), *NARROW))
+    for number, topic in enumerate(["plant/7/key", COMMAND, READING]):
+        publish(harness, number, topic=topic)
+    assert received(peer) == [1]
+    peer = interrupt(peer)
+    change(harness, RIGHT)
+    assert sorted(received(peer)) == [0, 2]
+
+
 def test_what_was_kept_for_a_narrow_filter_arrives_for_the_wider_one(tmp_path):
     harness = keeping.start(tmp_path)
     keeping.sleep(harness, topic_filter="door/lock")

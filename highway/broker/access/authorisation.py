@@ -343,6 +343,16 @@ class Rights:
     def deciding_rule(self, right: Right, topic: bytes) -> AclRule | None:
         return None if self._rules is None else self._rules.deciding(right, topic, self._names)
 
+    def denies_all(self, right: Right, topic_filter: bytes) -> bool:
+        """Return whether the rules deny each topic of a filter, because none that allows one comes before a denial."""
+        if self._rules is None:
+            return False
+        for rule, template, _ in self._rules.patterns:
+            own = template % self._names
+            if right in rule.rights and (intersection(own, topic_filter) if rule.allow else matches(own, topic_filter)):
+                return not rule.allow
+        return True
+
     def only_filters(self, topic_filter: bytes) -> bool:
         """Return whether a subscription is granted only by `grants_wide`, and no rule allows its filter."""
         rule = self.deciding_rule(Right.SUBSCRIBE, topic_filter)

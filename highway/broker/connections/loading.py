@@ -19,7 +19,7 @@ from highway.broker.logs.marks import load_marks
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, NO_CONTENT, RELEASED, SENT_1, Entry, decode_entry
-from highway.broker.sessions.positions import convert_starts, hold
+from highway.broker.sessions.positions import convert_starts, restore_hold
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.snapshot import Snapshot
@@ -111,7 +111,7 @@ def _load_notices_and_held(session: Session, row: dict[str, Any]) -> None:
             session.subscriptions.router.logs.feeds.get(log),
         )
         if reader is not None and feed is not None:
-            hold(reader, feed, topic_filter.encode(), offset)
+            restore_hold(reader, feed, topic_filter.encode(), offset)
 
 
 def _examine_marks(reader: SessionReader) -> None:

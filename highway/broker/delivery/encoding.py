@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from highway.broker.extensions.bridging import origin
 from highway.broker.extensions.replay_requests import user_property
-from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
+from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.mqtt import V5, PropertyId, encode_publish
@@ -123,7 +123,9 @@ def make_slice(online: OnlineReader, columns: Columns) -> Slice | None:
         found = {name: online.plan(name) for name in names}
         plans = set(found.values())
     blocks = set(zip(columns.flags, columns.properties, strict=True))
-    if UNDECIDED in plans or any(expires(split_publisher(flags, stored)[1]) for flags, stored in blocks):
+    if UNDECIDED in plans or HELD in plans:
+        return None
+    if any(expires(split_publisher(flags, stored)[1]) for flags, stored in blocks):
         return None
     if depends_on_publisher(plans, columns.flags) or any(plan.with_offset for plan in plans):
         return None

@@ -139,7 +139,7 @@ class Turn:
         if order > last:
             self._online.behind.add(cursor, order)
             return _OTHER_LOG
-        moved = self._moved_topics(cursor, end) if feed.read_first else None
+        moved = self._moved_topics(cursor, end) if feed.read_first or feed in self._reader.held else None
         if isinstance(found, Found):
             return self._send_each(cursor, found.entries, min(end, found.end), last, moved)
         return self._send_batch(cursor, found, end, last, moved)
@@ -150,15 +150,11 @@ class Turn:
         return moved if moved.first_offset < end else None
 
     def _release(self, cursor: Cursor) -> None:
-        """Step back for the held topics whose former logs the reader has read."""
+        """Step back for the held topics that wait neither for a former log nor for a right any more."""
         reader, session = self._reader, self._recipient.session
-        if due := MovedTopics(cursor, reader.held[cursor.feed]).released():
+        released = MovedTopics(cursor, reader.held[cursor.feed]).released()
+        if due := [topic_filter for topic_filter in released if not self._online.must_hold(topic_filter)]:
             self._core.store(session.change_puts(positions.release(reader, cursor.feed, due)), Durability.FAST)
-
-    def _hold(self, cursor: Cursor, topic_filter: bytes, offset: int) -> None:
-        session = self._recipient.session
-        if positions.hold(self._reader, cursor.feed, topic_filter, offset) and session.persistent:
-            self._core.store([session.put()], Durability.FAST)  # before the position after the message
 
     def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int, moved: MovedTopics | None) -> _Step:
         feed, columns, outlet = cursor.feed, batch.columns(), self._outlet
@@ -188,7 +184,7 @@ class Turn:
             if held is None:
                 records.append(record)
             elif held:
-                self._hold(cursor, held, offset)
+                positions.hold(self._reader, cursor.feed, held, offset)
             elif offset > cursor.next_offset:
                 end = offset
                 break

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable, Sequence
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
-from highway.broker.logs.subscription import DENIED, UNDECIDED, Plan
+from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
 from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
+from highway.broker.sessions.positions import hold_denied
 from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import V5
 from highway.mqtt.encoding import publish_bytes
@@ -92,9 +93,7 @@ class Outlet:
         if stored:
             plan, stored = self._without_publisher(plan, record)
         if plan.qos < 0:
-            if plan is DENIED:
-                recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
-            return plan is not UNDECIDED
+            return self._pass_over(online, cursor, record, plan)
         if recipient.session.notices.messages:
             self.add_notices()
         if online.pace and not online.may_go_on():
@@ -121,6 +120,18 @@ class Outlet:
             online.count_message()
         self._append(packet, 1, len(payload))
         return True
+
+    def _pass_over(self, online: OnlineReader, cursor: Cursor, record: Record, plan: Plan) -> bool:
+        """Handle a record that the plan doesn't send; return False if it must wait."""
+        offset, _, _, topic_name, _, _ = record
+        if plan is HELD:
+            if cursor.live:
+                return False  # only a cursor in CATCHUP holds topics
+            if hold_denied(online.reader, cursor.feed, online.denied_filter(topic_name), offset):
+                return True
+        if plan is DENIED or plan is HELD:
+            self.recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
+        return plan is not UNDECIDED
 
     def _without_publisher(self, plan: Plan, record: Record) -> tuple[Plan, bytes]:
         """Return the plan for the publisher of a record (5.0 [MQTT-3.8.3-3]), and the properties of its message."""

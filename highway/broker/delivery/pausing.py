@@ -9,7 +9,8 @@ An access rule may be wrong for a minute, or a plugin may fail. This must not co
     the rights change      the reader steps back to that position, and sends what it hasn't sent: see `positions`
 
 It is a different case if a rule denies only some topics of a subscription: the client may subscribe to `a/#`, but not
-read `a/secret`. Such messages are skipped for good, counted and logged (`Recipient.skip`).
+read `a/secret`. Such messages are skipped for good, counted and logged (`Recipient.skip`), unless a paused
+subscription waits for them too: then the reader holds their topic.
 """
 
 from highway.broker.access.authorisation import Rights

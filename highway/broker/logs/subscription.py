@@ -109,3 +109,5 @@ NOTHING = Plan(-1)
 UNDECIDED = Plan(-2)
 # An access rule denies the topic, although the subscription itself is allowed: its messages are skipped and counted.
 DENIED = Plan(-3)
+# Likewise, but a paused subscription matches the topic too. Its messages are held for that one.
+HELD = Plan(-4)

@@ -10,10 +10,11 @@ from highway.broker.access.authorisation import Right, Rights
 from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription, make_plan
+from highway.broker.logs.subscription import DENIED, HELD, NOTHING, UNDECIDED, Plan, Subscription, make_plan
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
 from highway.mqtt import V5
+from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
 from .merging import NOT_BEHIND, Merge
@@ -129,10 +130,10 @@ class OnlineReader:
         reader, recipient = self.reader, self.recipient
         if not self.shares_packets() or len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
             return None  # with many, finding those that match each topic may take too long for one turn
-        active = [subscription for subscription in reader.subscriptions.values() if not subscription.is_paused]
+        subscriptions = reader.subscriptions.values()
         return EncodingKey(
             is_mqtt_5=recipient.version == V5,
-            plans=frozenset([(subscription.name, subscription.plan) for subscription in active]),
+            plans=frozenset([(one.name, HELD if one.is_paused else one.plan) for one in subscriptions]),
             rights=recipient.rights,
             right=reader.right,
             is_plain=reader.is_plain,
@@ -182,7 +183,27 @@ class OnlineReader:
             recipient.recheck(lost)
         if not all(verdicts.values()):
             return UNDECIDED
-        return DENIED
+        return HELD if self._paused_on(topic_name) else DENIED
+
+    def _paused_on(self, topic: bytes) -> list[bytes]:
+        """Return the filters of the paused subscriptions that have a topic in common with a name or filter."""
+        reader = self.reader
+        found = [*reader.overlapping(topic), reader.subscriptions.get(topic)] if reader.paused else []
+        return [one.topic_filter for one in found if one is not None and one.is_paused]
+
+    def denied_filter(self, topic_name: bytes) -> bytes:
+        """Return what to hold for a topic with the plan HELD: a paused filter that is all denied, or else the topic."""
+        return next(filter(self._is_all_denied, self._paused_on(topic_name)), topic_name)
+
+    def _is_all_denied(self, topic: bytes) -> bool:
+        rights, right = self.recipient.rights, self.reader.right
+        if not has_wildcard(topic):
+            return not self.recipient.may(right, topic)
+        return rights is not None and rights.denies_all(right, topic)
+
+    def must_hold(self, topic: bytes) -> bool:
+        """Return whether the topics of a name or filter are still denied, and a paused subscription waits for them."""
+        return bool(self._paused_on(topic)) and self._is_all_denied(topic)
 
     def plan_at(self, plan: Plan, feed: Feed, record: Record) -> Plan:
         """Return the plan for a record that may be older than the subscriptions; `plan` is that of its topic.

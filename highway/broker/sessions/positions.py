@@ -18,12 +18,15 @@ from highway.broker.small_mappings import NO_ITEMS
 from highway.errors import ProtocolError
 from highway.mqtt import ReasonCode
 from highway.mqtt.topics import levels_cover, matches, split_levels
+from highway.storage import Durability
 
 from .reader import MANY_SUBSCRIPTIONS, SessionReader
 
 # Pairs of overlapping filters: in all marks of a reader, and to compare for one UNSUBSCRIBE. A client can make thousands
 # of filters that all overlap.
 MAX_OVERLAPS = 50_000
+# Single topics or filters that a cursor holds because they are denied. The messages of further ones are skipped.
+MAX_DENIED_TOPICS = 100
 
 
 def is_owed(reader: SessionReader, feed: Feed, topic_name: bytes, offset: int) -> bool:
@@ -151,14 +154,28 @@ def resume(reader: SessionReader, resumed: Collection[Subscription]) -> list[byt
     return [*changed, *(subscription.name for subscription in resumed)]
 
 
-def hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> bool:
-    """Let the cursor pass over the topics of a filter from an offset on; return whether it didn't do so yet."""
+def hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
+    """Let the cursor pass over the topics of a filter from an offset on. This is stored before any later position."""
+    if reader.held.get(feed, NO_ITEMS).get(topic_filter, offset + 1) > offset:
+        restore_hold(reader, feed, topic_filter, offset)
+        if reader.session.persistent:
+            feed.core.store([reader.session.put()], Durability.FAST)
+
+
+def hold_denied(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> bool:
+    """Like `hold`; return False if too many are held."""
     held = reader.held.get(feed, NO_ITEMS)
-    if held.get(topic_filter, offset + 1) <= offset:
-        return False
+    has_room = topic_filter in held or len(held) < MAX_DENIED_TOPICS
+    if has_room:
+        hold(reader, feed, topic_filter, offset)
+    return has_room
+
+
+def restore_hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
+    """Like `hold`, for one that is stored."""
+    held = reader.held.get(feed, NO_ITEMS)
     reader.held = {**reader.held, feed: {**held, topic_filter: offset}}
     reader.session.has_held = True
-    return True
 
 
 def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -> list[bytes]:
