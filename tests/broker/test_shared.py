@@ -377,3 +377,16 @@ def test_a_returned_message_above_the_stored_position_hides_no_others(tmp_path):
     harness.settle()
     harness.kill()
     assert take(member(harness, "leaves")) == [*range(20)]
+
+
+def test_a_clean_stop_repeats_only_what_a_clean_member_has_not_acknowledged(tmp_path):
+    harness = BrokerHarness(tmp_path)
+    clerk = harness.connect("clerk", clean=False).send(packets.subscribe(1, ("$share/g/a", 1)))
+    temp = harness.connect("temp").send(packets.subscribe(1, ("$share/g/a", 1)))
+    publisher = harness.connect("p")
+    for number in range(6):
+        publisher.send(packets.publish("a", b"%d" % number, qos=1, packet_id=1))
+    assert len(clerk.drain()) == 3
+    unacknowledged = temp.payloads()
+    harness.restart()
+    assert [message.payload for message in harness.connect("clerk", clean=False).drain()] == unacknowledged

@@ -173,7 +173,7 @@ class GroupCursor(Cursor):
         nor stored as in flight. `lowest_held` is the lowest one that a member holds, and `unstored` returns those that
         go to other members after a crash.
         """
-        if self._aside or self._behind_former:
+        if self._returned or self._aside or self._behind_former:
             self.exact_until = self.next_offset  # otherwise a crash would repeat all messages since the first of them
         lowest = min([self.first_waiting, lowest_held, *self._aside, *self._holding.values()])
         if lowest >= self.exact_until:
