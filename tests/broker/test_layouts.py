@@ -72,6 +72,17 @@ def test_a_change_of_entries_costs_almost_nothing_for_offline_sessions(tmp_path)
     assert lines_run(lambda: harness.broker.reconfigure(replace(harness.settings, entries=(OTHER,)))) < alone + 3 * 300
 
 
+def test_the_start_of_a_subscription_costs_the_same_with_many_entries(tmp_path):
+    def lines_for(count):
+        entries = tuple((b"door/%d/#" % number, "door", Durability.FAST) for number in range(count))
+        harness = BrokerHarness(tmp_path / str(count), entries[:1])
+        use(harness, *(TopicEntry(name, log) for name, log, _ in entries))
+        peer = harness.connect("door").send(packets.subscribe(1, ("door/1/lock", 1)))
+        return lines_run(lambda: peer.send(packets.subscribe(1, ("door/2/lock", 1))))
+
+    assert lines_for(1000) < 1.2 * lines_for(10)
+
+
 @pytest.mark.parametrize("name", ["$replay/1h/reply/#", "$replay/-5/reply/#", "$share/g/$replay/1h/reply/#"])
 @pytest.mark.parametrize("turns", range(4))
 def test_a_replay_gets_the_logs_that_begin_during_its_look_up(tmp_path, name, turns):

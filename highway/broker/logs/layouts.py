@@ -12,21 +12,25 @@ The logs of single topics are not listed: each has only its own topic, from its 
 import enum
 import json
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
 
 from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
 from highway.broker.core import Puts
-from highway.broker.topic_tables import MAX_NAME_BYTES
-from highway.mqtt.topics import has_wildcard, intersection, levels_cover, split_levels
+from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
+from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
 from highway.storage import KeyValues
 
+from .feed import Former
 from .shapes import Shapes
 
 KEY = b"e/layouts"
 # With more, the oldest ones become one, in which all logs are read from their start. That costs a session which has
 # slept through all of them only time, and perhaps a needless notice.
 MAX_LAYOUTS = 32
+MAX_STEPS = 10_000  # in all of them, because they are stored as one value; two are kept in any case
 
 
 class Kind(enum.IntEnum):
@@ -46,20 +50,28 @@ class Step(NamedTuple):
     kind: Kind
 
 
-class Layout(NamedTuple):
+@dataclass(frozen=True)
+class Layout:
     """The steps that were in force from a commit time on, and the end of each log at that time."""
 
     since_ms: int
     steps: tuple[Step, ...]
     ends: Mapping[str, int]  # a log that is missing counts from offset 0
 
+    @cached_property
+    def _numbers(self) -> TopicMap[list[int]]:
+        """The indexes of the steps with each filter."""
+        numbers: TopicMap[list[int]] = TopicMap()
+        for number, step in enumerate(self.steps):
+            numbers.set(step.topic_filter, [*numbers.get(step.topic_filter, ()), number])
+        return numbers
+
     def logs_of(self, topic_filter: bytes) -> list[str]:
         """Return the logs to which the topics of a filter went."""
         found, levels = [], split_levels(topic_filter)
         may_have_own_log = not has_wildcard(topic_filter) and len(topic_filter) <= MAX_NAME_BYTES
-        for step in self.steps:
-            if intersection(step.topic_filter, topic_filter) is None:
-                continue
+        for number in sorted(chain.from_iterable(self._numbers.match(topic_filter))):
+            step = self.steps[number]
             if step.kind in (Kind.LOG, Kind.EARLIER):
                 found.append(step.log)
             takes_all = step.kind is Kind.LOG or (step.kind is Kind.TOPIC_LOGS and may_have_own_log)
@@ -107,15 +119,15 @@ class Layouts:
             if not is_all_reserved(topic_filter)
         ]
 
-    def add(self, layout: Layout, earlier: Iterable[tuple[bytes, str]]) -> Puts:
-        """Begin a layout. `earlier` are the filters and logs of all topics that have moved and left messages behind."""
-        self._layouts.append(layout)
-        if len(self._layouts) > MAX_LAYOUTS:
-            self._layouts[:2] = [without_history(0, self._layouts[1].entries, earlier)]
+    def add(self, layout: Layout, formers: Iterable[Former]) -> Puts:
+        """Begin a layout. `formers` are all former logs."""
+        layouts = self._layouts
+        layouts.append(layout)
+        while len(layouts) > 2 and (len(layouts) > MAX_LAYOUTS or sum(len(one.steps) for one in layouts) > MAX_STEPS):
+            layouts[:2] = [_merged(layouts[0], layouts[1], formers)]
         self._forget_results()
         rows = [
-            (since_ms, [(name.decode(), log, kind) for name, log, kind in steps], ends)
-            for since_ms, steps, ends in self._layouts
+            (one.since_ms, [(name.decode(), log, kind) for name, log, kind in one.steps], one.ends) for one in layouts
         ]
         return [(KEY, json.dumps(rows).encode())]
 
@@ -124,7 +136,18 @@ class Layouts:
         self._shapes = Shapes([*RESERVED, BRIDGE_STATES, *known], self._search)
 
 
+def _merged(older: Layout, newer: Layout, formers: Iterable[Former]) -> Layout:
+    """Return one layout for the two oldest ones. Of the older one, only messages that are still there count."""
+    used = {step.log for step in older.steps if step.kind in (Kind.LOG, Kind.EARLIER)}
+    earlier = [
+        (topic_filter, feed.log.name)
+        for feed, topic_filter, _ in formers
+        if feed.log.name in used and feed.log.name in older.logs_of(topic_filter)
+    ]
+    return without_history(0, newer.entries, earlier)
+
+
 def without_history(since_ms: int, steps: Iterable[Step], earlier: Iterable[tuple[bytes, str]]) -> Layout:
-    """Return a layout that also stands for the unknown ones before it; see `Layouts.add` for `earlier`."""
+    """Return a layout that also stands for unknown ones, which led the filters in `earlier` to their logs there."""
     first = [Step(topic_filter, log, Kind.EARLIER) for topic_filter, log in sorted(set(earlier))]
     return Layout(since_ms, (*first, *steps), {})

@@ -1,6 +1,6 @@
 """Keep the order of topics that have moved to a log, without holding up its other topics.
 
-A message on such a topic follows the older ones in its former log (see `topic_logs`). While the reader advances there, it
+A message on such a topic follows the older ones in its former log (see `former_logs`). While the reader advances there, it
 waits for that, because these messages are older than all others too. But the former log may have a delay, or a fault.
 Then the reader holds the topic: it passes over its messages, and comes back to them when it has read the former log.
 

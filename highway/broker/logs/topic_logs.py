@@ -7,29 +7,13 @@ when it was created.
 An entry has at most `max_logs` topic logs, and none for topic names longer than 512 bytes. Messages of other topics go
 to the next matching entry, and finally to `other`. Logs that retention has emptied are removed: see `reconfiguring`.
 
-Former logs hold older messages of topics whose new messages go to another log. The topic entries decide which log
-stores a message. When an entry is renamed, changed or removed, stored messages stay in their log. So a log may hold
-messages of topics whose newer messages are in another log:
-
-    log X holds messages of topics that match the filter F, at offsets below E
-
-A replay reads every log that may hold the requested topics, even if no entry names the log any more. Every reader also
-gets the messages of a topic in their order [MQTT-4.6.0-6]: a log that takes over topics of X continues at offset E or
-above, and a reader gets these topics there only after it has read X up to E. So the offsets of a topic always increase, also
-across logs. Two logs never wait for each other, because readers only wait at the log with the higher offset.
-
-A similar case occurs when an entry has reached its maximum number of topic logs (`max_logs`). Further topics go to the
-next matching entries, and return when there is room again. X is then the log of such a next entry, and E is its end at
-the time when there was room again. When a topic returns, its new log starts above E, and readers first read X up to E.
-
-Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages are gone, kept copies too. In the second
-case, the key has 0 in place of E and the value is E, because only the last E matters.
+When topics move to another log, `former_logs` has their older messages, and `layouts` where the newer ones begin.
 """
 
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from difflib import SequenceMatcher
 from itertools import chain, takewhile
 
@@ -40,11 +24,12 @@ from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.errors import DiskFullError
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_levels
-from highway.storage import Durability, KeyValues, Log, skip_gaps
+from highway.storage import Durability, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays
 from .feed import Counts, Deliver, Feed, Former
+from .former_logs import FormerLogs
 from .kept import Kept
 from .layouts import Kind, Layout, Layouts, Step, without_history
 from .shapes import Shapes
@@ -78,53 +63,6 @@ class TopicLogs(TopicMap[Feed]):
     @property
     def is_full(self) -> bool:
         return len(self) >= self.max_logs
-
-
-class FormerLogs:
-    """All former logs, with look-up by topic name and by filter."""
-
-    def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
-        self._known: TopicMap[dict[bytes, Former]] = TopicMap()  # by stored key
-        for key, value in meta.items(b"f/"):
-            log, rest = key[2:].split(b"\0", 1)
-            feed = feeds.get(log.decode())
-            if feed is not None:
-                end = int.from_bytes(value or rest[:_OFFSET_BYTES], "big")
-                self.add(Former(feed, rest[_OFFSET_BYTES:], end), returns=bool(value))
-
-    def __iter__(self) -> Iterator[Former]:
-        return chain.from_iterable([[*formers.values()] for formers in self._known.values()])
-
-    def add(self, former: Former, *, returns: bool = False) -> Puts:
-        """Add a log whose topics now go to another log; return the changes to store.
-
-        With `returns`, the topics went to this log only because another entry had no room for them.
-        """
-        feed, topic_filter, end = former
-        offset = end.to_bytes(_OFFSET_BYTES, "big")
-        key = b"f/%b\0%b%b" % (feed.log.name.encode(), bytes(_OFFSET_BYTES) if returns else offset, topic_filter)
-        if topic_filter not in self._known:
-            self._known.set(topic_filter, {})
-        self._known[topic_filter][key] = former
-        return [(key, offset if returns else b"")]
-
-    def forget_deleted(self, kept: Kept, removed: Collection[Feed] = ()) -> Puts:
-        """Remove entries whose messages are gone; return the changes to store."""
-        puts: Puts = []
-        for topic_filter, formers in list(self._known.items()):
-            for key, former in list(formers.items()):
-                if former.feed in removed or not kept.holds_below(former.feed, former.end):
-                    del formers[key]
-                    puts.append((key, None))
-            if not formers:
-                self._known.delete(topic_filter)
-        return puts
-
-    def of(self, topic_filter: bytes) -> list[Former]:
-        """Return the former logs that may hold messages of topics that match a filter."""
-        if is_all_reserved(topic_filter):
-            return []
-        return [former for formers in self._known.match(topic_filter) for former in formers.values()]
 
 
 class Logs:
@@ -183,23 +121,15 @@ class Logs:
         ]
         steps = self._steps({logs.name for logs in self._topic_logs.values()})
         since_ms = 0 if current is None else self._core.time.now_ms()
-        puts = self._layouts.add(without_history(since_ms, steps, [*earlier, *self._moved()]), self._moved())
+        earlier += [(one.topic_filter, one.feed.log.name) for one in self._former if not one.feed.topic_name]
+        puts = self._layouts.add(without_history(since_ms, steps, earlier), self._former)
         self._core.store([*puts, *((key, None) for key in passed_on)], Durability.FAST)
-
-    def _moved(self) -> list[tuple[bytes, str]]:
-        return [(one.topic_filter, one.feed.log.name) for one in self._former if not one.feed.topic_name]
 
     def _steps(self, passing: Collection[str]) -> list[Step]:
         """Return the entries as steps; those with the logs `passing` pass topics on if they are full."""
         full = {name for name in passing if name in self._topic_logs and self._topic_logs[name].is_full}
-        return [
-            Step(
-                one.topic_filter,
-                one.log,
-                (Kind.FULL if one.log in full else Kind.TOPIC_LOGS) if one.per_topic else Kind.LOG,
-            )
-            for one in self.entries
-        ]
+        kinds = {one.log: Kind.FULL if one.log in full else Kind.TOPIC_LOGS for one in self.entries if one.per_topic}
+        return [Step(one.topic_filter, one.log, kinds[one.log] if one.per_topic else Kind.LOG) for one in self.entries]
 
     def _begin_layout(self, *passing: str) -> Puts:
         """Begin a layout unless the entries lead all topics where the last one does; return the changes to store."""
@@ -212,7 +142,7 @@ class Logs:
         self._changed = self.begun
         end_of = self._core.peers.end_before_change
         ends = {step.log: end_of(self.feeds[step.log].log) for step in steps if step.kind is Kind.LOG}
-        return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends), self._moved())
+        return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends), self._former)
 
     def _configure(self, entries: Sequence[TopicEntry]) -> None:
         """Open new logs, and use `entries` from now on. Logs without an entry get no new messages, but can be read."""

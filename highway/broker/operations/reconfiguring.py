@@ -7,7 +7,7 @@ When the topic entries change, the following is updated:
     the positions    online sessions and all groups enter the logs that their topics go to now. Offline sessions do so
                      when they return, at the same offsets: see `layouts`
 
-If a topic moves to another log, its older messages stay in the old log, and readers get them first: see `topic_logs`.
+If a topic moves to another log, its older messages stay in the old log, and readers get them first: see `former_logs`.
 
 Logs of single topics that retention has emptied are removed, so that other topics of their entry can have a log. Topics
 such as `reply/<uuid>` are used for a short time. Without the removal, the first `max_logs` of them would keep all logs

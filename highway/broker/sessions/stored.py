@@ -18,7 +18,7 @@
     d/<log> NUL <offset u64>                 a message with RETAIN in a delayed log, until subscribers may see it: topic
                                              length u16, topic, then like r/; no payload if it deletes the retained
                                              message
-    e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs`
+    e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs` and `former_logs`
     e/layouts, e/delays                      see `layouts` and `delays`
     i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`; P/ in older versions
     a/<log>                                  u64: the offset at which the log of a single topic began

@@ -1,0 +1,79 @@
+"""Former logs hold older messages of topics whose new messages go to another log.
+
+When an entry is renamed, changed or removed, stored messages stay in their log. So a log may hold
+messages of topics whose newer messages are in another log:
+
+    log X holds messages of topics that match the filter F, at offsets below E
+
+A replay reads every log that may hold the requested topics, even if no entry names the log any more. Every reader also
+gets the messages of a topic in their order [MQTT-4.6.0-6]: a log that takes over topics of X continues at offset E or
+above, and a reader gets these topics there only after it has read X up to E. So the offsets of a topic always increase, also
+across logs. Two logs never wait for each other, because readers only wait at the log with the higher offset.
+
+A similar case occurs when an entry has reached its maximum number of topic logs (`max_logs`). Further topics go to the
+next matching entries, and return when there is room again. X is then the log of such a next entry, and E is its end at
+the time when there was room again. When a topic returns, its new log starts above E, and readers first read X up to E.
+
+Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages are gone, kept copies too. In the second
+case, the key has 0 in place of E and the value is E, because only the last E matters.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain
+
+from highway.broker.access.authorisation import is_all_reserved
+from highway.broker.core import Puts
+from highway.broker.topic_tables import TopicMap
+from highway.storage import KeyValues
+
+from .feed import Feed, Former
+from .kept import Kept
+
+_OFFSET_BYTES = 8
+
+
+class FormerLogs:
+    """All former logs, with look-up by topic name and by filter."""
+
+    def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
+        self._known: TopicMap[dict[bytes, Former]] = TopicMap()  # by stored key
+        for key, value in meta.items(b"f/"):
+            log, rest = key[2:].split(b"\0", 1)
+            feed = feeds.get(log.decode())
+            if feed is not None:
+                end = int.from_bytes(value or rest[:_OFFSET_BYTES], "big")
+                self.add(Former(feed, rest[_OFFSET_BYTES:], end), returns=bool(value))
+
+    def __iter__(self) -> Iterator[Former]:
+        return chain.from_iterable([[*formers.values()] for formers in self._known.values()])
+
+    def add(self, former: Former, *, returns: bool = False) -> Puts:
+        """Add a log whose topics now go to another log; return the changes to store.
+
+        With `returns`, the topics went to this log only because another entry had no room for them.
+        """
+        feed, topic_filter, end = former
+        offset = end.to_bytes(_OFFSET_BYTES, "big")
+        key = b"f/%b\0%b%b" % (feed.log.name.encode(), bytes(_OFFSET_BYTES) if returns else offset, topic_filter)
+        if topic_filter not in self._known:
+            self._known.set(topic_filter, {})
+        self._known[topic_filter][key] = former
+        return [(key, offset if returns else b"")]
+
+    def forget_deleted(self, kept: Kept, removed: Collection[Feed] = ()) -> Puts:
+        """Remove entries whose messages are gone; return the changes to store."""
+        puts: Puts = []
+        for topic_filter, formers in list(self._known.items()):
+            for key, former in list(formers.items()):
+                if former.feed in removed or not kept.holds_below(former.feed, former.end):
+                    del formers[key]
+                    puts.append((key, None))
+            if not formers:
+                self._known.delete(topic_filter)
+        return puts
+
+    def of(self, topic_filter: bytes) -> list[Former]:
+        """Return the former logs that may hold messages of topics that match a filter."""
+        if is_all_reserved(topic_filter):
+            return []
+        return [former for formers in self._known.match(topic_filter) for former in formers.values()]
