@@ -4,10 +4,9 @@ Owner: the event loop. The broker's callbacks become futures here, one per reque
 """
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote_plus
 
 from aiohttp import web
@@ -24,34 +23,9 @@ from highway.storage import Record
 
 from .problems import Problem
 from .sampler import Sampler
+from .turns import in_turns
 
-T = TypeVar("T")
-
-_TURN_S = 0.001
 MAX_QUERIES = 4  # of history at the same time; further ones wait
-
-
-class Turns:
-    """Divides a long task into turns of the event loop."""
-
-    def __init__(self) -> None:
-        self._end = 0.0
-
-    async def give_way(self) -> None:
-        """Let live messages pass if this turn has lasted a millisecond."""
-        if time.monotonic() >= self._end:
-            await asyncio.sleep(0)
-            self._end = time.monotonic() + _TURN_S
-
-
-async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, and let live messages pass before the first one and after each millisecond."""
-    end = 0.0
-    for item in items:
-        if time.monotonic() >= end:
-            await asyncio.sleep(0)
-            end = time.monotonic() + _TURN_S
-        yield item
 
 
 def topic_filter_in(request: web.Request, default: str = "") -> bytes:

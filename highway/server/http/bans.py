@@ -10,9 +10,10 @@ from highway.callbacks import result_of
 from highway.errors import StorageError
 from highway.storage import Durability
 
-from .api import Api, in_turns
+from .api import Api
 from .openapi import json_of, list_of, operation, query
 from .problems import Problem
+from .turns import in_turns
 
 logger = logging.getLogger("highway.server")
 

@@ -11,11 +11,12 @@ from highway.broker.operations import administration
 from highway.mqtt.topics import matches
 
 from . import models
-from .api import Api, in_turns, topic_filter_in
+from .api import Api, topic_filter_in
 from .lags import lags_of
 from .openapi import COUNT, json_of, operation, query
 from .problems import Problem
 from .records import parse_number
+from .turns import in_turns
 
 logger = logging.getLogger("highway.server")
 

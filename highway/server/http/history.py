@@ -32,10 +32,11 @@ from highway.exporting.series import AGGREGATES, Series, Stepped, Thinned
 from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
-from .api import Api, Turns, in_turns, topic_filter_in
+from .api import Api, topic_filter_in
 from .openapi import COUNT, FROM, json_of, list_of, operation, query
 from .problems import Problem
 from .records import parse_number
+from .turns import Turns, in_turns
 
 MAX_POINTS = 10_000  # of a series without a step
 MAX_SERIES = 10_000

@@ -14,10 +14,11 @@ from highway.mqtt import PublishPacket
 from highway.mqtt.topics import matches, validate_topic_name
 from highway.storage import Durability
 
-from .api import Api, in_turns, topic_filter_in
+from .api import Api, topic_filter_in
 from .openapi import COUNT, FLAG, TOPIC, json_of, operation, query
 from .problems import Problem
 from .records import PREVIEW_BYTES, parse_number, preview_members
+from .turns import in_turns
 
 logger = logging.getLogger("highway.server")
 

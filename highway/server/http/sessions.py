@@ -10,10 +10,11 @@ from highway.broker.operations import administration
 from highway.broker.sessions.session import Session
 from highway.callbacks import result_of, time_at
 
-from .api import Api, in_turns
+from .api import Api
 from .lags import lags_of
 from .openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
 from .records import parse_number
+from .turns import in_turns
 
 
 @operation(

@@ -21,10 +21,11 @@ from highway.errors import OffsetError, StorageError
 from highway.exporting.readings import main_field, parse_payload
 from highway.storage import RecordBatch, pick
 
-from .api import Api, in_turns
+from .api import Api
 from .history import number_in
 from .openapi import COUNT, json_of, operation, query
 from .records import PREVIEW_BYTES, parse_number, preview_members
+from .turns import in_turns
 
 # 400 B each. Further topics are left out.
 MAX_TOPICS = 250_000
