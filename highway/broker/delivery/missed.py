@@ -14,7 +14,6 @@ from highway.broker.logs.searching import find_next, go_live, keep_next
 from highway.broker.sessions import positions
 from highway.broker.sessions.merging import INTERRUPTED
 from highway.broker.sessions.online_reader import OnlineReader
-from highway.broker.small_mappings import NO_ITEMS
 from highway.storage import Durability, Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
@@ -146,13 +145,13 @@ class Turn:
 
     def _moved_topics(self, cursor: Cursor, end: int) -> MovedTopics | None:
         """Return the topics that may have to wait below `end`; None if there are none."""
-        moved = MovedTopics(cursor, self._reader.held.get(cursor.feed, NO_ITEMS), self._recipient.stopped_logs)
+        moved = MovedTopics(cursor, self._recipient.stopped_logs)
         return moved if moved.first_offset < end else None
 
     def _release(self, cursor: Cursor) -> None:
         """Step back for the held topics that wait neither for a former log nor for a right any more."""
         reader, session = self._reader, self._recipient.session
-        released = MovedTopics(cursor, reader.held[cursor.feed]).released()
+        released = MovedTopics(cursor).released()
         if due := [topic_filter for topic_filter in released if not self._online.must_hold(topic_filter)]:
             self._core.store(session.change_puts(positions.release(reader, cursor.feed, due)), Durability.FAST)
 

@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from highway.broker.core import Puts
 from highway.log_lines import about
+from highway.mqtt.topics import intersection
 from highway.storage import RETENTION, Gap
 
 from .feed import Feed, Former, Listed, gaps_between
@@ -200,9 +201,21 @@ class Cursor:
         """Return the first offset that the reader still has to read, or to read again for topics that wait."""
         return self.next_offset
 
-    def has_passed_on(self, end: int) -> bool:
-        """Return whether the messages below `end` were passed to connections, so that newer ones may follow."""
-        return self.first_unread >= end
+    @property
+    def held(self) -> Mapping[bytes, int]:
+        """Return the filters whose topics the cursor passes over for now, each with the first such offset."""
+        return {}
+
+    def has_passed_on(self, former: Former) -> bool:
+        """Return whether the messages of a former log were passed to connections, so that newer ones may follow."""
+        _, topic_filter, end = former
+        held = (name for name, start in self.held.items() if start < end)
+        return self.first_waiting >= end and not any(intersection(name, topic_filter) for name in held)
+
+    @property
+    def first_waiting(self) -> int:
+        """Return the lowest offset that may be sent next."""
+        return self.next_offset
 
     @property
     def has_failed(self) -> bool:
@@ -259,7 +272,7 @@ class Cursor:
         return [
             former
             for former in self.feed.read_first
-            if former.feed in cursors and not cursors[former.feed].has_passed_on(former.end)
+            if former.feed in cursors and not cursors[former.feed].has_passed_on(former)
         ]
 
     def go_live(self) -> None:

@@ -7,7 +7,7 @@ Then the reader holds the topic: it passes over its messages, and comes back to 
 No two logs wait for each other, because a message only waits for lower offsets.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 
 from highway.mqtt.topics import has_wildcard, intersection, matches
 
@@ -20,10 +20,10 @@ WAIT = b""  # in place of the filter to hold
 class MovedTopics:
     """The topics for which a cursor has to wait at this moment."""
 
-    def __init__(self, cursor: Cursor, held: Mapping[bytes, int], stopped: Container[Feed] = ()) -> None:
-        """`held` has the first offset of each filter that it holds already. The reader can't read the logs `stopped`."""
+    def __init__(self, cursor: Cursor, stopped: Container[Feed] = ()) -> None:
+        """The reader can't read the logs `stopped`."""
         self._cursor = cursor
-        self._held = held
+        self._held = cursor.held
         self._stopped = stopped
         self._formers = cursor.unread_formers()
         self._by_name: dict[bytes, list[Former]] = {}  # a `per_topic` entry may have left thousands
@@ -35,7 +35,7 @@ class MovedTopics:
                 self._by_name.setdefault(former.topic_filter, []).append(former)
             if former.feed.visible < former.end:
                 former.feed.waiting.add(cursor)
-        self.first_offset = min([*held.values(), *(former.end for former in self._formers)], default=NO_LIMIT)
+        self.first_offset = min([*self._held.values(), *(former.end for former in self._formers)], default=NO_LIMIT)
 
     def examine(self, topic_name: bytes, offset: int) -> bytes | None:
         """Return None if a message may be sent, WAIT if the cursor stops before it, and else the filter to hold."""

@@ -191,6 +191,7 @@ class Logs:
             for number, entry in enumerate(after)
             if any(feed.log.log_end_offset for feed, _ in self._logs_of(entry, entry.topic_filter))
         }
+        stayed = {first + count for _, first, size in same.get_matching_blocks() for count in range(size)}
         for what, start, end, new_start, new_end in same.get_opcodes():
             if what == "equal":
                 continue
@@ -203,6 +204,8 @@ class Logs:
                 for other in self._matching(entry.topic_filter):
                     if other > number and other in used:
                         yield from self._logs_of(after[other], entry.topic_filter)
+                    if other in stayed and _takes_all(after[other], entry.topic_filter):
+                        break
 
     def _matching(self, topic_filter: bytes) -> list[int]:
         """Return the indexes of all entries that match any topic of a filter, in their order."""
@@ -303,8 +306,8 @@ class Logs:
             entry = self.entries[number]
             if not entry.per_topic:
                 yield self.feeds[entry.log]
-                if levels_cover(split_levels(entry.topic_filter), split_levels(topic_filter)):
-                    return  # this entry matches all topics of the filter, so the next entries get none of them
+                if _takes_all(entry, topic_filter):
+                    return
                 continue
             yield from (feed for feed, name in self._logs_of(entry, topic_filter) if matches(entry.topic_filter, name))
             logs = self._topic_logs[entry.log]
@@ -455,6 +458,11 @@ class Logs:
     def passed_on(self) -> int:
         """Return how often a topic found no room for its own log."""
         return sum(logs.passed_on for logs in self._topic_logs.values())
+
+
+def _takes_all(entry: TopicEntry, topic_filter: bytes) -> bool:
+    """Return whether an entry leaves no topic of a filter to the next ones."""
+    return not entry.per_topic and levels_cover(split_levels(entry.topic_filter), split_levels(topic_filter))
 
 
 def _identity(entry: TopicEntry) -> tuple[bytes, str, bool]:

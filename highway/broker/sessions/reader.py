@@ -96,6 +96,10 @@ class SessionCursor(Cursor):
         held = self.reader.held
         return min(self.next_offset, *held[self.feed].values()) if self.feed in held else self.next_offset
 
+    @property
+    def held(self) -> Mapping[bytes, int]:
+        return self.reader.held.get(self.feed, {})
+
     def _is_behind(self) -> None:
         online = self.reader.online
         assert online is not None

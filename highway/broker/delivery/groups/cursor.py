@@ -137,8 +137,9 @@ class GroupCursor(Cursor):
         self._aside.append(offset)
         return True
 
-    def has_passed_on(self, end: int) -> bool:
-        return min([self.first_waiting, *self._holding.values()]) >= end
+    @property
+    def held(self) -> Mapping[bytes, int]:
+        return self._holding
 
     def hold(self, topic_filter: bytes, offset: int) -> bool:
         """Keep a message until the group has read the former log of its topic; return False if too many are kept."""
@@ -184,12 +185,12 @@ class GroupCursor(Cursor):
 
     def advance(self, budget: int) -> int:
         """Give up to `budget` records to members, returned ones first; return the number of records."""
-        if self._holding and MovedTopics(self, self._holding).released():
+        if self._holding and MovedTopics(self).released():
             self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
             self.release()
         if self.live and not self._returned:
             return 0
-        given, self.moved = 0, MovedTopics(self, self._holding) if self.feed.read_first else None
+        given, self.moved = 0, MovedTopics(self) if self.feed.read_first else None
         for record in islice(self._records(), budget):
             if self.reader.matches[record[3]] and not self.reader.give(self, record):
                 self._refused = record
