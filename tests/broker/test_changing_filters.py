@@ -231,4 +231,4 @@ def test_pausing_and_resuming_subscriptions_costs_in_proportion_to_their_number(
         assert len(peer.messages()) == count + 1
         return lines
 
-    assert lines_for(800) < 4.5 * lines_for(200)
+    assert lines_for(800) < 5 * lines_for(200)  # the first 100 filters of a SUBSCRIBE cost less

@@ -9,7 +9,7 @@ from highway.broker.logs import layouts
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_hostile import lines_run
-from tests.broker.test_keeping import command, flood, sleep, wake
+from tests.broker.test_keeping import command, flood, sleep, wait, wake
 from tests.broker.test_logs_in_between import start
 from tests.harness import packets
 
@@ -59,6 +59,37 @@ def test_a_session_that_sleeps_through_more_changes_than_are_remembered_loses_no
         command(harness, b"%d" % number)
     getattr(harness, stop)()
     assert wake(harness)[0] == [b"%d" % number for number in range(6)]
+
+
+@pytest.mark.parametrize("subscribes_first", [True, False])
+def test_a_topic_with_its_own_log_has_nothing_to_do_with_the_log_behind_its_full_entry(tmp_path, subscribes_first):
+    harness = start(tmp_path, per_topic={"door": 1})
+    command(harness, b"0")
+    if subscribes_first:
+        sleep(harness, topic_filter="door/lock")
+    command(harness, b"ring", topic="door/bell")
+    sleep(harness, topic_filter="door/lock")
+    command(harness, b"1")
+    flood(harness)
+    harness.storage.put([(b"K/other", None)], Durability.SAFE)
+    harness.restart()
+    assert wake(harness) == ([b"1"], False)
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+def test_a_topic_that_loses_its_own_log_is_followed_to_the_log_behind_its_full_entry(tmp_path, is_online):
+    harness = start(tmp_path, per_topic={"door": 1})
+    command(harness, b"0")
+    command(harness, b"ring", topic="door/bell")
+    sleep(harness, topic_filter="door/lock")
+    peer = harness.connect("door", clean=False)
+    if not is_online:
+        peer.drop()
+    wait(harness, 6 * 3600)
+    command(harness, b"ring", topic="door/bell")
+    command(harness, b"1")
+    assert "door/door/lock" not in harness.storage.logs
+    assert (peer.payloads() if is_online else wake(harness)[0]) == [b"1"]
 
 
 def test_a_change_of_entries_costs_almost_nothing_for_offline_sessions(tmp_path):

@@ -9,7 +9,7 @@ from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_keeping import wait
+from tests.broker.test_keeping import command, flood, wait
 from tests.broker.test_paused_subscriptions import publish, received
 from tests.harness import packets
 
@@ -32,6 +32,10 @@ def archive(harness, *filters):
 def remove_the_entry(harness):
     harness.settings = replace(harness.settings, entries=harness.settings.entries[1:])
     harness.broker.reconfigure(harness.settings)
+
+
+def retain(harness, topic, payload):
+    harness.connect("p").send(packets.publish(topic, payload, qos=1, packet_id=1, retain=True))
 
 
 def set_delay(harness, seconds):
@@ -81,6 +85,65 @@ def test_a_subscription_that_begins_while_topics_are_held_gets_nothing_from_befo
     peer = archive(harness)
     wait(harness, HOUR_S + 10)
     assert received(peer) == [1, 2]
+
+
+@with_each_reader
+def test_a_topic_that_an_earlier_entry_has_always_taken_does_not_wait(tmp_path, topic_filter):
+    entries = (b"public/alarm", "alarm", Durability.SAFE), *ENTRIES
+    harness = BrokerHarness(tmp_path, entries, delays={"public": HOUR_S * 1000})
+    peer = archive(harness, topic_filter)
+    publish(harness, 1, topic="public/a")
+    publish(harness, 2, topic="public/alarm")
+    harness.broker.reconfigure(replace(harness.settings, entries=harness.settings.entries[::2]))
+    publish(harness, 3, topic="public/alarm")
+    assert received(peer) == [2, 3]
+
+
+@with_each_stop
+@pytest.mark.parametrize("newer", [b"2", b""])
+def test_a_delayed_retained_message_does_not_replace_a_newer_one(harness, stop, newer):
+    retain(harness, "public/a", b"1")
+    remove_the_entry(harness)
+    retain(harness, "public/a", newer)
+    getattr(harness, stop)()
+    wait(harness, HOUR_S + 10)
+    assert archive(harness, "#").payloads() == [newer] * bool(newer)
+    assert list(harness.storage.meta.items(b"d/")) == []
+
+
+@with_each_stop
+def test_the_retained_message_of_a_moved_topic_follows_the_delayed_ones(harness, stop):
+    retain(harness, "public/old", b"0")
+    wait(harness, HOUR_S + 10)
+    retain(harness, "public/a", b"1")
+    remove_the_entry(harness)
+    retain(harness, "public/a", b"2")
+    retain(harness, "alarm", b"3")
+    getattr(harness, stop)()
+    peer = archive(harness, "public/#", "alarm")
+    assert sorted(received(peer)) == [0, 3]
+    wait(harness, HOUR_S + 10)
+    assert received(peer) == [1, 2]
+
+
+def test_a_held_topic_costs_another_subscription_neither_its_copies_nor_a_notice(tmp_path):
+    harness = BrokerHarness(tmp_path, ENTRIES, delays={"public": HOUR_S * 1000})
+    limits = {"segment_bytes": 4096, "flush_bytes": 2048, "retention_bytes": 16384, "retention_ms": None}
+    harness.logs[1] = replace(harness.logs[1], **limits)
+    harness.restart()
+    peer = archive(harness, "public/a", "door/#", "$gap/#")
+    publish(harness, 1, topic="public/a")
+    remove_the_entry(harness)
+    publish(harness, 2, topic="public/a")
+    for _ in range(12):
+        command(harness, *[b"x"] * 100)
+        assert len(peer.drain()) == 100
+    peer.drop()
+    command(harness, b"open")
+    flood(harness)
+    peer = archive(harness)
+    wait(harness, HOUR_S + 10)
+    assert [message.payload for message in peer.drain()] == [b"open", b"1", b"2"]
 
 
 def test_a_group_that_holds_too_many_messages_waits_and_loses_none(harness, monkeypatch):

@@ -128,7 +128,7 @@ class Reader(ABC):
             position = subscription.paused_at.get(log)
         else:
             cursor = self.cursors.get(feed)
-            position = None if cursor is None else cursor.first_unread
+            position = None if cursor is None else cursor.first_unread_of(subscription)
         if position is None:
             position = self.logs.start_in(feed, subscription)
         if position is None:
@@ -199,6 +199,10 @@ class Cursor:
     @property
     def first_unread(self) -> int:
         """Return the first offset that the reader still has to read, or to read again for topics that wait."""
+        return self.next_offset
+
+    def first_unread_of(self, _subscription: Subscription) -> int:
+        """Return `first_unread` for the topics of one subscription."""
         return self.next_offset
 
     @property

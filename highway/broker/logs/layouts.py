@@ -11,7 +11,7 @@ The logs of single topics are not listed: each has only its own topic, from its 
 
 import enum
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
@@ -66,14 +66,16 @@ class Layout:
             numbers.set(step.topic_filter, [*numbers.get(step.topic_filter, ()), number])
         return numbers
 
-    def logs_of(self, topic_filter: bytes) -> list[str]:
-        """Return the logs to which the topics of a filter went."""
-        found, levels = [], split_levels(topic_filter)
+    def logs_of(self, topic_filter: bytes) -> dict[str, bool]:
+        """Return the logs to which the topics of a filter went, each with whether that needed a topic without a log."""
+        found: dict[str, bool] = {}
+        levels, is_passed_on = split_levels(topic_filter), False
         may_have_own_log = not has_wildcard(topic_filter) and len(topic_filter) <= MAX_NAME_BYTES
         for number in sorted(chain.from_iterable(self._numbers.match(topic_filter))):
             step = self.steps[number]
             if step.kind in (Kind.LOG, Kind.EARLIER):
-                found.append(step.log)
+                found.setdefault(step.log, is_passed_on)
+            is_passed_on |= step.kind is Kind.FULL and may_have_own_log
             takes_all = step.kind is Kind.LOG or (step.kind is Kind.TOPIC_LOGS and may_have_own_log)
             if takes_all and levels_cover(split_levels(step.topic_filter), levels):
                 break
@@ -98,25 +100,38 @@ class Layouts:
     def current(self) -> Layout | None:
         return self._layouts[-1] if self._layouts else None
 
-    def starts(self, topic_filter: bytes, begun_ms: int) -> dict[str, int]:
-        """Return the logs that the topics of a filter have used since a time, each with the offset of the first use."""
+    @property
+    def passes_on(self) -> bool:
+        """Return whether any layout has an entry that is full."""
+        return any(step.kind is Kind.FULL for layout in self._layouts for step in layout.steps)
+
+    def starts(self, topic_filter: bytes, begun_ms: int, own_origin: Callable[[bytes], int]) -> dict[str, int]:
+        """Return the logs that the topics of a filter have used since a time, each with the offset of the first use.
+
+        `own_origin` returns the offset from which a topic has had a log of its own. The offsets of a topic always
+        increase, so a full entry has not passed it on to a higher one.
+        """
         if len(topic_filter) <= MAX_NAME_BYTES:
-            logs_by_layout = self._shapes.result_for(topic_filter)
+            by_layout = self._shapes.result_for(topic_filter)
         else:
-            logs_by_layout = self._search(topic_filter)
-        found = {}
-        for since_ms, starts in logs_by_layout:
-            found.update(starts)
+            by_layout = self._search(topic_filter)
+        found: dict[str, int] = {}
+        for since_ms, uses in by_layout:
+            found |= {log: at for log, at, is_passed_on in uses if not is_passed_on or at < own_origin(topic_filter)}
             if since_ms < begun_ms:
                 break
         return found
 
-    def _search(self, topic_filter: bytes) -> list[tuple[int, dict[str, int]]]:
-        """Return the time of each layout with the ends of the logs of a filter, the newest first."""
+    def _search(self, topic_filter: bytes) -> list[tuple[int, list[tuple[str, int, bool]]]]:
+        """Return the time of each layout with its `logs_of` a filter and their ends, the newest first."""
+        if is_all_reserved(topic_filter):
+            return []
         return [
-            (layout.since_ms, {log: layout.ends.get(log, 0) for log in layout.logs_of(topic_filter)})
-            for layout in reversed(self._layouts)
-            if not is_all_reserved(topic_filter)
+            (
+                one.since_ms,
+                [(log, one.ends.get(log, 0), is_passed) for log, is_passed in one.logs_of(topic_filter).items()],
+            )
+            for one in reversed(self._layouts)
         ]
 
     def add(self, layout: Layout, formers: Iterable[Former]) -> Puts:

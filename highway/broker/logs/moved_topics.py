@@ -44,8 +44,8 @@ class MovedTopics:
         for topic_filter, start in self._held.items():
             if start <= offset and matches(topic_filter, topic_name):
                 return topic_filter
-        wide = [former for former in self._with_wildcards if matches(former.topic_filter, topic_name)]
-        awaited = [former for former in (*self._by_name.get(topic_name, ()), *wide) if former.end <= offset]
+        formers, logs = (*self._by_name.get(topic_name, ()), *self._with_wildcards), self._cursor.reader.logs
+        awaited = [former for former in formers if former.end <= offset and logs.may_hold(former, topic_name)]
         if not awaited:
             return None
         stuck = next(filter(self._is_stuck, awaited), None)

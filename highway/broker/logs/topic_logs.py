@@ -28,7 +28,7 @@ from highway.storage import Durability, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays
-from .feed import Counts, Deliver, Feed, Former
+from .feed import NO_LIMIT, Counts, Deliver, Feed, Former
 from .former_logs import FormerLogs
 from .kept import Kept
 from .layouts import Kind, Layout, Layouts, Step, without_history
@@ -74,8 +74,8 @@ class Logs:
         self._feed_type = feed_type  # for logs without a delay
         self.feeds: dict[str, Feed] = {}
         self.entries: Sequence[TopicEntry] = ()
-        self.begun = 0  # number of topic logs created since the start, plus the number of layouts
-        self._changed = 0  # value of `begun` when the last layout began
+        self.begun = 0  # number of topic logs created since the start, plus the calls of `_note_change`
+        self._changed = 0  # value of `begun` at the last such call
         self.counts: dict[str, Counts] = {}  # by name of the entry's log
         self._topic_logs: dict[str, TopicLogs] = {}  # by name of the entry's log
         self._numbers: TopicMap[list[int]] = TopicMap()  # indexes of the entries with each topic filter
@@ -138,8 +138,7 @@ class Logs:
         steps = tuple(self._steps({*passing, *(step.log for step in current.steps if step.kind is Kind.FULL)}))
         if steps == current.entries:
             return []
-        self.begun += 1
-        self._changed = self.begun
+        self._note_change()
         end_of = self._core.peers.end_before_change
         ends = {step.log: end_of(self.feeds[step.log].log) for step in steps if step.kind is Kind.LOG}
         return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends), self._former)
@@ -246,14 +245,13 @@ class Logs:
                 topic_name.decode(),
             )
         full.passed_on += 1
+        if feed is not None:
+            former = [older for older in self._former.of(topic_name) if older.feed is not feed]
+            feed.log.skip_to(max([self._floor, *(older.end for older in former)]))
+            self._follow(feed, {*feed.read_first, *former})
         if full.is_full and not full.has_layout:
             full.has_layout = True
             self._core.store(self._begin_layout(full.name), Durability.FAST)
-        if feed is None:
-            return
-        former = [older for older in self._former.of(topic_name) if older.feed is not feed]
-        feed.log.skip_to(max([self._floor, *(older.end for older in former)]))
-        self._follow(feed, {*feed.read_first, *former})
 
     def _keep_order(self) -> None:
         """Make readers get the messages of each topic in order if they are in several logs."""
@@ -329,7 +327,7 @@ class Logs:
         It has a position in each log that it has read from its beginning. So the others have no older message for it.
         """
         topic_filter, feeds = subscription.topic_filter, self.feeds
-        by_name = self._layouts.starts(topic_filter, subscription.begun_ms)
+        by_name = self._layouts.starts(topic_filter, subscription.begun_ms, self._own_origin)
         found = {feeds[log]: offset for log, offset in by_name.items() if log in feeds}
         for logs in self._topic_logs.values():
             found.update((feed, feed.origin) for feed in logs.match(topic_filter))
@@ -339,7 +337,25 @@ class Logs:
         """Return one of `starts`, without a search for the others; None if the subscription doesn't read the log."""
         if feed.topic_name:
             return feed.origin if matches(subscription.topic_filter, feed.topic_name) else None
-        return self._layouts.starts(subscription.topic_filter, subscription.begun_ms).get(feed.log.name)
+        starts = self._layouts.starts(subscription.topic_filter, subscription.begun_ms, self._own_origin)
+        return starts.get(feed.log.name)
+
+    def _own_origin(self, topic_name: bytes) -> int:
+        """Return the origin of the log that a topic has for itself; NO_LIMIT if it has none."""
+        found = self.find(topic_name)
+        return found.origin if isinstance(found, Feed) and found.topic_name else NO_LIMIT
+
+    def may_hold(self, former: Former, topic_name: bytes) -> bool:
+        """Return whether a former log may have messages of a topic. Earlier entries may have taken it all the time."""
+        if not matches(former.topic_filter, topic_name):
+            return False
+        return bool(former.feed.topic_name) or former.feed.log.name in self._layouts.starts(
+            topic_name, 0, lambda _: NO_LIMIT
+        )
+
+    def formers_of(self, topic_name: bytes) -> list[Former]:
+        """Return the former logs that may have messages of a topic."""
+        return [former for former in self._former.of(topic_name) if self.may_hold(former, topic_name)]
 
     def read_by(self, subscription: Subscription) -> set[Feed]:
         """Return the logs in which a subscription may have messages or a gap."""
@@ -394,6 +410,11 @@ class Logs:
         feed.begun = self.begun
         return feed
 
+    def _note_change(self) -> None:
+        """Note that `starts` may have logs for a subscription now that `begun_since` doesn't list."""
+        self.begun += 1
+        self._changed = self.begun
+
     def begun_since(self, count: int) -> list[Feed] | None:
         """Return the topic logs that were created since `begun` was `count`.
 
@@ -433,6 +454,8 @@ class Logs:
             if feed.read_first:
                 feed.read_first = tuple(former for former in feed.read_first if former.feed not in gone)
         self._floor = max(self._floor, *(feed.log.log_end_offset for feed in gone))
+        if self._layouts.passes_on:  # their topics may go to the next entries from now on
+            self._note_change()
         self._core.storage.remove_logs([feed.log.name for feed in gone])
         return [*puts, (_FLOOR, self._floor.to_bytes(8, "big"))]
 
@@ -442,7 +465,10 @@ class Logs:
         for other in self._matching(topic_filter):
             if other > number:
                 for feed, taken in self._logs_of(self.entries[other], topic_filter):
-                    if self.kept.holds_below(feed, feed.log.log_end_offset):
+                    if not self.kept.holds_below(feed, feed.log.log_end_offset):
+                        self._floor = max(self._floor, feed.log.log_end_offset)  # in place of the former log
+                        puts.append((_FLOOR, self._floor.to_bytes(_OFFSET_BYTES, "big")))
+                    else:
                         puts += self._former.add(Former(feed, taken, feed.log.log_end_offset), returns=True)
         return puts
 

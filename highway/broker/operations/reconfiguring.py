@@ -74,8 +74,11 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
                     puts += position.reader.leave_log(feed)
             router.filters.backlogs.remove_log(feed)
     if removed:
+        begun = router.logs.begun
         core.store(puts + router.logs.remove(removed))
         router.clear()
+        if router.logs.begun != begun:
+            router.follow_layout([feed.topic_name for feed in removed if feed.topic_name in router.filters])
     if empty:
         core.scheduler.call_later(PAUSE_S, _remove_some, sessions, empty)
 

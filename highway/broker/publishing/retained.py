@@ -39,12 +39,16 @@ class Retained:
         self._sys_count = 0
         self._expiry_ms: dict[bytes, int] = {}  # when the retained message of a topic expires, if it does
         self._expiring: list[tuple[int, bytes]] = []  # a heap of the same; it also has items of replaced messages
+        self._delayed: dict[
+            bytes, list[tuple[str, int]]
+        ] = {}  # log and offset of the changes that aren't due, by topic
         for message in load_retained(core.storage.meta):
             core.retained.set(message.topic_name, message)
             self._bytes += _size(message)
             self._note_expiry(message)
         for log, offset, message in load_delayed(core.storage.meta):
             feed, placed = feeds.get(log), message._replace(log=log, offset=offset)
+            self._delayed.setdefault(message.topic_name, []).append((log, offset))
             if feed is not None and feed.is_delayed:
                 batch = Batch()
                 batch.base_offset = offset
@@ -71,8 +75,13 @@ class Retained:
             )
         batch.retained_changes = list(latest.values())
         if feed.is_delayed:
+            for message in batch.retained_changes:
+                self._delayed.setdefault(message.topic_name, []).append((log, message.offset))
             return [delayed_put(message, log, message.offset) for message in batch.retained_changes]
-        return [retained_put(message) for message in batch.retained_changes]
+        puts = [retained_put(message) for message in batch.retained_changes]
+        # A topic may have left a delayed log, whose changes must not replace these when they are due.
+        older = [place for name in latest for place in self._delayed.get(name, ())] if self._delayed else ()
+        return [*puts, *(delayed_drop(*place) for place in older)]
 
     def set(self, message: Message, *, is_stored: bool = True) -> None:
         """Set the retained message of a topic, or delete it if the payload is empty or a limit is exceeded.
@@ -83,9 +92,11 @@ class Retained:
         while self._expiring and message.payload and self._exceeded_limit(message) and self._delete_expired():
             pass
         before = retained.get(message.topic_name)
-        puts: Puts = [] if is_stored else [delayed_drop(message.log, message.offset)]
+        settled = self._take_delayed(message) if message.topic_name in self._delayed else []
+        puts: Puts = [delayed_drop(*place) for place in settled]
         # The topic may have moved to another log, where a newer message became visible first.
-        if before is None or message.offset < 0 or message.offset >= before.offset:
+        is_replaced = not is_stored and (message.log, message.offset) not in settled
+        if not is_replaced and (before is None or message.offset < 0 or message.offset >= before.offset):
             is_current = is_stored  # whether the change is in storage already
             if message.payload and self._is_refused(message):
                 # The older message is out of date, and deleted. A newer one that isn't visible yet stays stored.
@@ -104,6 +115,13 @@ class Retained:
                 puts.append(retained_put(message))
         core.store(puts)
         core.counters.retained = len(retained)
+
+    def _take_delayed(self, message: Message) -> list[tuple[str, int]]:
+        """Forget the delayed changes of a topic up to a message, and return their logs and offsets."""
+        places = self._delayed.pop(message.topic_name)
+        if newer := [place for place in places if place[1] > message.offset]:
+            self._delayed[message.topic_name] = newer
+        return [place for place in places if place[1] <= message.offset]
 
     def _note_expiry(self, message: Message) -> None:
         """Remember when the new retained message of a topic expires."""

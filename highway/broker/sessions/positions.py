@@ -208,7 +208,7 @@ def _mark_done(reader: SessionReader, subscription: Subscription, feeds: Iterabl
     has_changed = False
     for feed in () if subscription.is_paused else feeds:
         if (cursor := reader.cursors.get(feed)) is not None:
-            for offset, unless in marks_up_to(cursor.next_offset, reader.held.get(feed, NO_ITEMS)):
+            for offset, unless in marks_up_to(cursor.next_offset, cursor.held_of(subscription)):
                 has_changed |= reader.mark(subscription, feed, Mark(offset, subscription.topic_filter, unless))
     return has_changed
 

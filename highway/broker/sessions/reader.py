@@ -16,7 +16,7 @@ from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.logs.topic_logs import Logs
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
-from highway.mqtt.topics import has_wildcard, intersection, matches
+from highway.mqtt.topics import has_wildcard, intersection, levels_cover, matches, split_levels
 from highway.storage import Gap
 
 from .inflight import Inflight
@@ -95,6 +95,19 @@ class SessionCursor(Cursor):
     def first_unread(self) -> int:
         held = self.reader.held
         return min(self.next_offset, *held[self.feed].values()) if self.feed in held else self.next_offset
+
+    def first_unread_of(self, subscription: Subscription) -> int:
+        if not self.reader.held:
+            return self.next_offset
+        # A paused subscription has its own position, which stands for the topics that are held for it.
+        paused = [split_levels(one.topic_filter) for one in self.reader.paused]
+        held = self.held_of(subscription).items()
+        own = [start for name, start in held if not any(levels_cover(one, split_levels(name)) for one in paused)]
+        return min([self.next_offset, *own])
+
+    def held_of(self, subscription: Subscription) -> dict[bytes, int]:
+        """Return the part of `held` that has a topic in common with a subscription."""
+        return {name: start for name, start in self.held.items() if intersection(name, subscription.topic_filter)}
 
     @property
     def held(self) -> Mapping[bytes, int]:
@@ -229,9 +242,9 @@ class SessionReader(Reader):
         return [subscription.topic_filter for subscription in self.matching(topic_name)]
 
     def starts_in(self, feed: Feed) -> Mapping[bytes, int]:
-        if feed not in self.marked_until:
+        if feed not in self.marked_until and feed not in self.held:
             return NO_ITEMS  # type: ignore[no-any-return]
-        return {one.topic_filter: one.marked_in(feed.log.name) for one in self.reading(feed) if one.marks}
+        return {one.topic_filter: self.position_of(one, feed) for one in self.reading(feed)}
 
     @property
     def topic_filters(self) -> list[bytes]:

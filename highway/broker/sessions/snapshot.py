@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
-from highway.broker.logs.feed import NO_LIMIT, Feed
+from highway.broker.logs.feed import NO_LIMIT, Feed, Former
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.topic_tables import TopicMap
@@ -17,13 +17,14 @@ class Snapshot:
 
     `plan` says how they are sent: always with RETAIN 1. They come after the messages that the reader had missed when
     the SUBSCRIBE arrived. Retained messages that arrived later are left out, because the subscription gets them from the
-    log. Otherwise a client could get an older value after a newer one.
+    log. Otherwise a client could get an older value after a newer one. For the same reason, the value of a topic that has left
+    a delayed log comes only after the older messages there; all other values go on.
 
     A snapshot outlives the connection. When the session resumes, it continues at its position; after a restart of the
     broker it starts again.
     """
 
-    __slots__ = ("_starts", "_topic_names", "_unread", "order", "plan", "subscription")
+    __slots__ = ("_postponed", "_starts", "_topic_names", "_unread", "order", "plan", "subscription")
 
     def __init__(self, subscription: Subscription, feeds: Iterable[Feed], order: int) -> None:
         """`order` is that of the SUBSCRIBE among the messages."""
@@ -34,6 +35,7 @@ class Snapshot:
         # A message sent for the subscription itself keeps RETAIN: 3.1.1 [MQTT-3.3.1-8].
         self.plan = subscription.plan._replace(retain_as_published=True)
         self._topic_names: list[bytes] | None = None  # those left, in reverse; None before the first message
+        self._postponed: list[tuple[bytes, Former]] = []  # topics, and what they wait for
 
     def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
         """Return whether the ordinary reader has got all older messages. If not, it is woken when it can get them."""
@@ -56,17 +58,53 @@ class Snapshot:
             self._unread.pop()
         return True
 
-    def next(self, store: TopicMap[Message]) -> Message | None:
-        """Return the next message, or None after the last one. Call `advance` when it was handled."""
+    def is_postponed(self, reader: SessionReader) -> bool:
+        """Return whether all that is left waits for former logs. Then the reader is woken when these advance."""
+        if self._topic_names or not self._postponed:
+            return False
+        waiting = {former for _, former in self._postponed}
+        waiting = {former for former in waiting if _wait_for(reader, former)}
+        self._topic_names = [topic_name for topic_name, former in self._postponed if former not in waiting]
+        self._postponed = [(topic_name, former) for topic_name, former in self._postponed if former in waiting]
+        return not self._topic_names
+
+    @property
+    def is_complete(self) -> bool:
+        return not self._topic_names and not self._postponed
+
+    def next(self, store: TopicMap[Message], reader: SessionReader) -> Message | None:
+        """Return the next message, or None if there is none now. Call `advance` when it was handled."""
         if self._topic_names is None:
             self._topic_names = store.find(self.subscription.topic_filter)[::-1]
         while self._topic_names:
             message = store.get(self._topic_names[-1])
             if message is not None and message.offset < self._starts.get(message.log, NO_LIMIT):
-                return message
+                former = _delayed_former(reader, message)
+                if former is None:
+                    return message
+                self._postponed.append((message.topic_name, former))
             self.advance()
         return None
 
     def advance(self) -> None:
         if self._topic_names:
             self._topic_names.pop()
+
+
+def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
+    """Return a former log in which older messages than a retained one are still delayed for a reader."""
+    for former in reader.logs.formers_of(message.topic_name):
+        feed = former.feed
+        # Its offset is unknown after a restart. But a value of the former log itself is at least as old as the delay.
+        if feed.is_delayed and feed.core.time.age_ms(message.stored_ms) < feed.delay_ms and _wait_for(reader, former):
+            return former
+    return None
+
+
+def _wait_for(reader: SessionReader, former: Former) -> bool:
+    """Return whether a reader has yet to read a former log, and have it woken when that advances."""
+    cursor = reader.cursors.get(former.feed)
+    if cursor is None or cursor.has_passed_on(former):
+        return False
+    former.feed.waiting.add(cursor)
+    return True

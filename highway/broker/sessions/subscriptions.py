@@ -134,7 +134,8 @@ class Subscriptions:
 
     def next_snapshot(self) -> Snapshot | None:
         """Return the snapshot whose messages are sent next. Those of paused subscriptions wait."""
-        return next((one for one in self.snapshots.values() if not one.subscription.is_paused), None)
+        active = (one for one in self.snapshots.values() if not one.subscription.is_paused)
+        return next((one for one in active if not one.is_postponed(self.ordinary)), None)
 
     def end(self, reader: SessionReader) -> Puts:
         """End the subscription of a replay; return the changes that delete its positions."""
