@@ -129,8 +129,7 @@ def test_a_new_filter_gets_what_a_paused_one_is_owed_on_its_topics(harness, inte
 
 
 @pytest.mark.parametrize("paused", [COMMAND, "plant/+/cmd"])
-def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harness, interrupt, monkeypatch, paused):
-    monkeypatch.setattr(positions, "MAX_DENIED_TOPICS", 1)
+def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harness, interrupt, paused):
     peer = subscribe(harness.connect("s", clean=False), "plant/#", paused)
     change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/+/cmd"), *RIGHT))
     for number, topic in enumerate([COMMAND, READING, "plant/8/cmd", COMMAND, READING]):
@@ -150,6 +149,25 @@ def test_a_denied_topic_of_a_paused_filter_holds_up_no_other_topic(harness, inte
     peer = interrupt(peer)
     change(harness, RIGHT)
     assert sorted(received(peer)) == [0, 2]
+
+
+def test_more_denied_topics_than_are_held_singly_are_not_lost(harness, interrupt, monkeypatch):
+    monkeypatch.setattr("highway.broker.sessions.online_reader.MAX_DENIED_TOPICS", 2)
+    peer = subscribe(harness.connect("s", clean=False), "plant/#", "+/+/cmd", "lamp")
+    no_plant = AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/#")
+    change(harness, (*NARROW, no_plant, *RIGHT))
+    for number in range(5):
+        publish(harness, number, topic=f"plant/{number}/cmd")
+    publish(harness, 5, topic="lamp")
+    assert received(peer) == [5]
+    peer = interrupt(peer)
+    change(harness, RIGHT)
+    assert sorted(received(peer)) == [0, 1, 2, 3, 4]
+
+
+def test_the_lag_includes_what_waits_for_a_paused_filter(harness):
+    with_wide_filter_paused(harness, COMMAND).drain()
+    assert session_lag(harness.broker.sessions["s"]).messages >= 1
 
 
 def test_what_was_kept_for_a_narrow_filter_arrives_for_the_wider_one(tmp_path):
@@ -197,6 +215,24 @@ def test_what_release_0_2_0_has_kept_from_a_newer_filter_arrives(tmp_path):
     harness.restart()
     change(harness, RIGHT)
     assert received(harness.connect("s", clean=False)) == [1, 2]
+
+
+def test_what_release_0_2_0_has_skipped_for_a_wider_filter_arrives_for_the_paused_one(tmp_path):
+    harness = BrokerHarness(tmp_path, ((b"#", "all", Durability.SAFE),), acl=RIGHT)
+    peer = subscribe(harness.connect("s", clean=False), "plant/#", COMMAND)
+    change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/7/cmd"), *RIGHT))
+    publish(harness, 1, topic=COMMAND)
+    publish(harness, 2, topic=READING)
+    assert received(peer) == [2]
+    peer.drop()
+    as_release_0_2_0(harness, COMMAND)
+    row = json.loads(harness.storage.meta.get(b"s/s"))
+    del row["held"]
+    harness.storage.put([(b"s/s", json.dumps(row).encode())], Durability.SAFE)
+    harness.restart()
+    harness.restart()
+    change(harness, RIGHT)
+    assert received(harness.connect("s", clean=False)) == [1]
 
 
 def test_too_many_overlapping_filters_are_refused_only_while_the_session_is_behind(harness, monkeypatch):

@@ -9,6 +9,7 @@ from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
+from tests.broker.test_hostile import lines_run
 from tests.broker.test_keeping import command, flood, wait
 from tests.broker.test_paused_subscriptions import publish, received
 from tests.harness import packets
@@ -144,6 +145,22 @@ def test_a_held_topic_costs_another_subscription_neither_its_copies_nor_a_notice
     peer = archive(harness)
     wait(harness, HOUR_S + 10)
     assert [message.payload for message in peer.drain()] == [b"open", b"1", b"2"]
+
+
+@with_each_reader
+def test_a_message_on_another_topic_costs_the_same_however_many_former_logs_wait(tmp_path, topic_filter):
+    def lines_for(count):
+        options = {"delays": {"public": HOUR_S * 1000}, "per_topic": {"public": count}}
+        harness = BrokerHarness(tmp_path / str(count), ENTRIES, **options)
+        peer, publisher = archive(harness, topic_filter), harness.connect("p")
+        publisher.send(b"".join(packets.publish(f"public/{number}", b"x") for number in range(count)))
+        remove_the_entry(harness)
+        publisher.send(packets.publish("public/0", b"held"))
+        lines = lines_run(lambda: publisher.send(packets.publish("alarm", b"fire")))
+        assert peer.payloads() == [b"fire"]
+        return lines
+
+    assert lines_for(200) < 1.5 * lines_for(10)
 
 
 def test_a_group_that_holds_too_many_messages_waits_and_loses_none(harness, monkeypatch):

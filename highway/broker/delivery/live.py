@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeAlias
 from highway.broker.access.authorisation import Right, Rights
 from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import Batch, Feed
+from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscribers import Subscribers
 from highway.broker.logs.subscription import Plan
@@ -112,6 +113,8 @@ class _Delivery:
         indexes = self._indexes_of[matched[0]]
         if len(matched) > 1:
             indexes = sorted(set(chain.from_iterable(map(self._indexes_of.__getitem__, matched))))
+        if self._feed.read_first and MovedTopics(cursor).may_concern(batch.routes[at].topic_name for at in indexes):
+            return batch.base_offset
         recipient = online.recipient
         recipient.session.dirty = True
         is_many = len(indexes) * len(matched[0].online) > FEW_DELIVERIES

@@ -138,28 +138,25 @@ class Turn:
         if order > last:
             self._online.behind.add(cursor, order)
             return _OTHER_LOG
-        moved = self._moved_topics(cursor, end) if feed.read_first or feed in self._reader.held else None
+        may_wait = feed.read_first or feed in self._reader.held
+        moved = MovedTopics(cursor, self._recipient.stopped_logs) if may_wait else None
         if isinstance(found, Found):
             return self._send_each(cursor, found.entries, min(end, found.end), last, moved)
         return self._send_batch(cursor, found, end, last, moved)
-
-    def _moved_topics(self, cursor: Cursor, end: int) -> MovedTopics | None:
-        """Return the topics that may have to wait below `end`; None if there are none."""
-        moved = MovedTopics(cursor, self._recipient.stopped_logs)
-        return moved if moved.first_offset < end else None
 
     def _release(self, cursor: Cursor) -> None:
         """Step back for the held topics that wait neither for a former log nor for a right any more."""
         reader, session = self._reader, self._recipient.session
         released = MovedTopics(cursor).released()
-        if due := [topic_filter for topic_filter in released if not self._online.must_hold(topic_filter)]:
+        if due := [topic_filter for topic_filter in released if not self._online.must_hold(cursor, topic_filter)]:
             self._core.store(session.change_puts(positions.release(reader, cursor.feed, due)), Durability.FAST)
 
     def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int, moved: MovedTopics | None) -> _Step:
         feed, columns, outlet = cursor.feed, batch.columns(), self._outlet
         start = batch.index_of(cursor.next_offset)
         first = start - start % SLICE_RECORDS
-        shared = find_slice(batch, self._online, first) if moved is None else None
+        is_examined = moved is not None and moved.may_concern(columns.topics[start : first + SLICE_RECORDS])
+        shared = None if is_examined else find_slice(batch, self._online, first)
         if shared is not None and not shared.fits(self._online):
             shared = None
         stop = bisect_right(columns.times, last, start + 1, key=feed.order_at)

@@ -15,7 +15,7 @@ from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
 from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
-from highway.broker.sessions.positions import hold_denied
+from highway.broker.sessions.positions import hold
 from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import V5
 from highway.mqtt.encoding import publish_bytes
@@ -127,9 +127,8 @@ class Outlet:
         if plan is HELD:
             if cursor.live:
                 return False  # only a cursor in CATCHUP holds topics
-            if hold_denied(online.reader, cursor.feed, online.denied_filter(topic_name), offset):
-                return True
-        if plan is DENIED or plan is HELD:
+            hold(online.reader, cursor.feed, online.denied_filter(cursor, topic_name), offset)
+        elif plan is DENIED:
             self.recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
         return plan is not UNDECIDED
 

@@ -265,19 +265,7 @@ class Cursor:
 
     def takes_live(self, base_offset: int) -> bool:
         """Return whether the batch that just became visible is what the reader must get next."""
-        if not self.live or self._offset > base_offset:
-            return False
-        feed = self.feed
-        return not feed.read_first or all(former.end >= feed.visible for former in self.unread_formers())
-
-    def unread_formers(self) -> list[Former]:
-        """Return the former logs of this log's topics in which the reader still has older messages."""
-        cursors = self.reader.cursors
-        return [
-            former
-            for former in self.feed.read_first
-            if former.feed in cursors and not cursors[former.feed].has_passed_on(former)
-        ]
+        return self.live and self._offset <= base_offset
 
     def go_live(self) -> None:
         """Change from CATCHUP to LIVE, without a gap or a duplicate, because nothing visible is left.

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from highway.broker.topic_tables import TopicMap
-from highway.mqtt.topics import matches
+from highway.mqtt.topics import intersection, matches
 
 # Of one subscription in one log. Without the lowest ones, a client may get messages again.
 MAX_MARKS = 1000
@@ -60,10 +60,14 @@ def with_mark(marks: Sequence[Mark], new: Mark, topic_filter: bytes) -> Sequence
     return found
 
 
-def marks_up_to(offset: int, held: Mapping[bytes, int]) -> list[tuple[int, TopicMap[None]]]:
-    """Return (offset, `unless`) for the marks of a cursor that has passed over the topics `held` from some offsets on."""
-    ends = sorted({offset, *(start for start in held.values() if start < offset)})
-    return [(end, topic_set(name for name, start in held.items() if start < end)) for end in ends]
+def marks_up_to(offset: int, topic_filter: bytes, held: Mapping[bytes, int]) -> list[Mark]:
+    """Return the marks for a filter at a cursor that has passed over the topics `held` from some offsets on."""
+    passed = {name: start for name, start in held.items() if start < offset}
+    marks = [Mark(offset, topic_filter, topic_set(passed))]
+    for name, start in passed.items():
+        earlier = topic_set(other for other, at in passed.items() if at < start and intersection(name, other))
+        marks.append(Mark(start, intersection(name, topic_filter) or name, earlier))
+    return marks
 
 
 def marks_to_store(marks: Mapping[str, Sequence[Mark]]) -> list[tuple[str, int, str, list[str]]]:

@@ -9,7 +9,7 @@ No two logs wait for each other, because a message only waits for lower offsets.
 
 from collections.abc import Container, Iterable
 
-from highway.mqtt.topics import has_wildcard, intersection, matches
+from highway.mqtt.topics import intersection, matches
 
 from .cursor import Cursor
 from .feed import NO_LIMIT, Feed, Former
@@ -23,37 +23,40 @@ class MovedTopics:
     def __init__(self, cursor: Cursor, stopped: Container[Feed] = ()) -> None:
         """The reader can't read the logs `stopped`."""
         self._cursor = cursor
-        self._held = cursor.held
         self._stopped = stopped
-        self._formers = cursor.unread_formers()
-        self._by_name: dict[bytes, list[Former]] = {}  # a `per_topic` entry may have left thousands
-        self._with_wildcards: list[Former] = []
-        for former in self._formers:
-            if has_wildcard(former.topic_filter):
-                self._with_wildcards.append(former)
-            else:
-                self._by_name.setdefault(former.topic_filter, []).append(former)
-            if former.feed.visible < former.end:
-                former.feed.waiting.add(cursor)
-        self.first_offset = min([*self._held.values(), *(former.end for former in self._formers)], default=NO_LIMIT)
+        self._formers = cursor.feed.read_first
+        self._with_wildcards = list(filter(self._is_unread, self._formers.with_wildcards))
+
+    def _is_unread(self, former: Former) -> bool:
+        other = self._cursor.reader.cursors.get(former.feed)
+        return other is not None and not other.has_passed_on(former)
+
+    def _awaited(self, topic_name: bytes, offset: int) -> list[Former]:
+        """Return the former logs with older messages of a topic than that at an offset, which the reader hasn't got."""
+        formers = (*filter(self._is_unread, self._formers.by_name.get(topic_name, ())), *self._with_wildcards)
+        logs = self._cursor.reader.logs
+        return [former for former in formers if former.end <= offset and logs.may_hold(former, topic_name)]
+
+    def may_concern(self, topic_names: Iterable[bytes]) -> bool:
+        """Return False if all messages on some topics may be sent without `examine`."""
+        if self._cursor.held:
+            return True
+        has_formers = bool(self._with_wildcards or self._formers.by_name)
+        return has_formers and any(self._awaited(topic_name, NO_LIMIT) for topic_name in set(topic_names))
 
     def examine(self, topic_name: bytes, offset: int) -> bytes | None:
         """Return None if a message may be sent, WAIT if the cursor stops before it, and else the filter to hold."""
-        if offset < self.first_offset or not self._cursor.reader.filters_of(topic_name):
-            return None
-        for topic_filter, start in self._held.items():
+        for topic_filter, start in self._cursor.held.items():
             if start <= offset and matches(topic_filter, topic_name):
                 return topic_filter
-        formers, logs = (*self._by_name.get(topic_name, ()), *self._with_wildcards), self._cursor.reader.logs
-        awaited = [former for former in formers if former.end <= offset and logs.may_hold(former, topic_name)]
-        if not awaited:
+        awaited = self._awaited(topic_name, offset)
+        if not awaited or not self._cursor.reader.filters_of(topic_name):
             return None
         stuck = next(filter(self._is_stuck, awaited), None)
         if stuck is None:
             return WAIT
-        topic_filter = self._filter_for(stuck)
-        self._held = {**self._held, topic_filter: offset}
-        return topic_filter
+        stuck.feed.waiting.add(self._cursor)
+        return self._filter_for(stuck)
 
     def _is_stuck(self, former: Former) -> bool:
         """Return whether reading on in a former log would not bring the reader to its last moved message."""
@@ -69,12 +72,16 @@ class MovedTopics:
         return _common_filter(one.topic_filter for one in self._formers if one.feed.log.name.startswith(head + slash))
 
     def released(self) -> list[bytes]:
-        """Return the held filters whose first message doesn't have to wait any more."""
-        return [
-            topic_filter
-            for topic_filter, start in self._held.items()
-            if not any(one.end <= start and intersection(one.topic_filter, topic_filter) for one in self._formers)
-        ]
+        """Return the held filters whose first message doesn't have to wait any more. The others wake the cursor."""
+        found = []
+        for topic_filter, start in self._cursor.held.items():
+            unread = (one for one in self._formers if one.end <= start and self._is_unread(one))
+            former = next((one for one in unread if intersection(one.topic_filter, topic_filter)), None)
+            if former is None:
+                found.append(topic_filter)
+            else:
+                former.feed.waiting.add(self._cursor)
+        return found
 
 
 def _common_filter(topic_names: Iterable[bytes]) -> bytes:

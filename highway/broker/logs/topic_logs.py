@@ -28,7 +28,7 @@ from highway.storage import Durability, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays
-from .feed import NO_LIMIT, Counts, Deliver, Feed, Former
+from .feed import NO_FORMERS, NO_LIMIT, Counts, Deliver, Feed, Former, Formers
 from .former_logs import FormerLogs
 from .kept import Kept
 from .layouts import Kind, Layout, Layouts, Step, without_history
@@ -271,7 +271,7 @@ class Logs:
     def _follow(self, feed: Feed, earlier: set[Former]) -> None:
         """Make the moved topics of a log wait until their readers have read the `earlier` logs."""
         if earlier != set(feed.read_first):
-            feed.read_first = tuple(earlier)
+            feed.read_first = Formers(earlier)
             for cursor in feed.cursors:
                 if not cursor.live:
                     cursor.wake()  # it may have waited for another log
@@ -405,7 +405,7 @@ class Logs:
         start = max([self._floor, *(older.end for older in former)])  # the offsets of a topic always increase
         self._core.store([(_ORIGIN + name.encode(), start.to_bytes(_OFFSET_BYTES, "big"))], Durability.FAST)
         feed = self._open(storage.add_topic_log(logs.name, name, start))
-        feed.read_first = tuple(former)
+        feed.read_first = Formers(former) or NO_FORMERS
         self.begun += 1
         feed.begun = self.begun
         return feed
@@ -452,7 +452,7 @@ class Logs:
             self._topic_logs[name].delete(topic_name.encode())
         for feed in self.feeds.values():
             if feed.read_first:
-                feed.read_first = tuple(former for former in feed.read_first if former.feed not in gone)
+                feed.read_first = Formers(former for former in feed.read_first if former.feed not in gone)
         self._floor = max(self._floor, *(feed.log.log_end_offset for feed in gone))
         if self._layouts.passes_on:  # their topics may go to the next entries from now on
             self._note_change()

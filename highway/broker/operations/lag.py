@@ -64,6 +64,8 @@ def groups_of(session: Session) -> set[Group]:
 def lag_in(reader: Reader, feed: Feed) -> Lag:
     """Return the lag of a reader in one log."""
     position = reader.position_in(feed)
+    if isinstance(reader, SessionReader) and reader.paused:
+        position = min([position, *(reader.position_of(one, feed) for one in reader.reading(feed) if one.is_paused)])
     offset, end = max(position, feed.log.log_start_offset), feed.visible
     assert isinstance(reader, SessionReader | Group)
     router = reader.router

@@ -30,6 +30,8 @@ MAX_PLANS = 4096
 # minimum number. Without this, delayed timers would lower the rate.
 BURST_S = 0.25
 MIN_BURST = 2
+# Denied topics that a cursor holds one by one. For further ones it holds the whole paused filter that waits for them.
+MAX_DENIED_TOPICS = 100
 
 
 class EncodingKey(NamedTuple):
@@ -191,9 +193,12 @@ class OnlineReader:
         found = [*reader.overlapping(topic), reader.subscriptions.get(topic)] if reader.paused else []
         return [one.topic_filter for one in found if one is not None and one.is_paused]
 
-    def denied_filter(self, topic_name: bytes) -> bytes:
-        """Return what to hold for a topic with the plan HELD: a paused filter that is all denied, or else the topic."""
-        return next(filter(self._is_all_denied, self._paused_on(topic_name)), topic_name)
+    def denied_filter(self, cursor: Cursor, topic_name: bytes) -> bytes:
+        """Return what to hold for a topic with the plan HELD: itself, or a paused filter if that is all denied."""
+        paused = self._paused_on(topic_name)
+        if len(cursor.held) >= MAX_DENIED_TOPICS and topic_name not in cursor.held:
+            return paused[0]
+        return next(filter(self._is_all_denied, paused), topic_name)
 
     def _is_all_denied(self, topic: bytes) -> bool:
         rights, right = self.recipient.rights, self.reader.right
@@ -201,9 +206,11 @@ class OnlineReader:
             return not self.recipient.may(right, topic)
         return rights is not None and rights.denies_all(right, topic)
 
-    def must_hold(self, topic: bytes) -> bool:
-        """Return whether the topics of a name or filter are still denied, and a paused subscription waits for them."""
-        return bool(self._paused_on(topic)) and self._is_all_denied(topic)
+    def must_hold(self, cursor: Cursor, topic: bytes) -> bool:
+        """Return whether a held name or filter is still one that `denied_filter` would choose."""
+        paused = self._paused_on(topic)
+        stands_for_more = topic in paused and len(cursor.held) > MAX_DENIED_TOPICS
+        return stands_for_more or (bool(paused) and self._is_all_denied(topic))
 
     def plan_at(self, plan: Plan, feed: Feed, record: Record) -> Plan:
         """Return the plan for a record that may be older than the subscriptions; `plan` is that of its topic.

@@ -25,8 +25,6 @@ from .reader import MANY_SUBSCRIPTIONS, SessionReader
 # Pairs of overlapping filters: in all marks of a reader, and to compare for one UNSUBSCRIBE. A client can make thousands
 # of filters that all overlap.
 MAX_OVERLAPS = 50_000
-# Single topics or filters that a cursor holds because they are denied. The messages of further ones are skipped.
-MAX_DENIED_TOPICS = 100
 
 
 def is_owed(reader: SessionReader, feed: Feed, topic_name: bytes, offset: int) -> bool:
@@ -162,15 +160,6 @@ def hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) ->
             feed.core.store([reader.session.put()], Durability.FAST)
 
 
-def hold_denied(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> bool:
-    """Like `hold`; return False if too many are held."""
-    held = reader.held.get(feed, NO_ITEMS)
-    has_room = topic_filter in held or len(held) < MAX_DENIED_TOPICS
-    if has_room:
-        hold(reader, feed, topic_filter, offset)
-    return has_room
-
-
 def restore_hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
     """Like `hold`, for one that is stored."""
     held = reader.held.get(feed, NO_ITEMS)
@@ -208,8 +197,8 @@ def _mark_done(reader: SessionReader, subscription: Subscription, feeds: Iterabl
     has_changed = False
     for feed in () if subscription.is_paused else feeds:
         if (cursor := reader.cursors.get(feed)) is not None:
-            for offset, unless in marks_up_to(cursor.next_offset, cursor.held_of(subscription)):
-                has_changed |= reader.mark(subscription, feed, Mark(offset, subscription.topic_filter, unless))
+            for mark in marks_up_to(cursor.next_offset, subscription.topic_filter, cursor.held_of(subscription)):
+                has_changed |= reader.mark(subscription, feed, mark)
     return has_changed
 
 
@@ -233,13 +222,8 @@ def convert_starts(reader: SessionReader, starts: Mapping[Subscription, Mapping[
                 lower = [one for one in others if starts.get(one, NO_ITEMS).get(feed.log.name, 0) < offset]
                 unless = topic_set(one.topic_filter for one in lower)
                 reader.mark(subscription, feed, Mark(offset, subscription.topic_filter, unless))
+                if subscription.is_paused and others:
+                    # It has not stored which of these messages the others have got. So all are sent, as it would do.
+                    restore_hold(reader, feed, subscription.topic_filter, offset)
                 matters = True
-    # It kept the messages of a paused subscription from one that began during the pause, so that one begins again.
-    for subscription in list(reader.subscriptions.values()) if reader.paused else ():
-        others = reader.overlapping(subscription.topic_filter)
-        if not subscription.is_paused and any(one.is_paused and one.begun_ms < subscription.begun_ms for one in others):
-            own = {feed: reader.position_of(subscription, feed) for feed in reader.logs_of(subscription)}
-            reader.remove(subscription.name)
-            subscription.marks = NO_ITEMS
-            begin(reader, subscription, own)
     return matters
