@@ -2,7 +2,7 @@
 
     python tests/crash/mutations.py [--tests-passed] [--delivery] [NAME ...]
 
-`--delivery` removes safeguards of delivery instead, which the random runs of the model test must notice.
+`--delivery` removes safeguards of delivery instead, at least one for each of its rules.
 
 Each mutation is made in a temporary copy of the source tree, where the tests that must notice it run. Two mutations are
 tested at a time. First, all of these tests run without a mutation, unless `--tests-passed` says that they already did.
@@ -414,6 +414,81 @@ DELIVERY_MUTANTS = (
         "nearby += child",
         "pass",
         (MODEL,),
+    ),
+    Mutant(
+        "a missing position means the start of the log",
+        "highway/broker/logs/layouts.py",
+        "one.ends.get(log, 0)",
+        "0",
+        ("tests/broker/test_layouts.py::test_what_a_log_has_lost_before_a_topic_came_is_not_reported",),
+    ),
+    Mutant(
+        "only the newest layout says where a subscription begins",
+        "highway/broker/logs/layouts.py",
+        "if since_ms < begun_ms:",
+        "if True:",
+        (
+            (
+                "tests/broker/test_logs_in_between.py"
+                "::test_after_the_entries_have_changed_twice_a_command_is_kept_or_reported"
+            ),
+        ),
+    ),
+    Mutant(
+        "topics that begin with $ have no log",
+        "highway/broker/settings.py",
+        "return *self.entries, replace(rest, topic_filter=DOLLAR_TOPICS)",
+        "return self.entries",
+        ("tests/broker/test_dollar_topics.py::test_a_subscriber_with_a_small_window_gets_every_message",),
+    ),
+    Mutant(
+        "a new filter hides what older ones are owed",
+        "highway/broker/sessions/positions.py",
+        "Mark(start, subscription.topic_filter, unless)",
+        "Mark(start, subscription.topic_filter)",
+        ("tests/broker/test_changing_filters.py::test_a_wider_filter_takes_over_what_the_narrow_one_has_missed",),
+    ),
+    Mutant(
+        "a step back repeats the messages of other filters",
+        "highway/broker/sessions/positions.py",
+        "for subscription in reader.reading(feed):",
+        "for subscription in ():",
+        ("tests/broker/test_changing_filters.py::test_a_resumed_filter_does_not_repeat_what_another_one_has_got",),
+    ),
+    Mutant(
+        "a moved topic holds up its whole log",
+        "highway/broker/logs/moved_topics.py",
+        "if stuck is None:",
+        "if True:",
+        ("tests/broker/test_moved_topics.py::test_only_the_moved_topics_wait_for_a_delayed_log",),
+    ),
+    Mutant(
+        "a message takes the delay that its entry has now",
+        "highway/broker/logs/delays.py",
+        "self._earlier[name] = found",
+        "pass",
+        ("tests/broker/test_moved_topics.py::test_a_message_keeps_its_delay_when_the_delay_is_removed",),
+    ),
+    Mutant(
+        "a power cut counts as a kill",
+        "highway/storage/recovery/run_mark.py",
+        "self.kept_writes and ",
+        "",
+        ("tests/storage/test_run_mark.py::test_a_power_cut_may_take_messages",),
+    ),
+    Mutant(
+        "a notice names a denied topic",
+        "highway/broker/sessions/recipient.py",
+        "if self.rights is None or not topic_name",
+        "if True",
+        ("tests/broker/test_true_notices.py::test_a_gap_in_the_log_of_a_denied_topic_is_not_reported",),
+    ),
+    Mutant(
+        "a group stores nothing for QoS 2 to a clean member",
+        "highway/broker/delivery/groups/group.py",
+        "if sessions and self.is_durable:",
+        "if any(one.persistent for one in sessions):",
+        ("tests/broker/test_group_as_one_reader.py::test_what_a_clean_member_got_goes_to_no_other",),
     ),
 )
 
