@@ -170,6 +170,34 @@ def test_the_lag_includes_what_waits_for_a_paused_filter(harness):
     assert session_lag(harness.broker.sessions["s"]).messages >= 1
 
 
+@pytest.mark.parametrize("ends", [False, True])
+def test_a_wider_filter_gets_no_history_of_a_replay_without_the_right(harness, ends):
+    stays = {"clean_start": False, "session_expiry_interval": 9999}
+    publish(harness, 1, 2, 3, topic=COMMAND)
+    harness.advance(5)
+    peer = harness.connect5("s", receive_maximum=1, **stays)
+    peer.subscribe((COMMAND, 1), user_property=[("replay-from", "earliest")])
+    assert [message.payload for message in peer.messages()] == [b"1"]
+    peer.drop()
+    change(harness, (PUBLISHER, AclRule(allow=True, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"#")))
+    peer = harness.connect5("s", **stays)
+    peer.send(packets5.subscribe(1, (COMMAND, 1), ("plant/#", 1)) + packets5.unsubscribe(2, COMMAND) * ends)
+    publish(harness, 4, topic=COMMAND)
+    assert [message.payload for message in peer.drain()] == [b"4"]
+
+
+def test_the_removal_of_a_log_reports_nothing_that_an_overlapping_filter_has_got(tmp_path):
+    harness = BrokerHarness(tmp_path, ((b"#", "all", Durability.SAFE),), per_topic={"all": 5}, acl=RIGHT)
+    harness.logs[0] = replace(harness.logs[0], retention_ms=60_000)
+    harness.restart()
+    peer = with_wide_filter_paused(harness, COMMAND, "$gap/#")
+    assert received(peer) == [2]
+    keeping.wait(harness, 5 * 3600)
+    assert list(harness.broker.logs.feeds) == []
+    change(harness, RIGHT)
+    assert [message.topic for message in peer.drain()] == [f"$gap/all/{READING}"]
+
+
 def test_what_was_kept_for_a_narrow_filter_arrives_for_the_wider_one(tmp_path):
     harness = keeping.start(tmp_path)
     keeping.sleep(harness, topic_filter="door/lock")

@@ -220,7 +220,10 @@ class OnlineReader:
         offset, _, commit_ms, topic_name, _, _ = record
         if plan is NOTHING or self.reader.is_done(feed, topic_name, offset):
             return NOTHING
-        if plan.qos < 0 or any(s.history_ms <= commit_ms + feed.delay_ms for s in self.reader.matching(topic_name)):
+        selecting = self.reader.selecting(topic_name)
+        if plan.qos < 0 or not any(one.history_ms for one in selecting):
+            return plan
+        if any((one.history_ms or one.begun_ms) <= commit_ms + feed.delay_ms for one in selecting):
             return plan
         allowed = self.recipient.may(Right.REPLAY, topic_name)
         if allowed is None:

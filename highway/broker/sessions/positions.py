@@ -115,8 +115,10 @@ def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
 
 
 def _inherit(reader: SessionReader, heir: Subscription, ended: Subscription) -> bool:
-    """Give a subscription those marks of an ended one that may matter to it; return whether there were any."""
-    has_changed = False
+    """Give a subscription what may matter to it of an ended one; return whether there was anything."""
+    has_changed = not heir.history_ms and 0 < ended.history_ms <= heir.begun_ms
+    if has_changed:
+        heir.history_ms = ended.history_ms
     for log, marks in ended.marks.items():
         feed = reader.router.logs.feeds.get(log)
         for mark in marks:

@@ -371,10 +371,11 @@ class SessionReader(Reader):
     def leave_log(self, feed: Feed) -> Puts:
         """Remove the position in a log that is about to be removed; return the changes to store."""
         cursor = self.cursors[feed]
-        # The cursor has passed the messages of paused subscriptions.
         reading = self.reading(feed)
         paused = [subscription for subscription in reading if subscription.is_paused]
-        cursor.report_gap(min([cursor.first_unread, *(self.position_of(one, feed) for one in paused)]), feed.visible)
+        # The log has one topic, so what any subscription has got is done.
+        position = max((self.position_of(one, feed) for one in reading), default=cursor.next_offset)
+        cursor.report_gap(min([position, *cursor.held.values()]), feed.visible)
         for subscription in reading:
             subscription.paused_at.pop(feed.log.name, None)
             subscription.marks.pop(feed.log.name, None)
