@@ -16,7 +16,9 @@ class Published:
     offset: int = -1
     is_acknowledged: bool = False
     is_lost: bool = False  # in a crash, as the durability of its log allows
-    meets_move: bool = False  # its log may have to wait for a former log, while other logs go on
+    due_from: int = 0  # it becomes due between these times
+    due_by: int = 0
+    may_wait: bool = False  # for its delay or for a former log, while other topics go on
     precedes: float = math.inf  # messages from this number on came at least a millisecond after it was visible
 
     def __str__(self):
@@ -25,24 +27,42 @@ class Published:
 
 @dataclass(eq=False)
 class Claim:
-    """A message that a session or group may get, because it matched `filters` when it was published."""
+    """A message that a session or group gets once, in the order of its topic, or is told that it has missed."""
 
     message: Published
-    filters: set
-    # A subscription may change while the message waits. These are the QoS levels and rights that it had meanwhile.
+    # Subscriptions may change while the message waits. These are the values that they had meanwhile.
     levels: set = field(default_factory=set)
     rights: set = field(default_factory=set)
-    is_required: bool = True
+    options: set = field(default_factory=set)
+    is_excused: bool = False  # the broker may leave it out; each place that sets this gives the reason
+    is_doubtful: bool = False  # the client can't know whether its subscription began in time
+    is_withdrawn: bool = False  # at some moment, no filter matched it
+    was_paused: bool = False  # it may have waited for a right, while other topics went on
     keeps_topic_order: bool = True
-    keeps_order: bool = True  # also among the messages of other topics
-    needs_notice: bool = True  # if retention deletes it
+    # The clients whose connection ended when the broker may have given it a packet id, and not written it yet.
+    begun_for: set = field(default_factory=set)
     sent_with: int | None = None  # the QoS
-    repeats: float = 0  # how often it may be sent once more
+    repeats: float = 0  # how often it may be sent once more; each place that raises this gives the reason
     is_received: bool = False
 
-    def waive(self):
-        """Let the broker choose whether it sends the message."""
-        self.is_required = self.keeps_topic_order = self.keeps_order = False
+    @property
+    def may_be_sent(self):
+        return self.sent_with is None or self.repeats > 0
+
+    def sent(self, name, qos):
+        """Check a PUBLISH that continues no open exchange."""
+        assert self.may_be_sent, f"duplicate: {name} got {self.message} again"
+        assert min(self.levels) <= qos <= max(self.levels), f"wrong QoS: {name} got {self.message} with QoS {qos}"
+        if self.sent_with is not None:
+            self.repeats -= 1
+        self.sent_with = qos
+
+    def crashed(self):
+        # Positions are stored once a second, and not for each message. Only QoS 2 promises more: [MQTT-4.3.3].
+        if self.repeats or (self.sent_with != 2 and self.levels != {2}):
+            self.repeats = math.inf
+        # The publisher has to send it again.
+        self.is_excused |= self.message.is_lost and not self.message.is_acknowledged
 
 
 class Claims(dict):
@@ -54,45 +74,41 @@ class Claims(dict):
         self.shown_gaps = set()  # to operators, as (log, first offset, last offset)
         self.told_gaps = set()  # to the client; a user property names no log, which is None then
 
-    def waiting(self):
-        return [claim for claim in self.values() if claim.is_required and not claim.is_received]
+    def unreceived(self):
+        return [claim for claim in self.values() if not claim.is_received]
 
-    def sent(self, message, qos):
-        """Check a PUBLISH that continues no open exchange, and return its claim."""
-        claim = self.get(message.number)
-        assert claim, (
+    def waiting(self):
+        return [claim for claim in self.unreceived() if not claim.is_excused and not claim.is_doubtful]
+
+    def of(self, message):
+        assert message.number in self, (
             f"unexpected: {self.name} got {message}, for which it had no subscription, or which it got long ago"
         )
-        assert claim.sent_with is None or claim.repeats, f"duplicate: {self.name} got {message} again"
-        assert min(claim.levels) <= qos <= max(claim.levels), f"wrong QoS: {self.name} got {message} with QoS {qos}"
-        if claim.sent_with is not None:
-            claim.repeats -= 1
-        claim.sent_with = qos
-        return claim
+        return self[message.number]
 
-    def crashed(self):
-        for claim in self.values():
-            if claim.repeats or (claim.sent_with != 2 and claim.levels != {2}):
-                claim.repeats = math.inf  # it may be stored as in flight, and also lie behind the stored position
-            if claim.message.is_lost:
-                claim.waive()
+    def withdraw(self, claim, *, is_in_flight):
+        """Note that no filter matches a message any more."""
+        claim.is_withdrawn = True
+        # What is in flight is completed: [MQTT-3.10.4-3]. What is buffered may still be sent: MQTT 3.10.4.
+        claim.is_excused |= not is_in_flight
 
-    def interrupted(self, *, has_retained_qos_2=False):
-        """Waive QoS 0 messages that may have waited behind a QoS 2 message when a connection ended."""
-        has_qos_2 = any(2 in claim.levels and (claim.sent_with is None or claim.repeats) for claim in self.values())
-        if has_qos_2 or has_retained_qos_2:
-            for claim in self.waiting():
-                if 0 in claim.levels:
-                    claim.waive()
+    def forget_withdrawn(self):
+        """Forbid the withdrawn messages. Call this when the broker has written all that it had buffered."""
+        for claim in [claim for claim in self.values() if claim.is_withdrawn]:
+            if claim.sent_with is None and not claim.begun_for:
+                del self[claim.message.number]
 
-    def check_reported(self):
+    def check_reported(self, can_be_told):
         """Check that each message that did not arrive was reported as missed."""
-        for message in [claim.message for claim in self.waiting() if claim.needs_notice]:
+        for message in [claim.message for claim in self.waiting()]:
             assert _covers(self.shown_gaps, message), (
                 f"silent loss: operators don't see that {self.name} missed {message}"
             )
-            assert _covers(self.told_gaps, message), f"no notice: {self.name} wasn't told that it missed {message}"
+            assert _covers(self.told_gaps, message) or not can_be_told(message), (
+                f"no notice: {self.name} wasn't told that it missed {message}"
+            )
 
 
 def _covers(gaps, message):
-    return any(log in (None, message.log) and first <= message.offset <= last for log, first, last in gaps)
+    names = None, message.log, message.log.partition("/")[0]
+    return any(log in names and first <= message.offset <= last for log, first, last in gaps)

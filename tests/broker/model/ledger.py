@@ -1,11 +1,14 @@
-"""The model itself: all messages and sessions, and how each event changes what the broker owes them."""
+"""The model itself: all messages and sessions, and how each event changes what the broker owes them.
+
+A session or group is owed a message if some filter of it matches from the publishing until the delivery, paused or not.
+A new subscription is also owed what becomes due later, and a new replay all that is stored. Nothing else may be sent.
+"""
 
 from highway.broker.operations import administration
-from highway.storage import Durability
 from tests.broker.model import fleet
+from tests.broker.model.access import Access
 from tests.broker.model.claims import Claim, Claims
-
-FAST_LOGS = {log for _, log, durability in fleet.ENTRIES if durability == Durability.FAST}
+from tests.broker.model.schedule import Schedule
 
 
 class Ledger:
@@ -14,8 +17,10 @@ class Ledger:
         self.published = []
         self.subscribers = {}
         self.group = Claims("the group")
-        self.denials = set()
+        self.accesses = [Access()]  # the present rules, and for a moment also those before
+        self.schedule = Schedule(harness.clock, harness.settings.entries)
         self.notes = []  # for each step, what was published and sent
+        self._has_withdrawn = False
 
     def note(self, client, text):
         self.notes[-1].append(f"{client} <- {text}" if client else text)
@@ -23,8 +28,14 @@ class Ledger:
     def online(self, *names):
         return [one for name, one in self.subscribers.items() if one.peer and (name in names or not names)]
 
+    def every_claims(self):
+        return [self.group, *(subscriber.claims for subscriber in self.subscribers.values())]
+
+    def _workers(self):
+        return [one for name, one in self.subscribers.items() if name in fleet.WORKERS]
+
     def _members(self):
-        return [one for one in self.subscribers.values() if fleet.SHARE in one.subscriptions]
+        return [one for one in self._workers() if fleet.SHARE in one.subscriptions]
 
     def is_stored(self, message):
         log = self.harness.storage.logs.get(message.log)
@@ -33,26 +44,47 @@ class Ledger:
     def _is_pending(self, message):
         return self.is_stored(message) and message.offset >= self.harness.storage.logs[message.log].high_watermark
 
-    # Events.
+    def is_deliverable(self, message):
+        return self.is_stored(message) and not self._is_pending(message) and self.schedule.is_due(message)
 
-    def claim(self, subscriber, message):
-        if filters := set(subscriber.matching(message.topic)):
-            claims = subscriber.claims_for(message.topic)
-            claim = claims.setdefault(message.number, Claim(message, filters, keeps_order=claims is not self.group))
-            self._add_options(subscriber, claim)
+    # Messages and time.
+
+    def publish(self, message):
+        self.published.append(message)
+        for subscriber in self.subscribers.values():
+            self._claim(subscriber, message)
+
+    def _claim(self, subscriber, message):
+        """Return the claim of a session or its group to a message, which is new or not; None if no filter matches."""
+        matching = subscriber.matching(message.topic)
+        if not matching:
+            return None
+        claims = subscriber.claims_for(message.topic)
+        claim = claims.setdefault(message.number, Claim(message, is_doubtful=True))
+        claim.is_doubtful &= not any(map(subscriber.is_sure_of, matching))
+        self._add_options(subscriber, claim)
+        for name in matching.keys() & subscriber.doubted:
+            before = subscriber.unconfirmed[name]
+            if before and matching[name].begins_replay(before):
+                levels, rights = {min(message.qos, before.qos)}, {before.right}
+                subscriber.earlier_claims[message.number].append(
+                    Claim(message, levels, rights, keeps_topic_order=False)
+                )
+        return claim
 
     def _add_options(self, subscriber, claim):
-        matching = subscriber.matching(claim.message.topic)
-        claim.rights.update(one.right for one in matching.values())
-        for names in (matching.keys(), matching.keys() & claim.filters):
-            if names:
-                claim.levels.add(min(claim.message.qos, max(matching[name].qos for name in names)))
-
-    def note_former_logs(self):
-        """Mark the messages that follow a move, by a change of entries or by `max_logs`."""
-        for message in self.published:
-            feed = self.harness.broker.logs.feeds.get(message.log)
-            message.meets_move |= feed is not None and any(one.end <= message.offset for one in feed.read_first)
+        topic = claim.message.topic
+        present = subscriber.matching(topic)
+        variants = [present]
+        for name in present.keys() & subscriber.doubted:
+            variants += [{**variant, name: subscriber.unconfirmed[name]} for variant in variants]
+        for variant in variants:
+            matching = {name: one for name, one in variant.items() if one}
+            allowed = [one for name, one in matching.items() if not subscriber.is_denied(one.right, name)]
+            claim.rights.update(one.right for one in matching.values())
+            claim.options.update(one.option for one in matching.values())
+            for some in filter(None, (matching.values(), allowed)):
+                claim.levels.add(min(claim.message.qos, max(one.qos for one in some)))
 
     def time_passes(self):
         count = len(self.published)
@@ -60,125 +92,202 @@ class Ledger:
             if message.precedes > count and not self._is_pending(message):
                 message.precedes = count
 
-    def subscribed(self, subscriber, topic_filter, subscription):
-        is_new = topic_filter not in subscriber.subscriptions
+    def broker_rests(self):
+        self.schedule.broker_rests()
+        if self._has_withdrawn:
+            self._has_withdrawn = False
+            for claims in self.every_claims():
+                claims.forget_withdrawn()
+
+    # Subscriptions.
+
+    def subscribing(self, subscriber, topic_filter, subscription):
+        """Note a SUBSCRIBE that the rules allow. It counts from now on, unless the connection ends before the SUBACK."""
+        before = subscriber.subscriptions.get(topic_filter)
+        if before != subscription:
+            self._forget_doubt(subscriber, topic_filter)
+            subscriber.unconfirmed[topic_filter] = before
         subscriber.subscriptions[topic_filter] = subscription
-        if is_new and subscription.option == "replay-from":
+        subscriber.ever_subscribed.add((topic_filter, subscription))
+        if subscription.begins_replay(before):
             self._claim_history(subscriber, topic_filter)
-        if topic_filter == fleet.SHARE:
-            subscriber.had_shared_qos_2 |= subscription.qos == 2
-        elif subscription.option == "replay-from":
-            subscriber.retained_owed.clear()
-        else:
+        elif subscription.right == "subscribe" and topic_filter != fleet.SHARE:
             self._claim_retained(subscriber, topic_filter)
-        for claim in (self.group if topic_filter == fleet.SHARE else subscriber.claims).values():
-            self._add_options(subscriber, claim)
-        self.waive_denied()
+        self._claim_undue(subscriber, topic_filter)
+        self.review(subscriber)
+
+    def granted(self, subscriber, topic_filter):
+        was_doubted = topic_filter in subscriber.doubted
+        before = subscriber.unconfirmed.get(topic_filter)
+        self._forget_doubt(subscriber, topic_filter)
+        if was_doubted and subscriber.subscriptions[topic_filter].begins_replay(before):
+            for claim in subscriber.claims.values():
+                if fleet.matches(topic_filter, claim.message.topic) and self.is_stored(claim.message):
+                    claim.is_doubtful = False
+        for claim in self._claim_undue(subscriber, topic_filter):
+            claim.is_doubtful &= not (self.schedule.is_early(claim.message) and self.is_stored(claim.message))
+        self.review(subscriber)
+
+    def _forget_doubt(self, subscriber, topic_filter):
+        subscriber.unconfirmed.pop(topic_filter, None)
+        subscriber.doubted.discard(topic_filter)
+
+    def _claim_undue(self, subscriber, topic_filter):
+        """Claim the messages that may become due after the start of a subscription, and return their claims."""
+        found = []
+        for message in self.schedule.undue():
+            if fleet.matches(topic_filter, message.topic):
+                claims = subscriber.claims_for(message.topic)
+                claim = claims.get(message.number)
+                if claim is None or (claim.is_withdrawn and self.schedule.is_early(message)):
+                    claim = claims[message.number] = Claim(message, is_doubtful=True)
+                    self._add_options(subscriber, claim)
+                found.append(claim)
+        return found
 
     def _claim_history(self, subscriber, topic_filter):
+        subscriber.replays[topic_filter] += 1
+        self._drop_retained(subscriber, lambda name, _: name == topic_filter)
         for message in self.published:
             if fleet.matches(topic_filter, message.topic):
                 subscriber.newest.pop(message.topic, None)
                 if before := subscriber.claims.pop(message.number, None):
-                    before.waive()
-                    if any(exchange.claim is before for exchange in subscriber.exchanges.values()):
-                        before.repeats += 1
+                    before.keeps_topic_order = False
+                    subscriber.earlier_claims[message.number].append(before)
                 if self.is_stored(message):
-                    self.claim(subscriber, message)
-                if before and before.repeats:  # a copy for the earlier subscription may still come
-                    claim = subscriber.claims.setdefault(message.number, before)
-                    claim.repeats, claim.keeps_topic_order = before.repeats, False
-                    claim.levels |= before.levels
-                    claim.rights |= before.rights
+                    self._claim(subscriber, message)
 
     def _claim_retained(self, subscriber, topic_filter):
-        subscriber.retained_filters.add(topic_filter)
         for message in self.published:
-            if message.retain and not message.is_lost and fleet.matches(topic_filter, message.topic):
-                subscriber.retained_owed[message.topic] = message.number
+            is_set = message.retain and not message.is_lost and self.schedule.is_due(message)
+            if is_set and fleet.matches(topic_filter, message.topic):
+                subscriber.retained_owed[topic_filter, message.topic] = message.number
         if subscriber.missed_below is None:
-            pending = (message.number for message in self.published if self._is_pending(message))
-            subscriber.missed_below = next(pending, len(self.published))
+            waiting = (one.number for one in self.published if self._is_pending(one) or not self.schedule.is_due(one))
+            subscriber.missed_below = next(waiting, len(self.published))
+
+    def _drop_retained(self, subscriber, is_dropped):
+        subscriber.retained_owed = {key: one for key, one in subscriber.retained_owed.items() if not is_dropped(*key)}
 
     def unsubscribed(self, subscriber, topic_filter):
         subscriber.subscriptions.pop(topic_filter, None)
-        subscriber.retained_owed.clear()
-        in_flight = {exchange.claim for exchange in subscriber.exchanges.values()}
-        for claim in subscriber.claims.values():
-            claim.filters.discard(topic_filter)
-            self._add_options(subscriber, claim)
-            if not claim.filters:
-                claim.waive()
-                claim.is_required = claim in in_flight and not claim.message.is_lost  # [MQTT-3.10.4-3]
-                claim.needs_notice = False  # no message may follow that could carry it
-        self.waive_denied()
+        self._forget_doubt(subscriber, topic_filter)
+        self._drop_retained(subscriber, lambda name, _: name == topic_filter)
         if topic_filter == fleet.SHARE:
             self._left_group()
+        self.review(subscriber)
 
-    def return_to_group(self, worker):
-        """Let other members get the QoS 1 messages of an ended session, and not those with QoS 2: [MQTT-4.8.2-5]."""
-        for exchange in worker.exchanges.values():
-            if exchange.claim and exchange.packet.qos == 1:
-                exchange.claim.repeats += 1
-        for claim in self.group.waiting():
-            if worker.had_shared_qos_2 and 2 in claim.levels:
-                claim.waive()
+    def review(self, subscriber):
+        """Bring the claims in line with the subscriptions and rights of a client."""
+        self._review_claims(subscriber.claims, [subscriber])
+        for claims in subscriber.earlier_claims.values():
+            for claim in claims:
+                self._add_options(subscriber, claim)
+        if subscriber.name in fleet.WORKERS:
+            self._review_claims(self.group, self._workers())
+        self.apply_denials()
+
+    def _review_claims(self, claims, subscribers):
+        in_flight = {claim for subscriber in subscribers for claim in subscriber.in_flight()}
+        for claim in claims.values():
+            sure = [one.is_sure_of(name) for one in subscribers for name in one.matching(claim.message.topic)]
+            if not sure:
+                claims.withdraw(claim, is_in_flight=claim in in_flight)
+                self._has_withdrawn = True
+            claim.is_doubtful |= bool(sure) and not any(sure)
+            for subscriber in subscribers if claim.may_be_sent or claim in in_flight else ():
+                self._add_options(subscriber, claim)
+
+    # Rights.
+
+    def change_rights(self, access):
+        self.accesses = [access]
+        for subscriber in self.online():
+            for request in subscriber.requests.values():
+                request.refusals.add(subscriber.is_denied(request.subscription.right, request.topic_filter))
+        for subscriber in self.subscribers.values():
+            self.review(subscriber)
+
+    def apply_denials(self):
+        """Excuse the messages on denied topics that reach an allowed subscription. A paused one keeps its messages."""
+        if not self.accesses[0].denials:
+            return
+        for subscriber in self.subscribers.values():
+            if subscriber.peer:
+                denied = subscriber.is_denied
+                self._drop_retained(subscriber, lambda *names, of=denied: any(of("subscribe", one) for one in names))
+            for claim in subscriber.claims.unreceived():
+                topic = claim.message.topic
+                claim.was_paused |= not subscriber.may_get(claim)
+                if subscriber.peer and any(subscriber.is_denied(right, topic) for right in claim.rights):
+                    is_unsure = claim.is_withdrawn or len(claim.rights) > 1
+                    claim.is_excused |= is_unsure or bool(subscriber.allowed(topic))
+        self._apply_denials_to_group()
+
+    def _apply_denials_to_group(self):
+        members = self._members()
+        sure = [member for member in members if member.is_sure_of(fleet.SHARE)]
+        for claim in self.group.unreceived():
+            topic = claim.message.topic
+            if all(member.is_denied("subscribe", topic) for member in sure):
+                claim.is_excused |= any(member.allowed(topic) for member in members)
+            for worker in self.online(*fleet.WORKERS):
+                if worker.name in claim.begun_for and worker.is_denied("subscribe", topic):
+                    claim.is_excused |= 2 in claim.levels  # as below
+        for worker in self.online(*fleet.WORKERS):
+            for packet_id in worker.exchanges.keys() - worker.in_window:
+                exchange = worker.exchanges[packet_id]
+                if exchange.claim and worker.is_denied("subscribe", exchange.claim.message.topic):
+                    # It can't get the message again, so others may. Not with QoS 2, which may have arrived: [MQTT-4.8.2-4].
+                    if exchange.packet.qos == 1:
+                        exchange.claim.repeats = max(exchange.claim.repeats, 1)
+                    exchange.claim.is_excused |= exchange.packet.qos == 2 or exchange.claim.is_withdrawn
+
+    # Connections and sessions.
+
+    def connection_ends(self, subscriber):
+        """Call this before the broker learns of it."""
+        for request in subscriber.requests.values():
+            if request.topic_filter in subscriber.unconfirmed:
+                subscriber.doubted.add(request.topic_filter)
+            self._drop_retained(subscriber, lambda name, _, lost=request.topic_filter: name == lost)
+        if subscriber.doubted:
+            self.review(subscriber)
+        if self.harness.is_idle():
+            return
+        shared = self.group.unreceived() if any(name == fleet.SHARE for name, _ in subscriber.ever_subscribed) else []
+        earlier = [claim for claims in subscriber.earlier_claims.values() for claim in claims]
+        for claim in (*subscriber.claims.unreceived(), *shared, *earlier):
+            if claim.may_be_sent and not self.schedule.is_early(claim.message):
+                claim.begun_for.add(subscriber.name)
+                claim.is_excused |= 0 in claim.levels  # it may have been on its way: MQTT 4.3.1
+
+    def session_ended(self, subscriber):
+        del self.subscribers[subscriber.name]
+        if subscriber.name not in fleet.WORKERS:
+            return
+        # Other members may get its QoS 1 messages, and not those with QoS 2: [MQTT-4.8.2-5].
+        for exchange in subscriber.exchanges.values():
+            if claim := exchange.claim:
+                claim.repeats += exchange.packet.qos == 1
+                claim.is_excused |= exchange.packet.qos == 2 or claim.is_withdrawn
+        for claim in self.group.unreceived():
+            claim.is_excused |= subscriber.name in claim.begun_for and 2 in claim.levels
         self._left_group()
+        self._review_claims(self.group, self._workers())
+        self.apply_denials()
 
     def _left_group(self):
-        self._shuffle_group()
-        self.waive_denied()
         for claim in self.group.waiting():
-            claim.needs_notice &= self.is_stored(claim.message)  # the notice may have left with the member
-            if not self._members():
-                claim.waive()
-
-    def _shuffle_group(self):
-        """Expect no order of the messages so far, because those of one member may go to another one."""
-        for claim in self.group.values():
-            claim.keeps_topic_order = False
-
-    def waive_denied(self):
-        """Waive what the broker may skip now. A subscription that is denied as a whole keeps its messages."""
-        for subscriber in self.online() if self.denials else ():
-            for topic in [topic for topic in subscriber.retained_owed if subscriber.is_denied("subscribe", topic)]:
-                del subscriber.retained_owed[topic]
-            for claim in subscriber.claims.waiting():
-                topic = claim.message.topic
-                if any(subscriber.is_denied(right, topic) for right in claim.rights):
-                    claim.keeps_order = False
-                    if subscriber.matching(topic).keys() != {topic}:
-                        claim.waive()
-        for topic in fleet.JOBS:
-            denied = [member.is_denied("subscribe", topic) for member in self._members()]
-            for worker in [one for one in self.online(*fleet.WORKERS) if one.is_denied("subscribe", topic)]:
-                self._shuffle_group()
-                for packet_id in worker.exchanges.keys() - worker.in_window:  # it can't get these again, so others may
-                    exchange = worker.exchanges[packet_id]
-                    if exchange.packet.qos == 1 and exchange.claim and exchange.claim.message.topic == topic:
-                        exchange.claim.repeats = max(exchange.claim.repeats, 1)
-                    elif exchange.claim and exchange.claim.message.topic == topic:
-                        exchange.claim.waive()  # with QoS 2 they may not, because it may have arrived: [MQTT-4.8.2-4]
-            if any(denied) and all(denied):
-                for claim in [claim for claim in self.group.waiting() if claim.message.topic == topic]:
-                    claim.waive()
-
-    def interrupt(self, subscriber):
-        if not self.harness.is_idle():
-            subscriber.claims.interrupted(has_retained_qos_2=self._is_owed_retained_qos_2(subscriber))
-            if subscriber.had_shared_qos_2:
-                self.group.interrupted()
-
-    def _is_owed_retained_qos_2(self, subscriber):
-        topics = [topic for topic, number in subscriber.retained_owed.items() if self.published[number].qos == 2]
-        return any(one.qos == 2 for topic in topics for one in subscriber.matching(topic).values())
+            # Its notice may have been for this member, and the state of a session ends with it: MQTT 4.1.
+            claim.is_excused |= not self.is_stored(claim.message)
 
     def stopping(self):
         self._stored_at_stop = set(filter(self.is_stored, self.published))
         self._pending_at_stop = set(filter(self._is_pending, self.published))
         self.look_at_gaps()
         for subscriber in self.online():
-            self.interrupt(subscriber)
+            self.connection_ends(subscriber)
 
     def crashed(self):
         for message in [one for one in self.published if not one.is_lost]:
@@ -189,29 +298,54 @@ class Ledger:
                 is_in_gap = any(gap.from_offset <= message.offset < gap.to_offset for gap in log.gaps)
                 message.is_lost = is_in_gap or message.offset >= log.log_end_offset
             message.is_lost &= message in self._stored_at_stop
-            is_promised = message.is_acknowledged and message.log not in FAST_LOGS
+            is_promised = message.is_acknowledged and message.log not in fleet.FAST_LOGS
             assert not (message.is_lost and is_promised), f"not durable: {message}"
-        self.group.crashed()
-        self._shuffle_group()
+        earlier = [claims for one in self.subscribers.values() for claims in one.earlier_claims.values()]
+        for claims in (*(claims.values() for claims in self.every_claims()), *earlier):
+            for claim in claims:
+                claim.crashed()
         for subscriber in self.subscribers.values():
-            subscriber.claims.crashed()
             subscriber.exchanges = {key: one for key, one in subscriber.exchanges.items() if one.packet.qos == 2}
             subscriber.retained_owed.clear()
-            subscriber.missed_below = subscriber.overtaken_below = 0
+            subscriber.missed_below, subscriber.overtaken = 0, {}
 
     # Checks.
 
-    def check_complete(self, claims, is_denied):
-        for claim in claims.waiting():
-            message = claim.message
-            may_wait = self._is_pending(message) or any(is_denied(right, message.topic) for right in claim.rights)
-            assert may_wait or not self.is_stored(message), f"missing: {claims.name} did not get {message}"
+    def check_complete(self, subscribers):
+        """Check that clients which have read everything have all that is theirs and need not wait."""
+        for subscriber in subscribers:
+            for claim in subscriber.claims.waiting():
+                is_allowed = subscriber.may_get(claim) or (claim.is_withdrawn and not self.accesses[0].denials)
+                assert not (is_allowed and self.is_deliverable(claim.message)), (
+                    f"missing: {subscriber.name} did not get {claim.message}"
+                )
+            self._check_retained(subscriber)
+        members = [one for one in self._members() if one in subscribers]
+        # A message stays with the member that has it in flight.
+        absent = [one for one in self._workers() if one not in subscribers or self.accesses[0].denials]
+        held = {claim for one in absent for claim in one.in_flight()}
+        for claim in self.group.waiting():
+            is_held = claim in held or any(one.name in claim.begun_for for one in absent)
+            is_held |= bool(absent) and claim.sent_with is not None and claim.repeats > 1  # by one of them, in a crash
+            if not is_held and any(member.may_get(claim) for member in members):
+                assert not self.is_deliverable(claim.message), f"missing: the group did not get {claim.message}"
 
-    def check_retained(self, subscriber):
-        for topic, number in subscriber.retained_owed.items():
+    def _check_retained(self, subscriber):
+        for (_, topic), number in subscriber.retained_owed.items():
             # A value that is newer than the SUBSCRIBE comes from the log, or is reported as missed.
             newer = [one for one in self.published[number + 1 :] if one.retain and one.topic == topic]
             assert newer, f"retained missing: {subscriber.name} did not get {self.published[number]}"
+
+    def check_reported(self):
+        """Check that all that did not arrive was reported, and owe nothing any more."""
+        self.look_at_gaps()
+        self.group.check_reported(lambda _: bool(self._members()))
+        for subscriber in self.subscribers.values():
+            # In MQTT 5, a notice needs a message to carry it.
+            subscriber.claims.check_reported(lambda lost, one=subscriber: one.version == 4 or one.matching(lost.topic))
+            subscriber.earlier_claims.clear()
+        for claims in self.every_claims():
+            claims.clear()
 
     def look_at_gaps(self):
         for name, subscriber in self.subscribers.items():

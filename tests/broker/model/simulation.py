@@ -8,17 +8,14 @@ from dataclasses import replace
 from functools import partial
 from logging.handlers import BufferingHandler
 
-from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.settings import TopicEntry
 from tests.broker.model import fleet
+from tests.broker.model.access import Access
 from tests.broker.model.claims import Published
 from tests.broker.model.ledger import Ledger
 from tests.broker.model.stepped_broker import MAX_ROUNDS, SteppedBroker
-from tests.broker.model.subscriber import CONNACK, PUBACK, PUBREC, PUBREL, Subscriber, Subscription
+from tests.broker.model.subscriber import OPTIONS, PUBACK, PUBREC, PUBREL, Request, Subscriber, Subscription
 from tests.harness import packets, packets5
-
-OPTIONS = {None: [], "replay-from": [("replay-from", "earliest")], "with-offset": [("with-offset", "1")]}
-ALLOWED = tuple(AclRule(True, frozenset(Right), name) for name in (b"#", b"$gap/#"))
 
 
 class Simulation:
@@ -30,6 +27,8 @@ class Simulation:
         logging.getLogger("highway").addHandler(self._errors)
         self.harness = SteppedBroker(**setup)
         self.ledger = Ledger(self.harness)
+        self._usual_entries = self.harness.settings.entries
+        self._moves, self._delays_ms = (), dict(fleet.DELAYS_MS)
         self._connect_publisher()
 
     def close(self):
@@ -43,7 +42,7 @@ class Simulation:
         getattr(self, name)(*arguments)
         self._observe()
         for subscriber in self.ledger.online():
-            assert not subscriber.peer.link.closed, f"disconnected: {subscriber.name}, with {list(subscriber.answers)}"
+            assert not subscriber.peer.link.closed, f"disconnected: {subscriber.name}"
 
     def _observe(self):
         assert not self._errors.buffer, f"error logged: {self._errors.format(self._errors.buffer[0])}"
@@ -56,9 +55,12 @@ class Simulation:
             if first == PUBREC and not self._publisher.link.closed:
                 self._publisher.feed(packets.ack(PUBREL, packet_id))
 
-    def _answer_to(self, subscriber):
-        self.harness.run_until(lambda: self._observe() or subscriber.answers)
-        return subscriber.answers.popleft()
+    def _ready(self, name):
+        """Return the client in a list if it is online, once it has the answers to all its requests."""
+        subscribers = self.ledger.online(name)
+        for subscriber in subscribers:
+            self.harness.run_until(lambda one=subscriber: self._observe() or not one.unanswered)
+        return subscribers
 
     # The broker.
 
@@ -66,6 +68,11 @@ class Simulation:
         """Take single steps of `SteppedBroker`."""
         for step in steps:
             getattr(self.harness, step)()
+
+    def advance(self, count):
+        """Take the next single steps that have something to do."""
+        for _ in range(count):
+            self.harness.step()
 
     def settle(self):
         notes = self.ledger.notes[-1]
@@ -75,6 +82,7 @@ class Simulation:
                 lambda count=count: self._observe() or self.harness.is_idle() or len(notes) > count + 5
             )
         self._observe()
+        self.ledger.broker_rests()
 
     def wait(self, seconds):
         self.ledger.time_passes()
@@ -89,49 +97,54 @@ class Simulation:
         self._stop(self.harness.restart)
 
     def crash(self):
-        self._stop(self.harness.kill)
-        self.ledger.crashed()
+        self._stop(self.harness.kill, self.ledger.crashed)
 
-    def _stop(self, stop_and_start):
+    def _stop(self, stop_and_start, then=lambda: None):
         self.ledger.stopping()
+        online = self.ledger.online()
+        self.ledger.schedule.started()
         stop_and_start()
-        self.ledger.note_former_logs()
-        for subscriber in self.ledger.online():
+        for subscriber in online:
             subscriber.observe()
             subscriber.detach()
+        for subscriber in online:
+            self._end_clean_session(subscriber)
+        then()
         self._connect_publisher()
 
     def move(self, step, *moves):
-        """Replace the entries that come before the usual ones, by the step `reload`, `restart` or `crash`."""
-        settings = self.harness.settings
-        first = [TopicEntry(topic_filter.encode(), log) for topic_filter, log in moves]
-        self.harness.settings = replace(settings, entries=(*first, *settings.entries[-len(fleet.ENTRIES) :]))
+        """Replace the changes to the usual entries, by the step `reload`, `restart` or `crash`."""
+        self._moves = moves
+        self._change_entries(step)
+
+    def delay(self, step, log, seconds):
+        """Give a log another delay, by the step `reload`, `restart` or `crash`."""
+        self._delays_ms[log] = seconds * 1000
+        self._change_entries(step)
+
+    def _change_entries(self, step):
+        first = [TopicEntry(topic_filter.encode(), log) for topic_filter, log in self._moves if log]
+        usual = [entry for entry in self._usual_entries if (entry.topic_filter.decode(), None) not in self._moves]
+        entries = tuple(replace(entry, delay_ms=self._delays_ms.get(entry.log, 0)) for entry in (*first, *usual))
+        self.harness.settings = replace(self.harness.settings, entries=entries)
+        self.ledger.schedule.change_entries(entries)
         getattr(self, step)()
 
     def reload(self):
         self.harness.broker.reconfigure(self.harness.settings)
-        self.ledger.note_former_logs()
 
     def deny(self, *denials):
         """Replace the access rules."""
-        was_idle, before = self.harness.is_idle(), self.ledger.denials
-        self.ledger.denials = set(denials)
-        rules = [
-            AclRule(allow=False, rights=frozenset([Right[right.upper()]]), topic_filter=topic.encode(), client=client)
-            for right, topic, client in denials
-        ]
-        # Replays are decided first, so that each denial concerns one right only.
-        of_replays = [rule for rule in rules if Right.REPLAY in rule.rights]
-        acl = (*of_replays, AclRule(True, frozenset([Right.REPLAY]), b"#"), *rules, *ALLOWED)
-        self.harness.settings = replace(self.harness.settings, acl=acl if rules else None)
-        self.ledger.waive_denied()
-        self.harness.broker.reconfigure(self.harness.settings)
-        if not was_idle and not before.issuperset(denials):
-            # Messages that wait until their packet ids are stored have passed the old rules.
+        was_idle, (before,), access = self.harness.is_idle(), self.ledger.accesses, Access(denials)
+        self.harness.settings = replace(self.harness.settings, acl=access.acl())
+        self.ledger.change_rights(access)
+        self.reload()
+        if not was_idle and denials:
+            # Packets that wait until their ids are stored have passed the old rules, like those in a socket's buffer.
             self.run("turn", "commit")
-            self.ledger.denials = before.intersection(denials)
+            self.ledger.accesses = [access, before]
             self._observe()
-            self.ledger.denials = set(denials)
+            self.ledger.accesses = [access]
 
     # The publisher.
 
@@ -142,80 +155,104 @@ class Simulation:
         """Publish on each of `topics`, `times` times over, in one write."""
         first = len(self.ledger.published)
         messages = [Published(number, topic, qos, retain) for number, topic in enumerate(topics * times, first)]
-        self.ledger.published += messages
         data = b""
         for message in messages:
             data += packets.publish(
                 message.topic, b"%d" % message.number, qos=qos, packet_id=message.number + 1, retain=retain
             )
-            for subscriber in self.ledger.subscribers.values():
-                self.ledger.claim(subscriber, message)
-        self.ledger.waive_denied()
+            self.ledger.publish(message)
+        self.ledger.apply_denials()
+        sent_ms = self.harness.clock.now_ms()
         self._publisher.feed(data)
         for message in messages:
-            message.log, message.offset = self.harness.places[b"%d" % message.number]
-        self.ledger.note_former_logs()
+            place = self.harness.places.get(b"%d" % message.number)
+            assert place, f"in no log: {message}"
+            message.log, message.offset = place
+            self.ledger.schedule.stored(message, sent_ms)
         self.ledger.note("", f"published {messages[0]}" + f" to {messages[-1].number}" * (len(messages) > 1))
+
+    def publish_on_new_topics(self, qos=1):
+        """Make a log appear for each entry that has room."""
+        self.publish([f"{level}/n{len(self.ledger.published)}" for level in fleet.GROWING], qos)
 
     def publish_during_reads(self, topics):
         self.harness.during_reads.extend(partial(self.publish, [topic]) for topic in topics)
 
     # Connections.
 
-    def connect(self, name, window=100, max_alias=0, subscribes_again=False):  # noqa: FBT002
-        """Resume a session, or take it over. Like most firmware, a client may subscribe without waiting for CONNACK."""
-        subscriber = self.ledger.subscribers.get(name)
-        if subscriber is None:
-            return
-        again = dict(subscriber.subscriptions) if subscribes_again else {}
-        requests = b"".join(self._request(subscriber, *item, number) for number, item in enumerate(again.items(), 1))
-        assert self._open(subscriber, window, max_alias, requests), f"session lost: {name}"
-        # By packet id, because a SUBACK that needs no sync may overtake one that does.
-        subacks = sorted(self._answer_to(subscriber) for _ in again)
-        for item, suback in zip(again.items(), subacks, strict=True):
-            self._check_suback(subscriber, *item, suback)
+    def connect(self, name, *options):
+        self.send_connect(name, *options)
+        self._ready(name)
 
-    def begin(self, name, version):
+    def send_connect(self, name, window=100, max_alias=0, subscribes_again=False):  # noqa: FBT002
+        """Resume a session, or take it over. Like most firmware, a client may subscribe without waiting for CONNACK.
+
+        It always repeats a SUBSCRIBE that got no answer.
+        """
+        if name == fleet.TEMP:
+            self.begin(name, 5, window)
+        elif subscriber := self.ledger.subscribers.get(name):
+            self._open(subscriber, window, max_alias)
+            again = [
+                item for item in subscriber.subscriptions.items() if subscribes_again or item[0] in subscriber.doubted
+            ]
+            self._send(subscriber, *(self._request(subscriber, *item) for item in again))
+
+    def begin(self, name, version, window=100):
         """End the session of a client, if it has one, and connect it with a new one."""
         self.drop(name)
-        if before := self.ledger.subscribers.pop(name, None):
-            if name in fleet.WORKERS:
-                self.ledger.return_to_group(before)
+        if before := self.ledger.subscribers.get(name):
             cleaner = self.harness.unsettled(packets.connect(name, clean=True))
+            self.harness.finish_logins()
+            self.ledger.session_ended(before)
             self.harness.run_until(lambda: cleaner.link.written)
             cleaner.client.connection_lost()
-        subscriber = self.ledger.subscribers[name] = Subscriber(
-            self.ledger, name, 5 if name == fleet.VIEWER else version
-        )
-        assert not self._open(subscriber, 100, 0, b""), f"session not ended: {name}"
-        if subscriber.version == 4:
-            subscriber.peer.feed(packets.subscribe(1, ("$gap/#", 1)))
-            self._answer_to(subscriber)
+        subscriber = Subscriber(self.ledger, name, 5 if name == fleet.VIEWER else version)
+        self.ledger.subscribers[name] = subscriber
+        self._open(subscriber, window, 0)
+        self._send(subscriber, *[packets.subscribe(1, ("$gap/#", 1))] * (subscriber.version == 4))
+        self._ready(name)
 
-    def _open(self, subscriber, window, max_alias, requests):
-        """Connect, and return whether the session is present."""
-        limit = self.harness.settings.max_inflight
+    def _open(self, subscriber, window, max_alias):
+        """Begin a connection, whose CONNECT goes out with the first packets that `_send` gets."""
+        limit, is_clean = self.harness.settings.max_inflight, subscriber.name == fleet.TEMP
         if subscriber.version == 5:
-            asked = {"session_expiry_interval": 10**6, "receive_maximum": window, "topic_alias_maximum": max_alias}
-            connect, limit = packets5.connect(subscriber.name, clean_start=False, **asked), min(window, limit)
+            asked = {"receive_maximum": window, "topic_alias_maximum": max_alias}
+            expiry_s = 0 if is_clean else 10**6
+            connect = packets5.connect(subscriber.name, clean_start=is_clean, session_expiry_interval=expiry_s, **asked)
+            limit = min(window, limit)
         else:
-            connect = packets.connect(subscriber.name, clean=False)
-        if subscriber.peer:
-            self.ledger.interrupt(subscriber)
+            connect = packets.connect(subscriber.name, clean=is_clean)
+        if self.harness.slow_logins:
+            self.drop(subscriber.name)  # the client has only one connection to observe
+        elif subscriber.peer:
+            self.ledger.connection_ends(subscriber)
             subscriber.detach()
-        subscriber.attach(self.harness.unsettled(connect + requests), limit, max_alias)
-        self.ledger.waive_denied()
-        first, body = self._answer_to(subscriber)
-        assert (first, body[1]) == (CONNACK, 0), f"refused: {subscriber.name}"
-        return body[0]
+        subscriber.attach(connect, limit, max_alias)
+
+    def _send(self, subscriber, *requests):
+        subscriber.unanswered += len(requests)
+        data = b"".join(requests)
+        if subscriber.peer:
+            subscriber.peer.feed(data)
+        else:
+            subscriber.peer = self.harness.unsettled(subscriber.connect + data)
+            self.ledger.apply_denials()
 
     def drop(self, name, reads=0):
         """Lose a connection, and with it the acknowledgements of the last `reads` packets that the client has read."""
         for subscriber in self.ledger.online(name):
             subscriber.read(reads, answers=False)
-            self.ledger.interrupt(subscriber)
+            self.ledger.connection_ends(subscriber)
+            if name == fleet.TEMP:
+                self.ledger.look_at_gaps()
             subscriber.peer.client.connection_lost()
             subscriber.detach()
+            self._end_clean_session(subscriber)
+
+    def _end_clean_session(self, subscriber):
+        if subscriber.name == fleet.TEMP:
+            self.ledger.session_ended(subscriber)
 
     def read(self, name, count):
         for subscriber in self.ledger.online(name):
@@ -233,41 +270,34 @@ class Simulation:
 
     # Subscriptions.
 
-    def subscribe(self, name, topic_filter, qos, option=None):
-        for subscriber in self.ledger.online(name):
-            before = subscriber.subscriptions.get(topic_filter)
-            is_changed = before is None or before.option != option
-            if is_changed and option == "replay-from":
-                # Otherwise, the copies of the replay could not be told from earlier ones.
-                self.unsubscribe(name, topic_filter)
-                self.drain(name)
-            if option == "with-offset" and subscriber.is_denied("subscribe", topic_filter):
-                option = None  # the broker would grant a replay from `latest` instead
-            # Messages between SUBSCRIBE and SUBACK may or may not be for the subscription.
-            postponed = list(self.harness.during_reads)
-            self.harness.during_reads.clear()
-            subscription = Subscription(qos, option)
-            subscriber.peer.feed(self._request(subscriber, topic_filter, subscription))
-            self._check_suback(subscriber, topic_filter, subscription, self._answer_to(subscriber))
-            self.harness.during_reads.extend(postponed)
+    def subscribe(self, name, *arguments):
+        self.send_subscribe(name, *arguments)
+        self._ready(name)
 
-    def _request(self, subscriber, topic_filter, subscription, packet_id=1):
+    def send_subscribe(self, name, topic_filter, qos, option=None):
+        for subscriber in self._ready(name):
+            subscription = Subscription(qos, option if subscriber.version == 5 else None)
+            if topic_filter in subscriber.doubted and subscription != subscriber.subscriptions[topic_filter]:
+                self.unsubscribe(name, topic_filter)  # the client doesn't know what it would replace
+            self._send(subscriber, self._request(subscriber, topic_filter, subscription))
+
+    def _request(self, subscriber, topic_filter, subscription):
         """Return a SUBSCRIBE, and expect what follows from it."""
-        if not subscriber.is_denied(subscription.right, topic_filter):
-            self.ledger.subscribed(subscriber, topic_filter, subscription)
+        is_refused = subscriber.is_denied(subscription.right, topic_filter)
+        packet_id = len(subscriber.requests) + 1
+        subscriber.requests[packet_id] = Request(topic_filter, subscription, {is_refused})
+        if not is_refused:
+            self.ledger.subscribing(subscriber, topic_filter, subscription)
         properties = {"user_property": OPTIONS[subscription.option]} if subscription.option else {}
+        if subscriber.name == fleet.VIEWER:
+            properties["subscription_identifier"] = subscriber.replays[topic_filter]
         return subscriber.codec.subscribe(packet_id, (topic_filter, subscription.qos), **properties)
 
-    def _check_suback(self, subscriber, topic_filter, subscription, suback):
-        code = suback[1][-1]
-        expected = 0x80 if subscriber.is_denied(subscription.right, topic_filter) else subscription.qos
-        assert min(code, 0x80) == expected, f"wrong SUBACK: {subscriber.name} got {code:#x} for {topic_filter}"
-
     def unsubscribe(self, name, topic_filter):
-        for subscriber in self.ledger.online(name):
+        for subscriber in self._ready(name):
             self.ledger.unsubscribed(subscriber, topic_filter)
-            subscriber.peer.feed(subscriber.codec.unsubscribe(1, topic_filter))
-            self._answer_to(subscriber)
+            self._send(subscriber, subscriber.codec.unsubscribe(1, topic_filter))
+            self._ready(name)
 
     # Checks that nothing is missing.
 
@@ -285,31 +315,29 @@ class Simulation:
                 self._observe()
         for subscriber in subscribers:
             assert not subscriber.unread, f"endless: {subscriber.name} gets packets for ever"
-            self.ledger.check_complete(subscriber.claims, subscriber.is_denied)
-            self.ledger.check_retained(subscriber)
-            if not self.ledger.denials:
+            assert not subscriber.unanswered, f"no answer: {subscriber.name} still waits"
+            if not self.ledger.accesses[0].denials:
                 subscriber.missed_below = None
                 assert not subscriber.held, f"QoS 2 not completed: {subscriber.name} holds {subscriber.held}"
-        workers = [one for name, one in self.ledger.subscribers.items() if name in fleet.WORKERS]
-        if all(worker in subscribers for worker in workers):
-            self.ledger.check_complete(
-                self.ledger.group, lambda *asked: any(worker.is_denied(*asked) for worker in workers)
-            )
+        self.ledger.check_complete(subscribers)
 
     def replay(self, topic_filter):
-        """Check that a new client finds exactly the stored messages."""
+        """Check that a new client finds exactly the stored messages that are due, those of each topic in order."""
+        ledger = self.ledger
         self.settle()
         request = packets.subscribe(1, (f"$replay/earliest/{topic_filter}", 0))
         peer = self.harness.unsettled(packets.connect("visitor") + request)
         self.settle()
-        got = [number for number in sorted(peer.numbers()) if self.ledger.is_stored(self.ledger.published[number])]
+        got = [ledger.published[number] for number in peer.numbers() if ledger.is_stored(ledger.published[number])]
         peer.client.connection_lost()
-        stored = [
+        expected = [
             one
-            for one in self.ledger.published
-            if self.ledger.is_stored(one) and fleet.matches(topic_filter, one.topic)
+            for one in ledger.published
+            if fleet.matches(topic_filter, one.topic)
+            and not ledger.accesses[0].denies("visitor", "replay", one.topic)
+            and (ledger.is_deliverable(one) or (one in got and not ledger.schedule.is_early(one)))
         ]
-        expected = [one.number for one in stored if ("replay", one.topic, None) not in self.ledger.denials]
+        got, expected = ([one.number for one in sorted(some, key=lambda one: one.topic)] for some in (got, expected))
         assert got == expected, f"wrong replay: {topic_filter} gave {got} instead of {expected}"
 
     def balance(self):
@@ -317,13 +345,13 @@ class Simulation:
         self.harness.during_reads.clear()
         self.drain()
         self.deny()
-        for name in [name for name, subscriber in self.ledger.subscribers.items() if not subscriber.peer]:
-            self.connect(name)
-        self.drain()
-        every = [self.ledger.group, *(subscriber.claims for subscriber in self.ledger.subscribers.values())]
-        if topics := {claim.message.topic for claims in every for claim in claims.waiting()}:
+        for name, subscriber in list(self.ledger.subscribers.items()):
+            if not subscriber.peer or subscriber.doubted:
+                self.connect(name)
+        self._drain_when_due()
+        if topics := {claim.message.topic for claims in self.ledger.every_claims() for claim in claims.waiting()}:
             self.publish(sorted(topics), 1, len(fleet.WORKERS))  # MQTT 5 notices come with the next message
-            self.drain()
+            self._drain_when_due()
         self.ledger.look_at_gaps()
         broker = self.harness.broker
         unshared = sum(len(one.subscriptions) - len(one.subscriptions.groups) for one in broker.sessions.values())
@@ -331,6 +359,10 @@ class Simulation:
         for _ in range(2):  # positions are stored every second, and written a moment later
             self.wait(1.1)
             self.drain()
-        for claims in every:
-            claims.check_reported()
-            claims.clear()
+        self.ledger.check_reported()
+
+    def _drain_when_due(self):
+        self.drain()
+        while seconds := self.ledger.schedule.seconds_left():
+            self.wait(seconds)
+            self.drain()

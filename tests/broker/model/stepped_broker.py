@@ -4,6 +4,8 @@ import shutil
 import tempfile
 from collections import deque
 from dataclasses import replace
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from highway.storage import FileSystem
 from highway.storage.log.log import Log
 from tests.broker.harness import HARNESSES, SMALL, BrokerHarness
 from tests.broker.model import fleet
+from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.clock import ManualClock
 
 # Constants of the broker, with values that a few messages reach. A run takes one value of each, or leaves it as it is.
@@ -46,16 +49,18 @@ class SteppedBroker(BrokerHarness):
         *,
         ticks=False,
         loop_writes=False,
+        slow_logins=False,
         cache_bytes=1 << 20,
         segment_bytes=1 << 20,
         flush_records=1000,
         max_inflight=100,
         **bounds,
     ):
-        self.loop_writes = loop_writes
+        self.loop_writes, self.slow_logins = loop_writes, slow_logins
         self.places = {}  # (log, offset) by payload
         self.during_reads = deque()  # each is called in the middle of a job of the pool
-        self._jobs, self._results = deque(), deque()
+        self._jobs, self._results, self._logins = deque(), deque(), deque()
+        self._steps = cycle((self.commit, self.turn, self.run_jobs, self.finish_jobs))
         self._is_in_job = False
         self._sizes = {"segment_bytes": segment_bytes, "flush_records": flush_records}
         self._patches = pytest.MonkeyPatch()
@@ -65,15 +70,29 @@ class SteppedBroker(BrokerHarness):
         # Operators see only the last gaps, and moves and crashes make more of them between two looks of the ledger.
         self._patches.setattr("highway.broker.sessions.history.MAX_MISSED", 1000)
         self._watch_storage()
+        if slow_logins:
+            self._hold_logins()
         super().__init__(
             Path(tempfile.mkdtemp(prefix="highway-model-")),
             fleet.ENTRIES,
             per_topic=fleet.PER_TOPIC,
+            delays=fleet.DELAYS_MS,
             clock=TickingClock() if ticks else ManualClock(),
             storage=replace(SMALL, cache_bytes=cache_bytes, scrub_rate=0),
             max_inflight=max_inflight,
             reconnect_rate=None,
         )
+
+    def _hold_logins(self):
+        """Make the login of each subscriber wait like a job of the pool, as the check of a password does."""
+        authenticate = EveryoneAuthenticator.authenticate
+
+        def later(authenticator, login, done):
+            self._logins.append(partial(authenticate, authenticator, login, done))
+            if login.client_id not in fleet.FILTERS:
+                self._logins.pop()()
+
+        self._patches.setattr(EveryoneAuthenticator, "authenticate", later)
 
     def _watch_storage(self):
         append, pread = Log.append, FileSystem.pread
@@ -112,6 +131,7 @@ class SteppedBroker(BrokerHarness):
     def start(self):
         self._jobs.clear()
         self._results.clear()
+        self._logins.clear()
         self.logs = [
             replace(
                 log, retention_ms=fleet.RETENTION_S * 1000 if log.name in fleet.SHORT_LIVED else None, **self._sizes
@@ -127,6 +147,7 @@ class SteppedBroker(BrokerHarness):
 
     def restart(self):
         pool = self.storage._core.pool
+        self._logins.clear()
         del pool.submit  # a closing storage runs its pool itself
         for job in self._jobs:
             pool.submit(*job)
@@ -162,7 +183,12 @@ class SteppedBroker(BrokerHarness):
             if done is not None:
                 self._results.append((done, outcome))
 
+    def finish_logins(self):
+        while self._logins:
+            self._logins.popleft()()
+
     def finish_jobs(self):
+        self.finish_logins()
         while self._results:
             done, outcome = self._results.popleft()
             done(outcome)
@@ -178,11 +204,24 @@ class SteppedBroker(BrokerHarness):
         for log in self.storage.logs.values():
             log._cache.discard_below(log.log_id, log.log_end_offset)
 
-    def is_idle(self):
+    def _busy_steps(self):
+        """Return the single steps that have something to do."""
         now = ManualClock.monotonic(self.clock)
-        has_calls = self.scheduler.soon or any(timer.due <= now for timer in self.scheduler.timers)
-        has_jobs = self._jobs or self._results or self.storage._core.pool._pending
-        return not has_calls and not has_jobs and self.storage._journal.idle
+        has_work = {
+            self.commit: not self.storage._journal.idle,
+            self.turn: self.scheduler.soon or any(timer.due <= now for timer in self.scheduler.timers),
+            self.run_jobs: self._jobs or self.storage._core.pool._pending,
+            self.finish_jobs: self._results or self._logins,
+        }
+        return [step for step, is_busy in has_work.items() if is_busy]
+
+    def is_idle(self):
+        return not self._busy_steps()
+
+    def step(self):
+        """Take the next single step that has something to do, if there is one."""
+        if busy := self._busy_steps():
+            next(step for step in self._steps if step in busy)()
 
     def run_until(self, condition):
         """Take no more steps than `condition` needs."""

@@ -1,24 +1,39 @@
 """The client's side of one session. It checks each packet when the broker writes it, and reads it later, or never."""
 
-import json
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from tests.broker.model import fleet
 from tests.broker.model.claims import Claim, Claims
+from tests.broker.model.notices import check_notice, notices_in, user_properties
 from tests.harness import packets, packets5
 
-CONNACK, PUBACK, PUBREC, PUBREL, PUBCOMP = 0x20, 0x40, 0x50, 0x62, 0x70
+CONNACK, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK = 0x20, 0x40, 0x50, 0x62, 0x70, 0x90
+# Both replays begin with the oldest message, and the broker has to look up the time in each log.
+REPLAYS = {"replay-from": [("replay-from", "earliest")], "replay-from-time": [("replay-from", "@1780000000000")]}
+OPTIONS = {None: [], "with-offset": [("with-offset", "1")], **REPLAYS}
 
 
 class Subscription(NamedTuple):
     qos: int
-    option: str | None  # the name of a replay option
+    option: str | None  # a key of OPTIONS
 
     @property
     def right(self):
-        return "replay" if self.option == "replay-from" else "subscribe"
+        return "replay" if self.option in REPLAYS else "subscribe"
+
+    def begins_replay(self, before):
+        return self.option in REPLAYS and (before is None or before.option != self.option)
+
+
+@dataclass
+class Request:
+    """A SUBSCRIBE without a SUBACK."""
+
+    topic_filter: str
+    subscription: Subscription
+    refusals: set  # whether the rules denied it, for all rules since it was sent
 
 
 @dataclass
@@ -35,20 +50,25 @@ class Subscriber:
         self.ledger, self.name, self.version = ledger, name, version
         self.codec = packets5 if version == 5 else packets
         self.subscriptions = {}
+        self.ever_subscribed = set()  # (filter, subscription)
+        self.unconfirmed = {}  # by filter: the subscription, or None, that a SUBSCRIBE without a SUBACK replaces
+        self.doubted = set()  # those of these filters for which the broker may not have seen the SUBSCRIBE
         self.claims = Claims(name)
+        # A new replay sends its messages again. Its Subscription Identifier tells them from the copies before.
+        self.replays = defaultdict(lambda: 1)  # the identifier, by filter
+        self.earlier_claims = defaultdict(list)  # by the number of the message
         self.exchanges = {}  # by packet id
         self.held = {}  # the payloads of the QoS 2 messages that were read and not released, by packet id
         self.newest = {}  # the highest number that was received, by topic
-        self.had_shared_qos_2 = False
-        self.retained_filters = set()  # all that ever asked for retained messages
-        self.retained_owed = {}  # the lowest number that will do, by topic
+        self.retained_owed = {}  # the lowest number that will do, by (filter, topic)
         self.missed_below = None  # messages below this number come before retained ones; None before a SUBSCRIBE
-        self.overtaken_below = 0
+        self.overtaken = {}  # by topic: `missed_below` when a retained message came
         self.peer = None
+        self.has_session = False
 
-    def attach(self, peer, window, max_alias):
-        self.peer, self.window, self.max_alias = peer, window, max_alias
-        self.unread, self.answers = deque(), deque()
+    def attach(self, connect, window, max_alias):
+        self.connect, self.window, self.max_alias = connect, window, max_alias
+        self.unread, self.requests, self.unanswered = deque(), {}, 1
         self.aliases, self.in_window = {}, set()
 
     def detach(self):
@@ -63,11 +83,31 @@ class Subscriber:
     def matching(self, topic):
         return {name: one for name, one in self.subscriptions.items() if fleet.matches(name, topic)}
 
-    def claims_for(self, topic):
-        return self.ledger.group if self.name in fleet.WORKERS and topic in fleet.JOBS else self.claims
+    def is_sure_of(self, topic_filter):
+        """Return whether the broker has a subscription for sure, with the start that the model takes for it."""
+        if topic_filter not in self.doubted:
+            return True
+        before = self.unconfirmed[topic_filter]
+        return before is not None and not self.subscriptions[topic_filter].begins_replay(before)
 
-    def is_denied(self, right, topic):
-        return not self.ledger.denials.isdisjoint([(right, topic, None), (right, topic, self.name)])
+    def claims_for(self, topic):
+        return self.ledger.group if self.name in fleet.WORKERS and topic.startswith("jobs/") else self.claims
+
+    def is_denied(self, right, name):
+        return all(access.denies(self.name, right, name) for access in self.ledger.accesses)
+
+    def allowed(self, topic):
+        """Return the subscriptions that match a topic and aren't paused."""
+        return {name: one for name, one in self.matching(topic).items() if not self.is_denied(one.right, name)}
+
+    def may_get(self, claim):
+        topic = claim.message.topic
+        if any(self.is_denied(right, topic) for right in claim.rights):
+            return False
+        return any(map(self.is_sure_of, self.allowed(topic)))
+
+    def in_flight(self):
+        return {exchange.claim for exchange in self.exchanges.values() if exchange.claim}
 
     # What the broker writes.
 
@@ -83,27 +123,54 @@ class Subscriber:
                     self.exchanges[packet_id].is_released = True
                 self.unread.append((packet_id, None))
             else:
-                self.answers.append((first, body))
+                self._answered(first, body)
+
+    def _answered(self, first, body):
+        self.unanswered -= 1
+        if first == CONNACK:
+            assert body[1] == 0, f"refused: {self.name}"
+            assert body[0] == self.has_session, f"wrong Session Present: {self.name} got {body[0]}"
+            self.has_session = True
+        elif first == SUBACK and (request := self.requests.pop(int.from_bytes(body[:2], "big"), None)):
+            code, name = body[-1], request.topic_filter
+            expected = {0x80 if is_refused else request.subscription.qos for is_refused in request.refusals}
+            assert min(code, 0x80) in expected, f"wrong SUBACK: {self.name} got {code:#x} for {name}"
+            if code < 0x80:
+                self.ledger.granted(self, name)
 
     def _written(self, packet):
         """Check a PUBLISH, and return its claim if it has one."""
         topic = self._topic_of(packet)
-        flags = " dup" * packet.dup + " retained" * packet.retain + "".join(f" gap={gap}" for gap in _gaps(packet))
-        self.ledger.note(self.name, f"{packet.payload.decode()} {topic} qos={packet.qos} id={packet.packet_id}{flags}")
+        notices = notices_in(packet, topic)
+        flags = " dup" * packet.dup + " retained" * packet.retain + "".join(f" [{notice}]" for notice in notices)
+        what = "notice" if topic.startswith("$gap/") else f"{packet.payload.decode()} {topic}"
+        self.ledger.note(self.name, f"{what} qos={packet.qos} id={packet.packet_id}{flags}")
+        for notice in notices:
+            check_notice(self, notice, self.ledger.harness.storage.logs)
         exchange = self._exchange_of(packet)
         claim = exchange.claim if exchange else None
         if not topic.startswith("$gap/"):
             message = self.ledger.published[int(packet.payload)]
             assert topic == message.topic, f"wrong topic: {self.name} got {message} on {topic}"
+            assert not self.ledger.schedule.is_early(message), f"early: {self.name} got {message} before it was due"
             if exchange is None:
-                claim = self._written_retained(message) if packet.retain else self._written_new(message, packet.qos)
+                claim = self._written_retained(message) if packet.retain else self._written_new(message, packet)
             rights = claim.rights if claim else ["subscribe"]
             assert not all(self.is_denied(right, topic) for right in rights), f"denied: {self.name} got {message}"
-            for offset in _user_properties(packet, "offset"):
-                assert int(offset) == message.offset, f"wrong offset: {self.name} got {message} with offset {offset}"
+            if claim:
+                self._check_offset(packet, claim)
         if packet.qos:
             self.exchanges[packet.packet_id] = Exchange(packet, claim)
         return claim
+
+    def _check_offset(self, packet, claim):
+        offsets = [int(offset) for offset in user_properties(packet, "offset")]
+        right = [claim.message.offset]
+        if claim.options == {"with-offset"} and not claim.is_withdrawn:
+            expected = [right]
+        else:
+            expected = [[]] if claim.options == {None} and not packet.dup else [[], right]
+        assert offsets in expected, f"wrong offset: {self.name} got {claim.message} with {offsets}"
 
     def _topic_of(self, packet):
         for alias in packet.all("topic_alias") if self.version == 5 else ():
@@ -129,18 +196,41 @@ class Subscriber:
         assert not exchange.is_released, f"PUBLISH after PUBREL: {what} again"
         return exchange
 
-    def _written_new(self, message, qos):
-        claim = self.claims_for(message.topic).sent(message, qos)
-        if claim.keeps_order and not claim.is_received:
-            assert message.number >= self.overtaken_below, f"overtaken: {self.name} got {message} after a retained one"
+    def _written_new(self, message, packet):
+        claims = self.claims_for(message.topic)
+        claim = self._earlier_claim(message, packet) or claims.of(message)
+        if claims is not self.claims and (claim.sent_with is not None or claim.begun_for - {self.name}):
+            claim.keeps_topic_order = False  # another member had it, and this one may have got later ones: MQTT 4.8.2
+        claim.sent(claims.name, packet.qos)
+        if claims is self.claims and not claim.is_received and not claim.was_paused:
+            limits = self.overtaken.values() if self._keeps_order(claim) else [self.overtaken.get(message.topic, 0)]
+            assert message.number >= max(limits, default=0), (
+                f"overtaken: {self.name} got {message} after a retained one"
+            )
         return claim
 
+    def _earlier_claim(self, message, packet):
+        """Return the claim of a copy that is for a subscription which a replay has replaced, or None."""
+        earlier = [claim for claim in self.earlier_claims.get(message.number, ()) if claim.may_be_sent]
+        earlier.sort(key=lambda claim: not min(claim.levels) <= packet.qos <= max(claim.levels))
+        current = [number for name, number in self.replays.items() if earlier and fleet.matches(name, message.topic)]
+        if not earlier or packet.all("subscription_identifier") != current:
+            return next(iter(earlier), None)
+        resent = [claim for claim in earlier if packet.dup and (claim.sent_with is not None or claim.begun_for)]
+        if resent and (claim := self.claims.get(message.number)):
+            # A resent copy has the options of the present subscription, so it may be either of the two.
+            claim.is_doubtful, claim.keeps_topic_order = True, False
+            resent[0].levels |= claim.levels
+            resent[0].rights |= claim.rights
+        return next(iter(resent), None)
+
     def _written_retained(self, message):
-        is_wanted = any(fleet.matches(name, message.topic) for name in self.retained_filters)
+        names = [name for name, subscription in self.ever_subscribed if subscription.right == "subscribe"]
+        is_wanted = any(fleet.matches(name, message.topic) for name in names if name != fleet.SHARE)
         assert message.retain, f"not retained: {self.name} got {message} with RETAIN"
         assert is_wanted, f"unexpected: {self.name} got the retained {message}"
         if self.name != fleet.VIEWER:
-            self.overtaken_below = self.missed_below or 0
+            self.overtaken[message.topic] = self.missed_below or 0
 
     # What the client reads.
 
@@ -166,22 +256,24 @@ class Subscriber:
             self.peer.feed(b"".join(packets.ack(*ack) for ack in acks))
 
     def _take(self, packet, claim):
-        gaps = {(None, *map(int, gap.split("-"))) for gap in _gaps(packet)}
-        if packet.topic.startswith("$gap/"):
-            notice = json.loads(packet.payload)
-            gaps.add((packet.topic.removeprefix("$gap/"), notice["from"], notice["to"]))
-        else:
-            message = self.ledger.published[int(packet.payload)]
-            owed = self.retained_owed.get(message.topic)
-            # A newer value may come from the log instead.
-            if owed is not None and message.retain and message.number >= owed + (not packet.retain):
-                del self.retained_owed[message.topic]
+        gaps = {notice[:3] for notice in notices_in(packet, packet.topic)}
         self.claims.told_gaps |= gaps
         if self.name in fleet.WORKERS:
             self.ledger.group.told_gaps |= gaps
+        if self.retained_owed and packet.payload.isdigit():
+            message = self.ledger.published[int(packet.payload)]
+            for (name, topic), owed in list(self.retained_owed.items()):
+                # A newer value may come from the log instead.
+                if topic == message.topic and message.retain and message.number >= owed + (not packet.retain):
+                    del self.retained_owed[name, topic]
         if claim and not claim.is_received:
             claim.is_received = True
             self._check_order(claim)
+
+    def _keeps_order(self, claim):
+        """Return whether a message also has its place among those of other topics. One that waits holds up no others."""
+        is_own = self.claims_for(claim.message.topic) is self.claims  # the logs of a group take turns
+        return is_own and not claim.was_paused and not claim.message.may_wait
 
     def _check_order(self, claim):
         message = claim.message
@@ -190,21 +282,12 @@ class Subscriber:
         newest = self.newest.get(message.topic, -1)
         assert newest < message.number, f"order of a topic: {self.name} got {message} after message {newest}"
         self.newest[message.topic] = message.number
-        if claim.keeps_order and not message.meets_move:
-            newest = max(number for topic, number in self.newest.items() if self._are_read_together(claim, topic))
+        if self._keeps_order(claim):
+            newest = max(number for topic, number in self.newest.items() if self._are_read_together(message, topic))
             assert newest < message.precedes, f"order of publishing: {self.name} got {message} after message {newest}"
 
-    def _are_read_together(self, claim, topic):
-        """Return whether a topic shares its order with a claim. Groups and replays each have their own."""
+    def _are_read_together(self, message, topic):
+        """Return whether a topic shares its order with a message. Groups and replays each have their own."""
         if self.name == fleet.VIEWER:
-            return any(fleet.matches(name, topic) for name in claim.filters)
+            return topic.partition("/")[0] == message.topic.partition("/")[0]
         return self.claims_for(topic) is self.claims
-
-
-def _user_properties(packet, name):
-    pairs = packet.all("user_property") if isinstance(packet, packets5.Message) else ()
-    return [value for key, value in pairs if key == name]
-
-
-def _gaps(packet):
-    return _user_properties(packet, "gap")

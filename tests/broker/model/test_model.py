@@ -4,7 +4,10 @@
     stepped_broker  the broker and its storage, which move one step at a time
     simulation      the steps of a run
     ledger, claims  what the broker owes, and what it may send again
+    access          what the rules allow
+    schedule        when a message is due
     subscriber      the checks of each packet
+    notices         the checks of each notice
     trace           a failed run as a short test
 
 This file chooses the steps. Some rules take several, to reach states that single steps would reach too rarely.
@@ -19,8 +22,9 @@ from hypothesis import HealthCheck, Phase, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from tests.broker.model import fleet, trace
-from tests.broker.model.simulation import OPTIONS, Simulation
+from tests.broker.model.simulation import Simulation
 from tests.broker.model.stepped_broker import BOUNDS
+from tests.broker.model.subscriber import OPTIONS
 
 RUNS = int(os.environ.get("HIGHWAY_MODEL_RUNS", "50"))
 SEED = int(os.environ.get("HIGHWAY_MODEL_SEED", "0"))
@@ -31,6 +35,10 @@ def one_of(*values):
     return st.sampled_from(values)
 
 
+def topics_of(topic_filter):
+    return [topic for topic in fleet.TOPICS if fleet.matches(topic_filter, topic)]
+
+
 ROUND = ("turn", "run_jobs", "finish_jobs", "commit")
 NAMES = one_of(*fleet.FILTERS)
 FILTERS = one_of(*((name, topic_filter) for name, filters in fleet.FILTERS.items() for topic_filter in filters))
@@ -39,13 +47,33 @@ TOPICS = st.lists(TOPIC, min_size=1, max_size=6)
 QOS = one_of(1, 2, 0, 1)
 VERSIONS = one_of(5, 4)
 STOPS = one_of("restart", "crash")
+CHANGES = one_of("reload", "reload", "restart", "crash")
+MOVES = st.lists(one_of(*fleet.MOVES), unique=True, max_size=3)
+DENIALS = st.lists(one_of(*fleet.DENIALS), unique=True, max_size=4)
+OFFSETS = one_of(None, None, "with-offset")
 CONNECTIONS = st.tuples(one_of(100, 1, 3), one_of(0, 2), st.booleans())  # the arguments of `Simulation.connect`
 # How far the broker gets before the next rule; None: until it has nothing to do.
 PROGRESS = st.none() | st.lists(one_of(*ROUND, "finish_last_job"), max_size=8)
+# What happens while a client waits for an answer, each after some single steps of the broker.
+INTERRUPTIONS = st.lists(
+    st.tuples(
+        one_of(0, 1, 2, 3, 5),
+        st.one_of(
+            st.tuples(st.just("publish"), TOPICS, QOS),
+            st.tuples(st.just("publish_on_new_topics"), QOS),
+            MOVES.map(lambda moves: ("move", "reload", *moves)),
+            DENIALS.map(lambda denials: ("deny", *denials)),
+            one_of(("drop",), ("send_connect",), ("crash",), ("restart",), ("wait", 4)),
+        ),
+    ),
+    min_size=1,
+    max_size=3,
+)
 SETUPS = st.fixed_dictionaries(
     {
         **{name: one_of(*values, None) for name, (_, values) in BOUNDS.items()},
         "loop_writes": one_of(False, True),
+        "slow_logins": one_of(False, False, True),
         "ticks": one_of(False, False, True),
         "cache_bytes": one_of(0, 1 << 20),
         "segment_bytes": one_of(1 << 20, 400, 1 << 20),
@@ -77,15 +105,22 @@ class Delivery(RuleBasedStateMachine):
             self.do("run", *progress)
 
     def be_online(self, name):
-        if not self.simulation.ledger.subscribers[name].peer:
+        if not self.simulation.ledger.online(name):
             self.do("connect", name)
+            if name == fleet.TEMP:
+                self.do("subscribe", name, fleet.SHARE, 2)
+
+    def interrupt(self, name, interruptions):
+        for count, step in interruptions:
+            self.do("advance", count)
+            self.do(*step, *[name] * (step[0] in ("drop", "send_connect")))
 
     def pass_time(self, *seconds):
         for pause in seconds:
             self.do("wait", pause)
             self.do("settle")
 
-    @initialize(setup=SETUPS, clients=st.tuples(*[st.tuples(VERSIONS, QOS, one_of(2, 1, 4))] * len(fleet.FILTERS)))
+    @initialize(setup=SETUPS, clients=st.tuples(*[st.tuples(VERSIONS, QOS, one_of(2, 1, 4, 7))] * len(fleet.FILTERS)))
     def start(self, setup, clients):
         self.simulation = Simulation(**setup)
         for (name, filters), (version, qos, count) in zip(fleet.FILTERS.items(), clients, strict=True):
@@ -154,10 +189,10 @@ class Delivery(RuleBasedStateMachine):
         self.be_online(name)
         self.do(step, name)
 
-    @rule(chosen=FILTERS, qos=QOS, progress=PROGRESS)
-    def subscribe(self, chosen, qos, progress):
+    @rule(chosen=FILTERS, qos=QOS, option=OFFSETS, progress=PROGRESS)
+    def subscribe(self, chosen, qos, option, progress):
         self.be_online(chosen[0])
-        self.do("subscribe", *chosen, qos)
+        self.do("subscribe", *chosen, qos, option)
         self.go_on(progress)
 
     @rule(topic_filter=one_of(*fleet.FILTERS[fleet.VIEWER]), qos=QOS, option=one_of(*OPTIONS), progress=PROGRESS)
@@ -166,12 +201,85 @@ class Delivery(RuleBasedStateMachine):
         self.do("subscribe", fleet.VIEWER, topic_filter, qos, option)
         self.go_on(progress)
 
-    @rule(chosen=FILTERS)
-    def unsubscribe(self, chosen):
+    @rule(name=NAMES, connection=CONNECTIONS, interruptions=INTERRUPTIONS, progress=PROGRESS)
+    def interrupt_a_connect(self, name, connection, interruptions, progress):
+        self.do("send_connect", name, *connection)
+        self.interrupt(name, interruptions)
+        self.go_on(progress)
+
+    @rule(chosen=FILTERS, qos=QOS, option=one_of(*OPTIONS), replays=st.booleans(), interruptions=INTERRUPTIONS)
+    def interrupt_a_subscribe(self, chosen, qos, option, replays, interruptions):
+        name, topic_filter = chosen
+        if replays and topic_filter in fleet.FILTERS[fleet.VIEWER]:
+            name = fleet.VIEWER
+        self.be_online(name)
+        is_possible = name == fleet.VIEWER or option == "with-offset"
+        self.do("send_subscribe", name, topic_filter, qos, option if is_possible else None)
+        self.interrupt(name, interruptions)
+
+    @rule(chosen=FILTERS, progress=PROGRESS)
+    def unsubscribe(self, chosen, progress):
         self.be_online(chosen[0])
         self.do("unsubscribe", *chosen)
+        self.go_on(progress)
 
-    @rule(denials=st.lists(one_of(*fleet.DENIALS), unique=True), progress=PROGRESS)
+    @rule(covered=one_of(*fleet.COVERED), widens=st.booleans(), qos=QOS, window=one_of(1, 3), between=INTERRUPTIONS)
+    def exchange_a_filter_with_a_backlog(self, covered, widens, qos, window, between):
+        name, new, old = covered if widens else (covered[0], covered[2], covered[1])
+        self.be_online(name)
+        self.do("subscribe", name, old, qos)
+        self.do("unsubscribe", name, new)
+        self.do("drop", name)
+        self.do("publish", topics_of(covered[1])[:8], qos, 2)
+        self.do("connect", name, window)
+        self.do("subscribe", name, new, qos)
+        self.interrupt(name, between[:1])
+        self.be_online(name)
+        self.do("unsubscribe", name, old)
+        self.interrupt(name, between[1:])
+
+    @rule(
+        covered=one_of(*fleet.COVERED),
+        qos=QOS,
+        window=one_of(1, 3, 100),
+        narrow_steps=st.lists(one_of("subscribe", "unsubscribe", "drain", "read", "crash", "restart"), max_size=4),
+        progress=PROGRESS,
+    )
+    def pause_a_wide_filter(self, covered, qos, window, narrow_steps, progress):
+        name, wide, narrow = covered
+        arguments = {
+            "subscribe": (name, narrow, qos),
+            "unsubscribe": (name, narrow),
+            "drain": (name,),
+            "read": (name, 2),
+        }
+        self.do("connect", name, window)
+        self.do("subscribe", name, wide, qos)
+        self.do("deny", ("subscribe", wide, name, narrow))
+        for step in narrow_steps:
+            self.do("publish", topics_of(narrow)[:2] + topics_of(wide)[-2:], qos)
+            self.go_on(progress)
+            self.do(step, *arguments.get(step, ()))
+            if not self.simulation.ledger.online(name):
+                self.do("connect", name, window)
+        self.do("deny")
+        self.go_on(progress)
+
+    @rule(qos=QOS, progress=PROGRESS)
+    def publish_on_new_topics(self, qos, progress):
+        self.do("publish_on_new_topics", qos)
+        self.go_on(progress)
+
+    @rule(step=CHANGES, delay=one_of(*fleet.OTHER_DELAYS), qos=QOS, retain=st.booleans(), progress=PROGRESS)
+    def change_a_delay(self, step, delay, qos, retain, progress):
+        topics = [*fleet.LATE, "jobs/new"]
+        self.do("publish", topics, qos, 1, retain)
+        self.go_on(progress)
+        self.do("delay", step, *delay)
+        self.do("publish", topics, qos, 1, retain)
+        self.go_on(progress)
+
+    @rule(denials=DENIALS, progress=PROGRESS)
     def change_rights(self, denials, progress):
         self.do("deny", *denials)
         self.go_on(progress)
@@ -187,18 +295,13 @@ class Delivery(RuleBasedStateMachine):
         self.do("trim", topic)
         self.go_on(progress)
 
-    @rule(
-        step=one_of("reload", "reload", "restart", "crash"),
-        moves=st.lists(one_of(*fleet.MOVES), unique=True, max_size=3),
-        qos=QOS,
-        progress=PROGRESS,
-    )
-    def move_topics(self, step, moves, qos, progress):
-        topics = [topic for topic in fleet.TOPICS if any(fleet.matches(name, topic) for name, _ in moves)] or ["all"]
-        self.do("publish", topics, qos)
+    @rule(step=CHANGES, moves=MOVES, qos=QOS, retain=st.booleans(), progress=PROGRESS)
+    def move_topics(self, step, moves, qos, retain, progress):
+        topics = [*(topic for name, _ in moves for topic in topics_of(name)), "all"]
+        self.do("publish", topics, qos, 1, retain)
         self.go_on(progress)
         self.do("move", step, *moves)
-        self.do("publish", topics, qos)
+        self.do("publish", topics, qos, 1, retain)
         self.go_on(progress)
 
     @rule(stop=STOPS, progress=PROGRESS)
@@ -246,6 +349,7 @@ class Delivery(RuleBasedStateMachine):
         self.do("drain", *workers)
         self.do("publish", [topic], qos, 6)
         self.do("settle")
+        self.do("read", workers[1], 3)
         self.do("drop", workers[0])
         self.do("settle")
         self.do(stop)

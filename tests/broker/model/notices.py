@@ -1,0 +1,54 @@
+"""The notices of lost messages in a packet, and whether a client may get them."""
+
+import json
+from typing import NamedTuple
+
+from tests.broker.model import fleet
+from tests.harness import packets5
+
+
+class Notice(NamedTuple):
+    log: str | None  # a user property names none
+    first: int
+    last: int
+    reason: str
+
+    def __str__(self):
+        return f"{self.reason} {self.first}-{self.last}" + (f" of {self.log}" if self.log else "")
+
+
+def user_properties(packet, name):
+    pairs = packet.all("user_property") if isinstance(packet, packets5.Message) else ()
+    return [value for key, value in pairs if key == name]
+
+
+def notices_in(packet, topic):
+    pairs = zip(user_properties(packet, "gap"), user_properties(packet, "gap-reason"), strict=True)
+    found = [Notice(None, *map(int, offsets.split("-")), reason) for offsets, reason in pairs]
+    if topic.startswith("$gap/"):
+        fields = json.loads(packet.payload)
+        found.append(Notice(topic.removeprefix("$gap/"), fields["from"], fields["to"], fields["reason"]))
+    return found
+
+
+def check_notice(subscriber, notice, logs):
+    """Check that something may really be lost, and that the client may know the topic that the notice names."""
+    what = f"{subscriber.name} was told of {notice}"
+    if topic := (notice.log or "").partition("/")[2]:
+        rights = {subscription.right for _, subscription in subscriber.ever_subscribed}
+        assert not all(subscriber.is_denied(right, topic) for right in rights), f"denied topic in a notice: {what}"
+    if notice.reason == "retention":
+        log = logs.get(notice.log)
+        assert log is None or notice.last < log.log_start_offset, f"false notice: {what}, which is stored"
+        return
+    assert notice.reason == "unclean-stop", f"false notice: {what}"
+    sees_offsets = any(subscription.option == "with-offset" for _, subscription in subscriber.ever_subscribed)
+    # The machine goes on running, so only a FAST log can lose what it has acknowledged.
+    may_lose = notice.log in fleet.FAST_LOGS or (notice.log is None and _is_in_fast_log(notice, logs))
+    assert sees_offsets or may_lose, f"false notice: {what}, where a kill loses nothing"
+
+
+def _is_in_fast_log(notice, logs):
+    fast = [logs[name] for name in fleet.FAST_LOGS]
+    in_gap = (gap.from_offset <= notice.first < gap.to_offset for log in fast for gap in log.gaps)
+    return any(in_gap) or any(notice.first < log.log_start_offset for log in fast)
