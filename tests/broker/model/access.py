@@ -14,7 +14,7 @@ class Rule(NamedTuple):
 
 
 class Access:
-    """Allows all but the `denials`, which have the form of `fleet.DENIALS`. The first rule that covers a filter decides."""
+    """Rules with `denials` in the form of `fleet.DENIALS`. The first rule that covers a filter decides."""
 
     def __init__(self, denials=()):
         self.denials = denials
@@ -24,7 +24,8 @@ class Access:
             for _, topic_filter, client, *spared in [denial for denial in denials if denial[0] == right]:
                 self._rules += [Rule(True, right, name, client) for name in spared]
                 self._rules.append(Rule(False, right, topic_filter, client))
-            self._rules += [Rule(True, right, name) for name in ("#", "$aws/#")]
+            clients = (fleet.VIEWER, "visitor") if right == "replay" else (None,)
+            self._rules += [Rule(True, right, name, client) for name in ("#", "$aws/#") for client in clients]
         self._known = {}
 
     def denies(self, client, right, name):

@@ -87,7 +87,8 @@ DENIALS = (
     ("subscribe", "own/0", None),
     ("subscribe", "jobs/pay", "trainee"),
     ("subscribe", "jobs/#", "clerk"),
-    ("subscribe", "$aws/#", None, "$aws/0/cmd"),
+    ("subscribe", "$aws/#", "pump"),
+    ("subscribe", "$aws/1", None),
     ("replay", "reply/#", None),
     *(("subscribe", wide, client, narrow) for client, wide, narrow in COVERED),
 )

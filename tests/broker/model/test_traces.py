@@ -232,10 +232,7 @@ def test_a_crash_with_a_message_in_flight_brings_none_from_before_a_later_subscr
     )
 
 
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="the cursor has passed a packet that still waits in the outbox"
-)
-def test_a_stop_loses_no_qos_0_message_behind_the_qos_2_message_of_a_group():
+def test_a_stop_repeats_no_message_that_waits_behind_the_qos_2_message_of_a_group():
     repeat(
         {},
         ("begin", "clerk", 4),
@@ -275,7 +272,7 @@ def test_a_subscription_that_gets_its_right_back_repeats_nothing_that_another_on
     )
 
 
-def test_a_retained_message_waits_for_the_missed_ones_of_a_moved_topic():
+def test_a_retained_message_waits_for_the_missed_ones_of_topics_that_have_not_moved():
     repeat(
         {"MAX_ENTRIES": 4},
         ("begin", "lamp", 5),
