@@ -20,6 +20,7 @@ class Ledger:
         self.accesses = [Access()]  # the present rules, and for a moment also those before
         self.schedule = Schedule(harness.clock, harness.settings.entries)
         self.notes = []  # for each step, what was published and sent
+        self.may_have_rebooted = False
         self._has_withdrawn = False
 
     def note(self, client, text):
@@ -107,6 +108,8 @@ class Ledger:
         if before != subscription:
             self._forget_doubt(subscriber, topic_filter)
             subscriber.unconfirmed[topic_filter] = before
+            if self.harness.plugins:  # it begins at some time before the SUBACK, when the plugin has decided
+                subscriber.doubted.add(topic_filter)
         subscriber.subscriptions[topic_filter] = subscription
         subscriber.ever_subscribed.add((topic_filter, subscription))
         if subscription.begins_replay(before):
@@ -306,7 +309,8 @@ class Ledger:
                 claim.crashed()
         for subscriber in self.subscribers.values():
             subscriber.exchanges = {key: one for key, one in subscriber.exchanges.items() if one.packet.qos == 2}
-            subscriber.retained_owed.clear()
+            owed = subscriber.retained_owed
+            subscriber.retained_owed = {key: one for key, one in owed.items() if not self.published[one].is_lost}
             subscriber.missed_below, subscriber.overtaken = 0, {}
 
     # Checks.
@@ -335,6 +339,22 @@ class Ledger:
             # A value that is newer than the SUBSCRIBE comes from the log, or is reported as missed.
             newer = [one for one in self.published[number + 1 :] if one.retain and one.topic == topic]
             assert newer, f"retained missing: {subscriber.name} did not get {self.published[number]}"
+
+    def check_waiting(self):
+        """Check the number of waiting messages that operators see for the sessions that are offline."""
+        for name, subscriber in self.subscribers.items():
+            if subscriber.peer or name in fleet.WORKERS:
+                continue
+            summary = administration.session_summary(administration.session_of(self.harness.broker, name))
+            unsent = [one for one in subscriber.claims.waiting() if one.sent_with is None and not one.begun_for]
+            least = sum(self.is_deliverable(claim.message) for claim in unsent)
+            in_flight = subscriber.in_flight()
+            most = sum(claim.may_be_sent or claim in in_flight for claim in subscriber.claims.values())
+            most += len(subscriber.earlier_claims)
+            shown = summary["lag"]
+            assert least <= shown and (shown <= most or summary["lag_is_upper_bound"]), (  # noqa: PT018  one range
+                f"wrong WAITING: {shown} for {name}, instead of {least} to {most}"
+            )
 
     def check_reported(self):
         """Check that all that did not arrive was reported, and owe nothing any more."""

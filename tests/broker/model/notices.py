@@ -45,7 +45,9 @@ def check_notice(subscriber, notice, logs):
     sees_offsets = any(subscription.option == "with-offset" for _, subscription in subscriber.ever_subscribed)
     # The machine goes on running, so only a FAST log can lose what it has acknowledged.
     may_lose = notice.log in fleet.FAST_LOGS or (notice.log is None and _is_in_fast_log(notice, logs))
-    assert sees_offsets or may_lose, f"false notice: {what}, where a kill loses nothing"
+    assert sees_offsets or may_lose or subscriber.ledger.may_have_rebooted, (
+        f"false notice: {what}, where a kill loses nothing"
+    )
 
 
 def _is_in_fast_log(notice, logs):

@@ -99,6 +99,11 @@ class Simulation:
     def crash(self):
         self._stop(self.harness.kill, self.ledger.crashed)
 
+    def reboot(self):
+        """Crash so that the broker can't tell whether the disk has kept everything."""
+        self.ledger.may_have_rebooted = True
+        self._stop(self.harness.reboot, self.ledger.crashed)
+
     def _stop(self, stop_and_start, then=lambda: None):
         self.ledger.stopping()
         online = self.ledger.online()
@@ -203,7 +208,7 @@ class Simulation:
         self.drop(name)
         if before := self.ledger.subscribers.get(name):
             cleaner = self.harness.unsettled(packets.connect(name, clean=True))
-            self.harness.finish_logins()
+            self.harness.decide()
             self.ledger.session_ended(before)
             self.harness.run_until(lambda: cleaner.link.written)
             cleaner.client.connection_lost()
@@ -320,6 +325,7 @@ class Simulation:
                 subscriber.missed_below = None
                 assert not subscriber.held, f"QoS 2 not completed: {subscriber.name} holds {subscriber.held}"
         self.ledger.check_complete(subscribers)
+        self.ledger.check_waiting()
 
     def replay(self, topic_filter):
         """Check that a new client finds exactly the stored messages that are due, those of each topic in order."""

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from highway.broker.access.authentication import Identity
 from highway.storage import FileSystem
 from highway.storage.log.log import Log
 from tests.broker.harness import HARNESSES, SMALL, BrokerHarness
@@ -43,6 +44,22 @@ class TickingClock(ManualClock):
         return super().monotonic()
 
 
+class Plugin:
+    """Allows whatever the access rules allow, but only when its `decisions` are called."""
+
+    def __init__(self, decisions):
+        self._decisions = decisions
+        self.authoriser = self
+
+    def decide(self, _question, done):
+        self._decisions.append(partial(done, True))
+
+    def _ignore(self, *_):
+        pass
+
+    connected = disconnected = subscribed = unsubscribed = _ignore
+
+
 class SteppedBroker(BrokerHarness):
     def __init__(
         self,
@@ -50,16 +67,17 @@ class SteppedBroker(BrokerHarness):
         ticks=False,
         loop_writes=False,
         slow_logins=False,
+        plugins=False,
         cache_bytes=1 << 20,
         segment_bytes=1 << 20,
         flush_records=1000,
         max_inflight=100,
         **bounds,
     ):
-        self.loop_writes, self.slow_logins = loop_writes, slow_logins
+        self.loop_writes, self.slow_logins, self.plugins = loop_writes, slow_logins, plugins
         self.places = {}  # (log, offset) by payload
         self.during_reads = deque()  # each is called in the middle of a job of the pool
-        self._jobs, self._results, self._logins = deque(), deque(), deque()
+        self._jobs, self._results, self._decisions = deque(), deque(), deque()
         self._steps = cycle((self.commit, self.turn, self.run_jobs, self.finish_jobs))
         self._is_in_job = False
         self._sizes = {"segment_bytes": segment_bytes, "flush_records": flush_records}
@@ -70,8 +88,7 @@ class SteppedBroker(BrokerHarness):
         # Operators see only the last gaps, and moves and crashes make more of them between two looks of the ledger.
         self._patches.setattr("highway.broker.sessions.history.MAX_MISSED", 1000)
         self._watch_storage()
-        if slow_logins:
-            self._hold_logins()
+        self._watch_logins()
         super().__init__(
             Path(tempfile.mkdtemp(prefix="highway-model-")),
             fleet.ENTRIES,
@@ -83,16 +100,18 @@ class SteppedBroker(BrokerHarness):
             reconnect_rate=None,
         )
 
-    def _hold_logins(self):
-        """Make the login of each subscriber wait like a job of the pool, as the check of a password does."""
-        authenticate = EveryoneAuthenticator.authenticate
+    def _watch_logins(self):
+        """Let subscribers wait for the check of their password, and for the decisions of a plugin."""
 
-        def later(authenticator, login, done):
-            self._logins.append(partial(authenticate, authenticator, login, done))
-            if login.client_id not in fleet.FILTERS:
-                self._logins.pop()()
+        def authenticate(_, login, done):
+            is_subscriber = login.client_id in fleet.FILTERS
+            identity = Identity(observer=Plugin(self._decisions) if self.plugins and is_subscriber else None)
+            if self.slow_logins and is_subscriber:
+                self._decisions.append(partial(done, identity))
+            else:
+                done(identity)
 
-        self._patches.setattr(EveryoneAuthenticator, "authenticate", later)
+        self._patches.setattr(EveryoneAuthenticator, "authenticate", authenticate)
 
     def _watch_storage(self):
         append, pread = Log.append, FileSystem.pread
@@ -131,7 +150,7 @@ class SteppedBroker(BrokerHarness):
     def start(self):
         self._jobs.clear()
         self._results.clear()
-        self._logins.clear()
+        self._decisions.clear()
         self.logs = [
             replace(
                 log, retention_ms=fleet.RETENTION_S * 1000 if log.name in fleet.SHORT_LIVED else None, **self._sizes
@@ -147,7 +166,7 @@ class SteppedBroker(BrokerHarness):
 
     def restart(self):
         pool = self.storage._core.pool
-        self._logins.clear()
+        self._decisions.clear()
         del pool.submit  # a closing storage runs its pool itself
         for job in self._jobs:
             pool.submit(*job)
@@ -183,12 +202,12 @@ class SteppedBroker(BrokerHarness):
             if done is not None:
                 self._results.append((done, outcome))
 
-    def finish_logins(self):
-        while self._logins:
-            self._logins.popleft()()
+    def decide(self):
+        for _ in range(len(self._decisions)):
+            self._decisions.popleft()()
 
     def finish_jobs(self):
-        self.finish_logins()
+        self.decide()
         while self._results:
             done, outcome = self._results.popleft()
             done(outcome)
@@ -211,7 +230,7 @@ class SteppedBroker(BrokerHarness):
             self.commit: not self.storage._journal.idle,
             self.turn: self.scheduler.soon or any(timer.due <= now for timer in self.scheduler.timers),
             self.run_jobs: self._jobs or self.storage._core.pool._pending,
-            self.finish_jobs: self._results or self._logins,
+            self.finish_jobs: self._results or self._decisions,
         }
         return [step for step, is_busy in has_work.items() if is_busy]
 

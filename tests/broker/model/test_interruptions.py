@@ -8,7 +8,6 @@ from tests.broker.model import fleet
 from tests.broker.model.simulation import Simulation
 from tests.broker.model.trace import repeat
 
-SETUP = {"slow_logins": True, "cache_bytes": 0}
 TOPICS = ["fleet/0/cmd", "reply/0", "jobs/new", "jobs/for/0", "late/0"]
 HISTORY = [("publish", TOPICS, 2), ("settle",), ("wait", 4), ("publish", TOPICS, 2), ("restart",)]
 
@@ -27,6 +26,7 @@ REQUESTS = {
         ("send_connect", "clerk"),
     ],
     "subscribe": [*HISTORY, ("begin", "archive", 4), ("send_subscribe", "archive", "#", 2)],
+    "subscribe with a plugin": [*HISTORY, ("begin", "archive", 5), ("send_subscribe", "archive", "#", 2)],
     "widen": [
         ("begin", "archive", 5),
         ("subscribe", "archive", "reply/+", 2),
@@ -59,9 +59,9 @@ def interruptions(name):
     }
 
 
-def count_waits(steps, name):
+def count_waits(setup, steps, name):
     """Return how many single steps the broker takes until the client has its answers."""
-    with closing(Simulation(**SETUP)) as simulation:
+    with closing(Simulation(**setup)) as simulation:
         for step in steps:
             simulation.do(*step)
         count = 0
@@ -76,9 +76,10 @@ def count_waits(steps, name):
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_a_request_is_interrupted_at_each_point_where_it_waits(kind, interruption):
     steps = REQUESTS[kind]
+    setup = {"slow_logins": True, "plugins": kind.endswith("plugin"), "cache_bytes": 0}
     name = steps[-1][1]
-    waits = count_waits(steps, name)
+    waits = count_waits(setup, steps, name)
     assert waits
     for count in range(waits + 1):
         meanwhile = interruptions(name)[interruption]
-        repeat(SETUP, *steps, ("advance", count), *meanwhile, ("settle",), ("publish", TOPICS, 2), ("balance",))
+        repeat(setup, *steps, ("advance", count), *meanwhile, ("settle",), ("publish", TOPICS, 2), ("balance",))

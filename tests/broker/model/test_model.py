@@ -46,7 +46,7 @@ TOPIC = one_of(*fleet.TOPICS)
 TOPICS = st.lists(TOPIC, min_size=1, max_size=6)
 QOS = one_of(1, 2, 0, 1)
 VERSIONS = one_of(5, 4)
-STOPS = one_of("restart", "crash")
+STOPS = one_of("restart", "crash", "restart", "crash", "reboot")
 CHANGES = one_of("reload", "reload", "restart", "crash")
 MOVES = st.lists(one_of(*fleet.MOVES), unique=True, max_size=3)
 DENIALS = st.lists(one_of(*fleet.DENIALS), unique=True, max_size=4)
@@ -74,6 +74,7 @@ SETUPS = st.fixed_dictionaries(
         **{name: one_of(*values, None) for name, (_, values) in BOUNDS.items()},
         "loop_writes": one_of(False, True),
         "slow_logins": one_of(False, False, True),
+        "plugins": one_of(False, False, False, True),
         "ticks": one_of(False, False, True),
         "cache_bytes": one_of(0, 1 << 20),
         "segment_bytes": one_of(1 << 20, 400, 1 << 20),
