@@ -5,6 +5,7 @@ A new subscription is also owed what becomes due later, and a new replay all tha
 """
 
 from highway.broker.operations import administration
+from highway.storage.disk.mounts import mount_identity
 from tests.broker.model import fleet
 from tests.broker.model.access import Access
 from tests.broker.model.claims import Claim, Claims
@@ -20,7 +21,7 @@ class Ledger:
         self.accesses = [Access()]  # the present rules, and for a moment also those before
         self.schedule = Schedule(harness.clock, harness.settings.entries)
         self.notes = []  # for each step, what was published and sent
-        self.may_have_rebooted = False
+        self.may_have_rebooted = not mount_identity(harness.directory)  # some systems can never tell
         self._has_withdrawn = False
 
     def note(self, client, text):
