@@ -189,7 +189,7 @@ class Ledger:
                 self._add_options(subscriber, claim)
         if subscriber.name in fleet.WORKERS:
             self._review_claims(self.group, self._workers())
-        self.apply_denials()
+        self.apply_denials([subscriber])
 
     def _review_claims(self, claims, subscribers):
         in_flight = {claim for subscriber in subscribers for claim in subscriber.in_flight()}
@@ -212,21 +212,25 @@ class Ledger:
         for subscriber in self.subscribers.values():
             self.review(subscriber)
 
-    def apply_denials(self):
-        """Excuse the messages on denied topics that reach an allowed subscription. A paused one keeps its messages."""
+    def apply_denials(self, subscribers, first=0):
+        """Excuse the messages on denied topics that reach an allowed subscription. A paused one keeps its messages.
+
+        Only the messages from the number `first` on are examined.
+        """
         if not self.accesses[0].denials:
             return
-        for subscriber in self.subscribers.values():
+        for subscriber in subscribers:
             if subscriber.peer:
                 denied = subscriber.is_denied
                 self._drop_retained(subscriber, lambda *names, of=denied: any(of("subscribe", one) for one in names))
-            for claim in subscriber.claims.unreceived():
+            for claim in [claim for claim in subscriber.claims.unreceived() if claim.message.number >= first]:
                 topic = claim.message.topic
-                claim.was_paused |= not subscriber.may_get(claim)
+                claim.was_paused = claim.was_paused or not subscriber.may_get(claim)
                 if subscriber.peer and any(subscriber.is_denied(right, topic) for right in claim.rights):
                     is_unsure = claim.is_withdrawn or len(claim.rights) > 1
                     claim.is_excused |= is_unsure or bool(subscriber.allowed(topic))
-        self._apply_denials_to_group()
+        if any(subscriber.name in fleet.WORKERS for subscriber in subscribers):
+            self._apply_denials_to_group()
 
     def _apply_denials_to_group(self):
         members = self._members()
@@ -279,7 +283,7 @@ class Ledger:
             claim.is_excused |= subscriber.name in claim.begun_for and 2 in claim.levels
         self._left_group()
         self._review_claims(self.group, self._workers())
-        self.apply_denials()
+        self.apply_denials(self._workers())
 
     def _left_group(self):
         for claim in self.group.waiting():

@@ -166,7 +166,7 @@ class Simulation:
                 message.topic, b"%d" % message.number, qos=qos, packet_id=message.number + 1, retain=retain
             )
             self.ledger.publish(message)
-        self.ledger.apply_denials()
+        self.ledger.apply_denials(self.ledger.subscribers.values(), first)
         sent_ms = self.harness.clock.now_ms()
         self._publisher.feed(data)
         for message in messages:
@@ -242,7 +242,7 @@ class Simulation:
             subscriber.peer.feed(data)
         else:
             subscriber.peer = self.harness.unsettled(subscriber.connect + data)
-            self.ledger.apply_denials()
+            self.ledger.apply_denials([subscriber])
 
     def drop(self, name, reads=0):
         """Lose a connection, and with it the acknowledgements of the last `reads` packets that the client has read."""

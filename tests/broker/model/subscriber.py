@@ -94,7 +94,8 @@ class Subscriber:
         return self.ledger.group if self.name in fleet.WORKERS and topic.startswith("jobs/") else self.claims
 
     def is_denied(self, right, name):
-        return all(access.denies(self.name, right, name) for access in self.ledger.accesses)
+        accesses = self.ledger.accesses
+        return accesses[0].denies(self.name, right, name) and accesses[-1].denies(self.name, right, name)
 
     def allowed(self, topic):
         """Return the subscriptions that match a topic and aren't paused."""
