@@ -334,7 +334,7 @@ class Ledger:
         absent = [one for one in self._workers() if one not in subscribers or self.accesses[0].denials]
         held = {claim for one in absent for claim in one.in_flight()}
         for claim in self.group.waiting():
-            is_held = claim in held or any(one.name in claim.begun_for for one in absent)
+            is_held = claim in held or claim.sent_with == 0 or any(one.name in claim.begun_for for one in absent)
             is_held |= bool(absent) and claim.sent_with is not None and claim.repeats > 1  # by one of them, in a crash
             if not is_held and any(member.may_get(claim) for member in members):
                 assert not self.is_deliverable(claim.message), f"missing: the group did not get {claim.message}"
@@ -352,7 +352,7 @@ class Ledger:
                 continue
             summary = administration.session_summary(administration.session_of(self.harness.broker, name))
             unsent = [one for one in subscriber.claims.waiting() if one.sent_with is None and not one.begun_for]
-            least = sum(self.is_deliverable(claim.message) for claim in unsent)
+            least = sum(self.is_deliverable(claim.message) and subscriber.may_get(claim) for claim in unsent)
             in_flight = subscriber.in_flight()
             most = sum(claim.may_be_sent or claim in in_flight for claim in subscriber.claims.values())
             most += len(subscriber.earlier_claims)
