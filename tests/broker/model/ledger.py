@@ -213,7 +213,7 @@ class Ledger:
             self.review(subscriber)
 
     def apply_denials(self, subscribers, first=0):
-        """Excuse the messages on denied topics that reach an allowed subscription. A paused one keeps its messages.
+        """Excuse the messages on denied topics, which are skipped for good, unless a paused subscription keeps them.
 
         Only the messages from the number `first` on are examined.
         """
@@ -228,7 +228,8 @@ class Ledger:
                 claim.was_paused = claim.was_paused or not subscriber.may_get(claim)
                 if subscriber.peer and any(subscriber.is_denied(right, topic) for right in claim.rights):
                     is_unsure = claim.is_withdrawn or len(claim.rights) > 1
-                    claim.is_excused |= is_unsure or bool(subscriber.allowed(topic))
+                    paused = subscriber.matching(topic).keys() - subscriber.allowed(topic).keys()
+                    claim.is_excused |= is_unsure or not any(map(subscriber.is_sure_of, paused))
         if any(subscriber.name in fleet.WORKERS for subscriber in subscribers):
             self._apply_denials_to_group()
 
