@@ -309,6 +309,7 @@ class Ledger:
             message.is_lost &= message in self._stored_at_stop
             is_promised = message.is_acknowledged and message.log not in fleet.FAST_LOGS
             assert not (message.is_lost and is_promised), f"not durable: {message}"
+        self.schedule.crashed()
         earlier = [claims for one in self.subscribers.values() for claims in one.earlier_claims.values()]
         for claims in (*(claims.values() for claims in self.every_claims()), *earlier):
             for claim in claims:

@@ -25,6 +25,12 @@ class Schedule:
         self._fixed = {entry.log for entry in self._entries if not entry.per_topic}
         self._delays.update({entry.log: {entry.delay_ms} for entry in self._entries})
 
+    def crashed(self):
+        """Let no message wait for one that is lost."""
+        self._log_from.clear()
+        for message in [one for one in self._rested if not one.is_lost]:
+            self._log_from[message.log] = message.due_from
+
     def change_entries(self, entries):
         before, self._entries = self._entries, entries
         for entry in entries:
