@@ -16,11 +16,13 @@ class Schedule:
         self._log_by = defaultdict(int)  # by log: when its own delay has passed for all its messages
         self._topic_by = defaultdict(int)  # by topic: `due_by` of its last message
         self._moved = {}  # by filter: when all is due that its former logs hold
+        self._ever_delayed = set()  # in such a log, each message waits until the broker has looked at its time
         self._rested = {}  # the messages that may not be due yet, with the time of the first rest after `due_by`
         self.started()
 
     def started(self):
         self._started_ms = self._clock.now_ms()
+        self._ever_delayed |= {entry.log for entry in self._entries if entry.delay_ms}
         self._fixed = {entry.log for entry in self._entries if not entry.per_topic}
         self._delays.update({entry.log: {entry.delay_ms} for entry in self._entries})
 
@@ -70,6 +72,10 @@ class Schedule:
                 self._rested[message] = now
             elif since is not None and now >= since + LOOK_MS:
                 del self._rested[message]
+
+    def may_be_overtaken(self, message):
+        """Return whether newer messages of other topics may come first. MQTT 4.6 orders only those of one topic."""
+        return message.may_wait or message.log.partition("/")[0] in self._ever_delayed
 
     def is_early(self, message):
         return self._clock.now_ms() < message.due_from

@@ -274,7 +274,7 @@ class Subscriber:
     def _keeps_order(self, claim):
         """Return whether a message also has its place among those of other topics. One that waits holds up no others."""
         is_own = self.claims_for(claim.message.topic) is self.claims  # the logs of a group take turns
-        return is_own and not claim.was_paused and not claim.message.may_wait
+        return is_own and not claim.was_paused and not self.ledger.schedule.may_be_overtaken(claim.message)
 
     def _check_order(self, claim):
         message = claim.message
