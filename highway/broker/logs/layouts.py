@@ -2,17 +2,19 @@
 
 Each change of the topic entries begins a layout, and so does a `per_topic` entry that has to pass a topic on. A layout
 has the end of each log at that moment. No earlier message there is on a topic that only this layout leads to the log.
-So a reload touches no offline session, and deleted messages of other topics are not reported as their loss.
+So a reload touches no offline session, and deleted messages of other topics are not reported as their loss. It also has
+where the logs of the layout before it ended, so that a topic doesn't wait for what a log has stored after it has left.
+In a cluster the two differ, because the nodes change one after the other.
 
 The logs of single topics are not listed: each has only its own topic, from its origin on.
 
-    e/layouts    JSON: [[commit time, [[filter, log, kind], ...], {log: end}], ...]
+    e/layouts    JSON: [[commit time, [[filter, log, kind], ...], {log: end}, {log of the layout before: end}], ...]
 """
 
 import enum
 import json
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
@@ -23,7 +25,7 @@ from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
 from highway.storage import KeyValues
 
-from .feed import Former
+from .feed import NO_LIMIT, Former
 from .shapes import Shapes
 
 KEY = b"e/layouts"
@@ -57,6 +59,7 @@ class Layout:
     since_ms: int
     steps: tuple[Step, ...]
     ends: Mapping[str, int]  # a log that is missing counts from offset 0
+    left_at: Mapping[str, int] = field(default_factory=dict)  # the highest ends of the logs of the layout before
 
     @cached_property
     def _numbers(self) -> TopicMap[list[int]]:
@@ -86,13 +89,16 @@ class Layout:
         return tuple(step for step in self.steps if step.kind is not Kind.EARLIER)
 
 
+_Uses = list[tuple[Layout, list[tuple[str, int, bool]]]]
+
+
 class Layouts:
     """The layouts of a broker, the oldest first. The methods that add one return the changes to store."""
 
     def __init__(self, meta: KeyValues) -> None:
         self._layouts = [
-            Layout(since_ms, tuple(Step(name.encode(), log, Kind(kind)) for name, log, kind in steps), ends)
-            for since_ms, steps, ends in json.loads(meta.get(KEY) or b"[]")
+            Layout(since_ms, tuple(Step(name.encode(), log, Kind(kind)) for name, log, kind in steps), *ends)
+            for since_ms, steps, *ends in json.loads(meta.get(KEY) or b"[]")
         ]
         self._forget_results()
 
@@ -111,26 +117,32 @@ class Layouts:
         `own_origin` returns the offset from which a topic has had a log of its own. The offsets of a topic always
         increase, so a full entry has not passed it on to a higher one.
         """
-        if len(topic_filter) <= MAX_NAME_BYTES:
-            by_layout = self._shapes.result_for(topic_filter)
-        else:
-            by_layout = self._search(topic_filter)
         found: dict[str, int] = {}
-        for since_ms, uses in by_layout:
+        for layout, uses in self._uses(topic_filter):
             found |= {log: at for log, at, is_passed_on in uses if not is_passed_on or at < own_origin(topic_filter)}
-            if since_ms < begun_ms:
+            if layout.since_ms < begun_ms:
                 break
         return found
 
-    def _search(self, topic_filter: bytes) -> list[tuple[int, list[tuple[str, int, bool]]]]:
-        """Return the time of each layout with its `logs_of` a filter and their ends, the newest first."""
+    def end_in(self, log: str, topic_name: bytes) -> int:
+        """Return an offset from which on a log has no message of a topic."""
+        end = NO_LIMIT
+        for layout, uses in self._uses(topic_name):
+            if any(name == log and start < end for name, start, _ in uses):
+                return end
+            end = layout.left_at.get(log, NO_LIMIT)
+        return 0
+
+    def _uses(self, topic_filter: bytes) -> _Uses:
+        is_short = len(topic_filter) <= MAX_NAME_BYTES
+        return self._shapes.result_for(topic_filter) if is_short else self._search(topic_filter)
+
+    def _search(self, topic_filter: bytes) -> _Uses:
+        """Return each layout with its `logs_of` a filter and their ends, the newest first."""
         if is_all_reserved(topic_filter):
             return []
         return [
-            (
-                one.since_ms,
-                [(log, one.ends.get(log, 0), is_passed) for log, is_passed in one.logs_of(topic_filter).items()],
-            )
+            (one, [(log, one.ends.get(log, 0), is_passed) for log, is_passed in one.logs_of(topic_filter).items()])
             for one in reversed(self._layouts)
         ]
 
@@ -142,7 +154,8 @@ class Layouts:
             layouts[:2] = [_merged(layouts[0], layouts[1], formers)]
         self._forget_results()
         rows = [
-            (one.since_ms, [(name.decode(), log, kind) for name, log, kind in one.steps], one.ends) for one in layouts
+            (one.since_ms, [(name.decode(), log, kind) for name, log, kind in one.steps], one.ends, one.left_at)
+            for one in layouts
         ]
         return [(KEY, json.dumps(rows).encode())]
 

@@ -33,9 +33,9 @@ class MovedTopics:
 
     def _awaited(self, topic_name: bytes, offset: int) -> list[Former]:
         """Return the former logs with older messages of a topic than that at an offset, which the reader hasn't got."""
-        formers = (*filter(self._is_unread, self._formers.by_name.get(topic_name, ())), *self._with_wildcards)
-        logs = self._cursor.reader.logs
-        return [former for former in formers if former.end <= offset and logs.may_hold(former, topic_name)]
+        formers = (*self._formers.by_name.get(topic_name, ()), *self._with_wildcards)
+        older = self._cursor.reader.logs.narrowed((one for one in formers if one.end <= offset), topic_name)
+        return list(filter(self._is_unread, older))
 
     def may_concern(self, topic_names: Iterable[bytes]) -> bool:
         """Return False if all messages on some topics may be sent without `examine`."""

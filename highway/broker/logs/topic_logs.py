@@ -141,7 +141,9 @@ class Logs:
         self._note_change()
         end_of = self._core.peers.end_before_change
         ends = {step.log: end_of(self.feeds[step.log].log) for step in steps if step.kind is Kind.LOG}
-        return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends), self._former)
+        left = {step.log for step in current.steps if step.kind is Kind.LOG} & self.feeds.keys()
+        left_at = {name: self.feeds[name].log.log_end_offset for name in sorted(left)}
+        return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends, left_at), self._former)
 
     def _configure(self, entries: Sequence[TopicEntry]) -> None:
         """Open new logs, and use `entries` from now on. Logs without an entry get no new messages, but can be read."""
@@ -345,17 +347,17 @@ class Logs:
         found = self.find(topic_name)
         return found.origin if isinstance(found, Feed) and found.topic_name else NO_LIMIT
 
-    def may_hold(self, former: Former, topic_name: bytes) -> bool:
-        """Return whether a former log may have messages of a topic. Earlier entries may have taken it all the time."""
-        if not matches(former.topic_filter, topic_name):
-            return False
-        return bool(former.feed.topic_name) or former.feed.log.name in self._layouts.starts(
-            topic_name, 0, lambda _: NO_LIMIT
-        )
+    def narrowed(self, formers: Iterable[Former], topic_name: bytes) -> list[Former]:
+        """Return the former logs that may have messages of a topic, each with the end of these."""
+        found = [one for one in formers if matches(one.topic_filter, topic_name)]
+        for number, one in enumerate(found):
+            if not one.feed.topic_name:  # earlier entries may have taken the topic for a time, or all the time
+                found[number] = one._replace(end=min(one.end, self._layouts.end_in(one.feed.log.name, topic_name)))
+        return [one for one in found if one.end]
 
     def formers_of(self, topic_name: bytes) -> list[Former]:
         """Return the former logs that may have messages of a topic."""
-        return [former for former in self._former.of(topic_name) if self.may_hold(former, topic_name)]
+        return self.narrowed(self._former.of(topic_name), topic_name)
 
     def read_by(self, subscription: Subscription) -> set[Feed]:
         """Return the logs in which a subscription may have messages or a gap."""
