@@ -17,6 +17,7 @@ class Schedule:
         self._topic_by = defaultdict(int)  # by topic: `due_by` of its last message
         self._moved = {}  # by filter: when all is due that its former logs hold
         self._ever_delayed = set()  # in such a log, each message waits until the broker has looked at its time
+        self._met_move = set()  # the logs of the entries that match a moved topic: a reader takes them by offset
         self._rested = {}  # the messages that may not be due yet, with the time of the first rest after `due_by`
         self.started()
 
@@ -41,6 +42,7 @@ class Schedule:
         for topic_filter in _moved_filters(before, entries):
             topics = [topic for topic in fleet.TOPICS if fleet.matches(topic_filter, topic)]
             former = {entry.log for entry in before for topic in topics if _takes(entry, topic)}
+            self._met_move |= former | {entry.log for entry in entries for topic in topics if _takes(entry, topic)}
             waits = [time for log, time in self._log_by.items() if log.partition("/")[0] in former]
             self._moved[topic_filter] = max([self._moved.get(topic_filter, 0), *waits])
 
@@ -52,6 +54,7 @@ class Schedule:
         first = next((entry for entry in self._entries if _takes(entry, topic)), None)
         if first and first.per_topic and first.log != head:  # `max_logs` has moved it
             self._moved.setdefault(first.topic_filter.decode(), 0)
+            self._met_move |= {first.log, head}
         if min(delays):
             self._log_from[log] = max(self._log_from[log], sent_ms + min(delays))
         if max(delays):
@@ -75,7 +78,7 @@ class Schedule:
 
     def may_be_overtaken(self, message):
         """Return whether newer messages of other topics may come first. MQTT 4.6 orders only those of one topic."""
-        return message.may_wait or message.log.partition("/")[0] in self._ever_delayed
+        return message.may_wait or message.log.partition("/")[0] in self._ever_delayed | self._met_move
 
     def is_early(self, message):
         return self._clock.now_ms() < message.due_from
