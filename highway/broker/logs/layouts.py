@@ -25,7 +25,7 @@ from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
 from highway.storage import KeyValues
 
-from .feed import NO_LIMIT, Former
+from .feed import Former
 from .shapes import Shapes
 
 KEY = b"e/layouts"
@@ -124,13 +124,13 @@ class Layouts:
                 break
         return found
 
-    def end_in(self, log: str, topic_name: bytes) -> int:
-        """Return an offset from which on a log has no message of a topic."""
-        end = NO_LIMIT
+    def end_in(self, former: Former, topic_name: bytes) -> int:
+        """Return an offset from which on a former log has no older message of a topic."""
+        log, end = former.feed.log.name, former.end
         for layout, uses in self._uses(topic_name):
             if any(name == log and start < end for name, start, _ in uses):
                 return end
-            end = layout.left_at.get(log, NO_LIMIT)
+            end = min(former.end, layout.left_at.get(log, former.end))
         return 0
 
     def _uses(self, topic_filter: bytes) -> _Uses:

@@ -349,10 +349,9 @@ class Logs:
 
     def narrowed(self, formers: Iterable[Former], topic_name: bytes) -> list[Former]:
         """Return the former logs that may have messages of a topic, each with the end of these."""
-        found = [one for one in formers if matches(one.topic_filter, topic_name)]
-        for number, one in enumerate(found):
-            if not one.feed.topic_name:  # earlier entries may have taken the topic for a time, or all the time
-                found[number] = one._replace(end=min(one.end, self._layouts.end_in(one.feed.log.name, topic_name)))
+        matching = (one for one in formers if matches(one.topic_filter, topic_name))
+        end_in = self._layouts.end_in  # earlier entries may have taken the topic for a time, or all the time
+        found = (one if one.feed.topic_name else one._replace(end=end_in(one, topic_name)) for one in matching)
         return [one for one in found if one.end]
 
     def formers_of(self, topic_name: bytes) -> list[Former]:

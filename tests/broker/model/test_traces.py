@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.broker.model.fleet import COMMANDS
+from tests.broker.model.fleet import COMMANDS, SHARE
 from tests.broker.model.trace import repeat
 
 
@@ -289,4 +289,151 @@ def test_a_retained_message_waits_for_the_missed_ones_of_topics_that_have_not_mo
         ("publish", ["own/2"], 1, 1, True),
         ("connect", "lamp", 100, 0, True),
         ("settle",),
+    )
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_a_clean_stop_repeats_nothing_that_a_group_has_completed(qos):
+    repeat(
+        {},
+        ("begin", "clerk", 5),
+        ("subscribe", "clerk", SHARE, qos),
+        ("begin", "temp", 5),  # a clean session
+        ("subscribe", "temp", SHARE, 1),
+        ("publish", ["jobs/new"], 2, 6),
+        ("settle",),
+        ("drain", "clerk"),
+        ("restart",),
+        ("balance",),
+    )
+
+
+def test_a_moved_topic_does_not_wait_for_the_delay_of_another_topic():
+    repeat(
+        {},
+        ("begin", "archive", 4),
+        ("subscribe", "archive", "#", 1),
+        ("publish", ["late/0"], 1),
+        ("move", "reload", ("late/+", None)),
+        ("publish", ["late/0", "all"], 1),
+        ("settle",),
+        ("move", "reload", ("late/+", None), ("own/0", "jobs")),
+        ("publish", ["own/0"], 1),
+        ("drain",),
+    )
+
+
+def test_a_move_keeps_the_order_of_publishing_of_what_was_stored_before():
+    topics = ["fleet/0/cmd", "fleet/1/cmd", "fleet/2/cmd", "fleet/0/set", "fleet/1/set", "fleet/1/temp"]
+    repeat(
+        {},
+        ("begin", "viewer", 5),
+        ("subscribe", "viewer", "fleet/#", 2),
+        ("publish", topics, 1, 2),
+        ("publish", ["fleet/0/cmd", "fleet/1/cmd"], 1),
+        ("run", "commit"),
+        ("wait", 0.002),
+        ("publish", topics, 2, 2),
+        ("move", "reload", ("fleet/0/cmd", "settings")),
+        ("balance",),
+    )
+
+
+def test_a_message_from_before_a_move_does_not_begin_to_wait_for_a_delay():
+    topics = ["late/own/0", "jobs/new", "jobs/pay", "all"]
+    repeat(
+        {},
+        ("begin", "archive", 5),
+        ("subscribe", "archive", "#", 1),
+        ("drop", "archive"),
+        ("publish", topics, 1),
+        ("move", "reload", ("late/own/+", None), ("jobs/+", "settings")),
+        ("publish", [*topics, "fleet/0/set"], 1),
+        ("move", "reload", ("late/own/+", None), ("fleet/+/set", "commands")),
+        ("balance",),
+    )
+
+
+def test_a_topic_does_not_wait_for_a_delayed_log_that_never_stored_it():
+    repeat(
+        {},
+        ("begin", "archive", 4),
+        ("subscribe", "archive", "#", 2),
+        ("publish", ["late/0"], 2),
+        ("move", "reload", ("jobs/+", "settings"), ("jobs/pay", "late")),
+        ("publish", ["jobs/new"], 1),
+        ("drain",),
+    )
+
+
+def test_a_delayed_retained_value_does_not_replace_a_newer_one():
+    repeat(
+        {},
+        ("publish", ["late/0"], 1, 1, True),
+        ("settle",),
+        ("move", "reload", ("late/+", None)),
+        ("publish", ["late/0"], 1, 1, True),
+        ("restart",),
+        ("balance",),
+        ("begin", "archive", 4),
+        ("subscribe", "archive", "late/+", 1),
+        ("drain",),
+    )
+
+
+def test_waiting_counts_the_messages_of_a_subscription_that_was_paused():
+    repeat(
+        {},
+        ("begin", "archive", 5),
+        ("subscribe", "archive", "fleet/#", 1),
+        ("subscribe", "archive", "$aws/#", 1),
+        ("deny", ("subscribe", "#", "archive")),
+        ("publish", ["fleet/0/set"], 1),
+        ("settle",),
+        ("drop", "archive"),
+        ("deny",),
+        ("drain",),
+    )
+
+
+def test_a_stored_message_does_not_begin_to_wait_when_two_entries_go():
+    repeat(
+        {},
+        ("begin", "archive", 4),
+        ("subscribe", "archive", "#", 1),
+        ("drop", "archive"),
+        ("move", "reload", ("late/0", "commands")),
+        ("publish", ["late/0", "late/0", "late/1"], 1),
+        ("move", "reload", ("late/+", None)),
+        ("balance",),
+    )
+
+
+def test_a_topic_does_not_wait_for_later_messages_of_a_log_that_it_has_left():
+    repeat(
+        {},
+        ("begin", "trainee", 5),
+        ("subscribe", "trainee", SHARE, 0),
+        ("move", "reload", ("$aws/0/#", "commands"), ("late/+", None), ("jobs/pay", "late")),
+        ("advance", 2),
+        ("move", "crash"),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 1),
+        ("move", "reload", ("jobs/+", "settings"), ("jobs/pay", "late"), ("fleet/1/#", "other")),
+        ("publish", ["jobs/new", "jobs/pay", "jobs/pay", "fleet/1/cmd", "fleet/1/set", "fleet/1/temp", "all"], 1),
+        ("connect", "trainee"),
+        ("drain",),
+    )
+
+
+def test_a_stored_message_does_not_wait_for_a_delayed_log_to_which_its_topic_returns():
+    repeat(
+        {},
+        ("begin", "archive", 4),
+        ("subscribe", "archive", "#", 1),
+        ("move", "crash", ("late/0", "commands")),
+        ("publish", ["late/0"], 1),
+        ("publish", ["late/0", "late/1"], 2),
+        ("move", "reload", ("late/+", None)),
+        ("move", "reload"),
+        ("balance",),
     )
