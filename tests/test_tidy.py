@@ -44,6 +44,7 @@ RANKS = {
     "matching": 1,
     "metrics": 1,
     "clock": 1,
+    "compression": 1,
     "extras": 1,
     "log_lines": 1,
     "process": 1,

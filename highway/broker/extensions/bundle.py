@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 import zstandard
 
+from highway.compression import compress, decompressor
 from highway.errors import MqttError, ProtocolError
 from highway.mqtt import ReasonCode, check_stored_properties
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, pick
@@ -39,8 +40,6 @@ MAX_MESSAGES = 1000  # their sequences fit into one user property
 
 _ALL_FLAGS = bytes(retain | qos for retain in (0, FLAG_RETAIN) for qos in range(3))
 _HEAD = ">IHI"
-_compressor = zstandard.ZstdCompressor(level=1, write_content_size=True)
-_decompressor = zstandard.ZstdDecompressor()
 
 
 class Bundle(NamedTuple):
@@ -70,9 +69,7 @@ def encode_bundle(bundle: Bundle) -> bytes:
         sequences, (bytes(flags),), map(numbers.__getitem__, properties), map(len, payloads), map(len, numbers)
     )
     head = pack(_HEAD, len(payloads), len(numbers), len(topics))
-    return _compressor.compress(
-        b"".join([head, pack(_arrays(len(payloads), len(numbers)), *columns), *numbers, topics, *payloads])
-    )
+    return compress(b"".join([head, pack(_arrays(len(payloads), len(numbers)), *columns), *numbers, topics, *payloads]))
 
 
 def decode_bundle(payload: bytes) -> Bundle:
@@ -80,7 +77,7 @@ def decode_bundle(payload: bytes) -> Bundle:
     try:
         if not 0 < zstandard.get_frame_parameters(payload).content_size <= 2 * MAX_BUNDLE_BYTES:
             raise ValueError("too large")
-        data = _decompressor.decompress(payload)
+        data = decompressor().decompress(payload)
         count, block_count, topics_length = unpack_from(_HEAD, data)
         if not 0 < count <= MAX_MESSAGES:
             raise ValueError("the number of messages is wrong")

@@ -24,13 +24,13 @@ from __future__ import annotations
 
 import os
 import struct
-import threading
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import zstandard
 from crc32c import crc32c
 
+from highway.compression import compress, decompressor
 from highway.errors import CorruptionError, DataDirectoryError
 
 from .records import RECORD_HEAD_BYTES, RecordBatch, SparseBatch
@@ -178,23 +178,6 @@ class FrameHeader(NamedTuple):
         return self.base_offset + self.record_count if self.sparse_end < 0 else self.sparse_end
 
 
-class _Codecs(threading.local):
-    """The zstd contexts of one thread. They are expensive to create, and threads must not share them."""
-
-    def __init__(self) -> None:
-        self.compressors: dict[int, zstandard.ZstdCompressor] = {}
-        self.decompressor = zstandard.ZstdDecompressor()
-
-    def compress(self, data: bytes, level: int) -> bytes:
-        compressor = self.compressors.get(level)
-        if compressor is None:
-            compressor = self.compressors[level] = zstandard.ZstdCompressor(level=level, write_content_size=True)
-        return compressor.compress(data)
-
-
-_codecs = _Codecs()
-
-
 def _checksum(salt: int, *parts: bytes) -> int:
     """Return the CRC32C over `parts`, one after the other, which starts from `salt`."""
     for part in parts:
@@ -215,7 +198,7 @@ def encode_frame(
         raise ValueError(f"a frame holds 1 to {MAX_FRAME_BYTES} B of records, not {len(data)}")
     payload = data
     if codec == CODEC_ZSTD:
-        payload = _codecs.compress(data, level)
+        payload = compress(data, level)
         if len(payload) >= len(data):
             payload = data
             codec = CODEC_NONE
@@ -316,6 +299,6 @@ def unpack_payload(
             raise CorruptionError(
                 path, position, f"zstd announces {announced} B, the frame's header {header.uncompressed_length}"
             )
-        return _codecs.decompressor.decompress(payload, max_output_size=announced, allow_extra_data=False)
+        return decompressor().decompress(payload, max_output_size=announced, allow_extra_data=False)
     except zstandard.ZstdError as error:
         raise CorruptionError(path, position, f"zstd: {error}") from error
