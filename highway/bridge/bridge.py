@@ -75,7 +75,7 @@ class Bridge(Forwarder):
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
         queues = [self._left_over.source, self._own_values.source]
         self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues)
-        self._identities = Identities(broker.core.generations, self.client_id, self.positions.memory.upgraded_ms)
+        self._identities = Identities(broker.core.generations, self.client_id, self.positions)
 
     def sends(self, topic_name: bytes) -> bool:
         return rule_for(self._outbound_rules, topic_name) is not None

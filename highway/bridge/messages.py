@@ -1,6 +1,6 @@
 """Turn stored messages into packets for the other broker. `highway.broker.extensions.bridging` describes what is added."""
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -14,6 +14,7 @@ from highway.broker.extensions.generations import Generations
 from highway.broker.message import remaining, split_publisher
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
+from highway.forwarding.positions import Positions
 from highway.forwarding.readers import RangeReader, Reader
 from highway.forwarding.sources import LogSource
 from highway.mqtt import FIXED_HEADERS, V5, encode_publish, property_block, publish_first_byte
@@ -39,12 +40,14 @@ class Identities:
 
     It remembers the last 2048 sequences of a producer exactly. So each block of 2048 offsets is a producer of its own,
     and a message has the same identity whenever it is sent: after a restore, behind newer ones, or days after a refusal.
+    That includes a copy of the gateway with another client id: a message keeps the id under which it was stored.
     """
 
-    def __init__(self, generations: Generations, client_id: str, upgraded_ms: int) -> None:
+    def __init__(self, generations: Generations, client_id: str, positions: Positions) -> None:
+        positions.note_client_id(client_id)
         self._generations = generations
-        self._client_id = client_id
-        self._upgraded_ms = upgraded_ms
+        self._client_ids = positions.memory.client_ids
+        self._upgraded_ms = positions.memory.upgraded_ms
 
     def first_of(self, reader: Reader, records: Sequence[Record]) -> tuple[Producer, int]:
         """Return the producer of the first record, and how many records have the same one."""
@@ -52,10 +55,14 @@ class Identities:
         if not isinstance(source, LogSource):
             return Producer(RESTORING if source.name == RESTORING else ""), len(records)
         offset, _, commit_ms, *_ = records[0]
-        family = f"{self._client_id}/{self._generations.name_at(commit_ms)}/{source.name}"
+        following = bisect_right(self._client_ids, commit_ms, key=itemgetter(0))
+        _, client_id = self._client_ids[following - 1]
+        family = f"{client_id}/{self._generations.name_at(commit_ms)}/{source.name}"
         block = offset // WINDOW
         producer = Producer(block_producer(family, block), block * WINDOW)
         end_ms = self._generations.period_at(commit_ms).stop
+        if following < len(self._client_ids):
+            end_ms = min(end_ms, self._client_ids[following][0])
         if commit_ms < self._upgraded_ms and isinstance(reader, RangeReader):
             # Version 1 may have sent the message. It had one producer for each range.
             earlier = f"{family}/{reader.start}"

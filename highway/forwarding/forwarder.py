@@ -33,11 +33,12 @@ MAX_FRUITLESS = 3  # connections in a row that deliver nothing, before the next 
 MAX_CACHED_TOPICS = 65_536
 MAX_SHOWN_RUNS = 1000  # of offsets that are set aside
 MAX_SHOWN_TOPICS = 100  # that wait
+LASTING = ("expired", "skipped")  # counters of messages that the target lacks
 
 
 @dataclass(slots=True)
 class Counters:
-    """Messages of one bridge or sink since the start."""
+    """Messages of one bridge or sink since the start; for those in `LASTING`, also before it."""
 
     acknowledged: int = 0
     expired: int = 0  # not sent because they are older than max_age, or than their Message Expiry Interval
@@ -70,11 +71,12 @@ class Forwarder(ABC):
         self.name = name
         self.section = section
         self.client_id = client_id
-        self.counters = Counters()
         self.state = "connecting"  # or connected, waiting, paused, off schedule, stopped
         self.error = ""  # why the last connection failed
         self.address = ""
         self.positions = Positions(broker, name, topic_filters, from_earliest=section.start == "earliest")
+        self.counters = Counters(**self.positions.memory.counts)
+        self.positions.counts = lambda: {result: getattr(self.counters, result) for result in LASTING}
         self._broker = broker
         self._addresses = addresses
         self._rate = 0.0  # acknowledged messages per second
@@ -304,7 +306,7 @@ class Forwarder(ABC):
         return self._broker.core.storage.time.age_ms(self._oldest_ms) / 1000
 
     def results(self) -> dict[str, int]:
-        """Return the number of messages by what happened to them. Only `lost` outlasts a restart."""
+        """Return the number of messages by what happened to them."""
         return {**asdict(self.counters), "lost": self.positions.lost}
 
     def status(self) -> dict[str, Any]:

@@ -8,7 +8,7 @@ Keys in the broker's key-value store:
     B/<bridge> NUL <log> NUL <kind><page u64>   refused messages that wait (kind `w`) or are set aside (`a`): a bit for
                                                 each of 2048 offsets, and the reason
 
-A position is stored together with the refused messages below it.
+A position is stored together with the refused messages below it, and with the counts of those that were not sent.
 
 Owner: the event loop.
 """
@@ -16,7 +16,7 @@ Owner: the event loop.
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -45,6 +45,8 @@ class Memory:
     is_paused: bool = False
     subscriptions: list[str] = field(default_factory=list)  # on the other broker
     lost: int = 0
+    counts: dict[str, int] = field(default_factory=dict)  # of other messages that were not sent, by result
+    client_ids: list[tuple[int, str]] = field(default_factory=list)  # each with the time from which it names messages
     upgraded_ms: int = 0  # an earlier release may have sent older messages, see `messages.Identities`
     sought_ms: int = 0  # of the last `highway bridge seek`
     sought_logs: list[str] = field(default_factory=list)  # the database doesn't have their new positions yet
@@ -63,6 +65,7 @@ class Positions:
         self.topic_filters = topic_filters
         self.unreadable: dict[Reader, str] = {}  # with the error
         self.first: Reader | None = None  # others have their turn only when it has nothing to read
+        self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the current ones
         self._queues: list[Track] = []
         self._broker = broker
         self._storage = storage = broker.core.storage
@@ -75,7 +78,6 @@ class Positions:
             self.memory = Memory(0 if from_earliest else storage.time.now_ms())
         else:
             self.memory = Memory(**{"upgraded_ms": storage.time.now_ms(), **json.loads(stored)})
-        self._lost = self.memory.lost  # before the start, and in logs that are gone
         self._stored_ranges = self._load(b"b")  # by log, until it is opened
         self._stored_refusals = self._load(b"B")
         self.store_memory()
@@ -96,11 +98,11 @@ class Positions:
     @property
     def lost(self) -> int:
         """The number of messages that were deleted or damaged before they were sent."""
-        return self._lost + sum(track.lost for track in self.tracks)
+        return self.memory.lost + sum(track.lost - track.stored_lost for track in self.tracks)
 
     def add_lost(self, count: int) -> None:
         """Count messages that were deleted on the other side."""
-        self._lost += count
+        self.memory.lost += count
 
     # Sources.
 
@@ -119,6 +121,8 @@ class Positions:
                 self._remove(feed)
             for feed in feeds - self.logs.keys():
                 await self._open(feed)
+            for log in self._stored_refusals.keys() - broker.logs.feeds.keys():
+                self._lose_refused(log)
             self._seen = seen
 
     async def _open(self, feed: Feed) -> None:
@@ -152,13 +156,21 @@ class Positions:
         track = self.logs.pop(feed)
         feed.on_advance.discard(track.wake_ranges)
         track.count_deleted()
-        self._lost += track.lost
-        for offsets in _refused(track).values():
-            offsets.remove_range(0, NO_END)
+        track.lose_refused(0, NO_END)
         for reader in track.ranges:
             reader.end = 0
-        self._storage.put(self._puts(track), Durability.FAST)
+        self._storage.put([*self._puts(track), *self._memory_puts()], Durability.FAST)
         self.ready.pop(track.retry, None)
+
+    def _lose_refused(self, log: str) -> None:
+        """Count the refused messages of a log that was removed before it was opened here."""
+        puts: Puts = []
+        for key, value in self._stored_refusals.pop(log):
+            page = OffsetSet()
+            page.load(0, value)
+            self.memory.lost += len(page)
+            puts.append((self._key(b"B", log, key), None))
+        self._storage.put([*puts, *self._memory_puts()], Durability.FAST)
 
     def add_queue(self, queue: QueueSource, *, goes_first: bool = False) -> Track:
         """Read a queue as well. Its positions aren't stored."""
@@ -232,18 +244,29 @@ class Positions:
         track.retry.send_everything()  # unblocks all topics
         self.memory.sought_ms = self._storage.time.now_ms()
 
+    def note_client_id(self, client_id: str) -> None:
+        """Let a client id name the messages that are stored from now on. The first one also names all older ones."""
+        known = self.memory.client_ids
+        if not known:
+            known.append((0, client_id))
+        elif known[-1][1] != client_id:
+            newest_ms = max((log.last_ms for log in self._storage.logs.values()), default=0)
+            known.append((max(self._storage.time.now_ms(), newest_ms + 1, known[-1][0]), client_id))
+        self.store_memory()
+
     # Storing.
 
     def store_memory(self) -> None:
         self._broker.core.store(self._memory_puts())
 
     def _memory_puts(self) -> Puts:
+        self.memory.counts = self.counts()
         key, value = b"b/" + self._name, json.dumps(asdict(self.memory)).encode()
         return [] if self._storage.meta.get(key) == value else [(key, value)]
 
     def store(self) -> None:
         """Store what has changed, and remove the readers that have reached the end of their range."""
-        self.memory.lost = self.lost
+        self.memory.lost += sum(track.take_lost() for track in self._queues)
         with suppress(StorageError):  # the disk has failed, and the broker is about to stop
             self._store(self.logs)
 
@@ -253,40 +276,42 @@ class Positions:
         await result_of(partial(self._storage.after, Durability.SAFE))
 
     def _store(self, feeds: Iterable[Feed]) -> None:
-        puts = self._memory_puts()
+        puts: Puts = []
         intervals_ms = []
         for feed in feeds:
             if feed in self.logs and (changes := self._puts(self.logs[feed])):
                 puts += changes
                 intervals_ms.append(feed.log.settings.sync_interval_ms)
+        puts += self._memory_puts()
         if puts:
             # A lost position only causes repetitions, so it is no reason to sync more often than the logs do.
             self._storage.put(puts, Durability.FAST, sync_ms=max(intervals_ms, default=None))
 
     def _puts(self, track: Track) -> Puts:
-        """Return the changes of a log since the last call."""
+        """Return the changes of a log since the last call. `memory` must be stored with them."""
         puts: Puts = []
         for reader in list(track.ranges):
             position, end = current = reader.position, reader.end
             if current == reader.stored:
                 continue
             reader.stored = current
-            key = self._key(b"b", track, pack(">Q", reader.start))
+            key = self._key(b"b", track.source.name, pack(">Q", reader.start))
             if position >= end:
                 track.ranges.remove(reader)
                 self.ready.pop(reader, None)
                 puts.append((key, None))
             else:
                 puts.append((key, pack(">Q", position) if end == NO_END else pack(">QQ", position, end)))
+        self.memory.lost += track.take_lost()
         if not track.refusals.waiting.has_changes and not track.refusals.aside.has_changes:
             return puts  # the usual case, once a second for each of thousands of logs
         for kind, offsets in _refused(track).items():
             for page, value in offsets.take_changes():
-                puts.append((self._key(b"B", track, kind + pack(">Q", page)), value))
+                puts.append((self._key(b"B", track.source.name, kind + pack(">Q", page)), value))
         return puts
 
-    def _key(self, kind: bytes, track: Track, rest: bytes) -> bytes:
-        return b"%b/%b\0%b\0%b" % (kind, self._name, track.source.name.encode(), rest)
+    def _key(self, kind: bytes, log: str, rest: bytes) -> bytes:
+        return b"%b/%b\0%b\0%b" % (kind, self._name, log.encode(), rest)
 
     def close(self) -> None:
         """Store the positions, and stop following the logs."""

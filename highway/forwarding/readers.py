@@ -41,6 +41,7 @@ class Track:
         self.refusals = Refusals(source.name)
         self.retry = RetryReader(self)
         self.lost = 0  # messages that were deleted or damaged before they were sent
+        self.stored_lost = 0  # those of them that the stored count includes
         self.notify = notify
         self._oldest = (-1, 0)  # a position, and the commit time of the first message there
 
@@ -78,16 +79,24 @@ class Track:
             if reader.next_offset < start:
                 reader.advance(min(start, reader.end))
         if self.refusals:
-            self.lose_waiting(0, start)
-            if count := self.refusals.aside.remove_range(0, start):
-                logger.warning("%d messages that were set aside are deleted", count, extra=about(log=self.source.name))
+            # A reader that comes back to its position counts those behind it.
+            unfinished = [reader.position for reader in self.ranges if reader.position < reader.end]
+            self.lose_refused(0, min([start, *unfinished]))
 
-    def lose_waiting(self, start: int, end: int) -> None:
-        """Count the waiting messages between two offsets as lost."""
-        if count := self.refusals.waiting.remove_range(start, end):
+    def lose_refused(self, start: int, end: int) -> None:
+        """Count the messages between two offsets that wait or are set aside as lost."""
+        if count := self.refusals.remove_range(start, end):
             self.lost += count
             what = "%d refused messages below offset %d are gone before they were sent"
             logger.warning(what, count, end, extra=about(log=self.source.name))
+
+    def take_lost(self) -> int:
+        """Return what to add to the stored count of lost messages, which is stored together with the positions."""
+        if self.lost == self.stored_lost:
+            return 0
+        before = self.stored_lost
+        self.stored_lost = self.lost - sum(reader.lost_ahead for reader in self.ranges)
+        return self.stored_lost - before
 
 
 class Reader(ABC):
@@ -160,6 +169,12 @@ class RangeReader(Reader):
         """The number of messages that are not done."""
         return self.track.source.count(self.position, self.visible_end)
 
+    @property
+    def lost_ahead(self) -> int:
+        """The number of lost messages behind the position, which a new reader would count again."""
+        position = self.position
+        return sum(count for gap, count in self._counted if gap.from_offset >= position)
+
     async def read(self, most: int = sys.maxsize) -> Sequence[Record]:
         track = self.track
         while self.next_offset < self.visible_end and not track.retry.goes_first:
@@ -208,7 +223,7 @@ class RangeReader(Reader):
             return
         track = self.track
         for gap in track.source.losses(self.next_offset, offset):
-            track.refusals.waiting.remove_range(gap.from_offset, gap.to_offset)  # so that none is counted twice
+            track.refusals.remove_range(gap.from_offset, gap.to_offset)  # so that none is counted twice
             if count := self._lost_in(gap):
                 self._counted = [*(one for one in self._counted if one[0].to_offset > self.position), (gap, count)]
                 track.lost += count
@@ -324,7 +339,7 @@ class RetryReader(Reader):
         for found in [*(record[0] for record in records), following]:
             if found > offset:
                 for gap in track.source.losses(offset, found):
-                    track.lose_waiting(gap.from_offset, gap.to_offset)
+                    track.lose_refused(gap.from_offset, gap.to_offset)
                 track.refusals.waiting.remove_range(offset, found)
             offset = found + 1
 

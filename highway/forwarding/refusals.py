@@ -104,6 +104,10 @@ class Refusals:
         if self.blocked.get(topic_name) == offset:
             self.released.append(topic_name)
 
+    def remove_range(self, start: int, end: int) -> int:
+        """Forget the refused messages from `start` on and below `end`; return their number."""
+        return self.waiting.remove_range(start, end) + self.aside.remove_range(start, end)
+
     def unblock(self, *, everything: bool = False) -> None:
         """Unblock the released topics, or all. The caller must send their waiting messages before newer ones."""
         for topic_name in list(self.blocked) if everything else self.released:

@@ -37,7 +37,7 @@ async def forward(gateway, positions, link):
     """Send all that the gateway has to send through `link`, a client of the centre."""
     section = BridgeSection(addresses=["central:1"], topics=["# out 1"])
     encoder = Encoder(gateway.broker.core, section, CENTRE, "bridge up ")
-    identities = Identities(Generations(gateway.storage, "old"), "up", positions.memory.upgraded_ms)
+    identities = Identities(Generations(gateway.storage, "old"), "up", positions)
 
     async def answer():
         for ack in link.acks():

@@ -132,7 +132,7 @@ async def new_outbound(harness: BrokerHarness, connection: Any) -> Outbound:
     await positions.look_for_logs()
     section = BridgeSection(addresses=["central:1"], topics=["# out 1"])
     encoder = Encoder(harness.broker.core, section, Peer(), "bridge up ")
-    identities = Identities(Generations(harness.storage, "0"), "up", 0)
+    identities = Identities(Generations(harness.storage, "0"), "up", positions)
     return Outbound(harness.storage, section, positions, Counters(), connection, Peer(), encoder, identities)
 
 
@@ -214,7 +214,7 @@ def test_the_positions_and_producer_ids_of_an_earlier_release_stay_valid(harness
     assert [(reader.position, reader.end) for reader in track.ranges] == [(2, 5), (7, NO_END)]
     harness.connect("p").send(packets.publish("t", b"new"))
     records = [record for offset in (9, 10) for record in harness.storage.logs["a"].read(offset).records()]
-    identities = Identities(Generations(harness.storage, "5f0c"), "up", positions.memory.upgraded_ms)
+    identities = Identities(Generations(harness.storage, "5f0c"), "up", positions)
     assert identities.first_of(track.ranges[1], records[-2:]) == (Producer("up/5f0c/a/5", is_exact=False), 1)
     assert identities.first_of(track.ranges[1], records[-1:]) == (Producer("up/5f0c/a#block-0"), 1)
 

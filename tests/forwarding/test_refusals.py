@@ -89,10 +89,10 @@ def test_deleted_messages_are_counted_once_while_nothing_is_read():
     for offset in range(7):
         del track.source.records[offset]
     track.count_deleted()
-    assert (track.lost, track.lag) == (4, 3)  # 1, 4, 5 and 6
+    assert (track.lost, track.lag) == (5, 3)  # 0, 1, 4, 5 and 6
     reader.rewind()
     track.count_deleted()
-    assert (track.lost, track.lag) == (5, 3)
+    assert (track.lost, track.lag) == (6, 3)
 
 
 def test_the_guide_has_the_table_of_the_policy():
