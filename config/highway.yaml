@@ -231,7 +231,8 @@ bridges: {}
 #     rate_limit: 64KiB/s # default: unlimited
 #     schedule: ["22:00-06:00"] # default: always connected
 #     backoff: 1s..5m # pause before the next attempt to connect: the first and the longest
-#     ack_timeout: 30s # without an acknowledgement for this long, connect again and resend
+#     connect_timeout: 10s # for each of TCP, TLS and the login; it doubles after each attempt that took longer
+#     ack_timeout: 30s # if an answer is due and no bytes move for this long, connect again and resend
 #     on_refused: skip # set a message aside that the other broker can never take; or stop
 #     retain: keep # or drop: send retained messages as ordinary ones
 #     max_hops: 1 # bridges that a message may cross

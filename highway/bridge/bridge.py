@@ -15,7 +15,7 @@ from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
 from highway.errors import HighwayError
-from highway.forwarding.forwarder import TICK_S, Forwarder, StoppedError
+from highway.forwarding.forwarder import STEADY_S, TICK_S, Forwarder, StoppedError
 from highway.log_lines import about
 from highway.mqtt import (
     MAX_PACKET_BYTES,
@@ -37,15 +37,16 @@ from .handshake import Handshake, Peer
 from .inbound import Inbound, client_prefix
 from .messages import Encoder, Identities
 from .outbound import Outbound
+from .progress import Watchdog
 from .queues import LeftOver, OwnValues, RetainedQueue
 from .subscriptions import GAP_TOPICS, Subscriptions
 from .trial import Trial
 
 logger = logging.getLogger("highway.bridge")
 
-PROBE_INTERVAL_S, PROBE_TIMEOUT_S = 60.0, 5.0  # while connected to another address than the first
+PROBE_INTERVAL_S = 60.0  # while connected to another address than the first
 NEVER_EXPIRES = 0xFFFF_FFFF
-MAX_TAKEOVERS = 3  # by another client with the same client id, before the bridge stops
+MANY_TAKEOVERS = 3  # in a row, before the bridge blames another client
 
 
 class Bridge(Forwarder):
@@ -69,7 +70,8 @@ class Bridge(Forwarder):
         self._takeovers = 0
         self._has_packet_limit = False  # whether the last CONNACK has named one
         self._handshake = Handshake(section)
-        self._trial = Trial(section.ack_timeout / 1000)
+        self._trial = Trial(section.connect_timeout / 2000)
+        self._watchdog = Watchdog(section.ack_timeout / 1000)
         self._subscriptions = Subscriptions(section, self.positions)
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
@@ -91,10 +93,6 @@ class Bridge(Forwarder):
         """Forward a new value of the broker itself, if a rule matches its topic."""
         if self.sends(message.topic_name):
             self._own_values.add(message, is_connected=self.state == "connected")
-
-    def pause(self, *, is_paused: bool) -> None:
-        self._takeovers = 0
-        super().pause(is_paused=is_paused)
 
     async def retry(self) -> int:
         async with self._restarting:
@@ -118,6 +116,8 @@ class Bridge(Forwarder):
         self._retained.trim()
 
     def refusal(self) -> str:
+        if self._takeovers >= MANY_TAKEOVERS:
+            return f"another client uses the client id {self.client_id!r}; give each bridge its own `client_id`"
         for topic_filter, reason in self._subscriptions.refused.items():
             return f"the other broker refused a subscription to {topic_filter!r}: {reason}"
         return super().refusal()
@@ -146,7 +146,7 @@ class Bridge(Forwarder):
         new_task = asyncio.get_running_loop().create_task
         tasks = [
             new_task(self._receive(connection, outbound, inbound), name=f"bridge {self.name}: receive"),
-            new_task(connection.keep_alive(keep_alive_s, section.ack_timeout / 1000), name=f"bridge {self.name}: ping"),
+            new_task(connection.keep_alive(keep_alive_s), name=f"bridge {self.name}: ping"),
         ]
         try:
             await self._begin(connection, peer)
@@ -154,6 +154,8 @@ class Bridge(Forwarder):
             await self._watch(tasks, connection, peer, outbound)
         except ConnectionFailedError as error:
             self._judge(error, peer, outbound)
+            if error.reason_code == ReasonCode.SESSION_TAKEN_OVER and self._takeovers >= MANY_TAKEOVERS:
+                raise HighwayError(self.refusal()) from error
             has_default_state = section.notifications == "both" and section.state_topic is None
             if error.by_peer and has_default_state and not peer.highway and not self.counters.acknowledged:
                 hint = "if it allows no topics below $SYS, set `state_topic` or `notifications: local`"
@@ -245,13 +247,19 @@ class Bridge(Forwarder):
         self, tasks: list[asyncio.Task[None]], connection: Connection, peer: Peer, outbound: Outbound
     ) -> None:
         """Return when the connection is no longer wanted. Raises the error of a task, or StoppedError."""
-        probe_at = time.monotonic() + PROBE_INTERVAL_S
+        loop = asyncio.get_running_loop()
+        probe_at, steady_at = time.monotonic() + PROBE_INTERVAL_S, time.monotonic() + STEADY_S
+        self._watchdog.begin(loop.time(), connection.round_trip_s)
         while self._is_wanted():
             await asyncio.wait(tasks, timeout=TICK_S, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 if task.done():
                     task.result()  # raises the error that ended it, unless the bridge must stop
-            self._check_progress(connection, outbound)
+            if outbound.stopped is not None:
+                raise StoppedError(outbound.stopped)
+            self._watchdog.check(connection, outbound, loop.time())
+            if time.monotonic() > steady_at:
+                self._takeovers = 0
             self._subscriptions.retry(connection, peer)
             await self.positions.look_for_logs()
             if self.address != self.section.addresses[0] and time.monotonic() > probe_at:
@@ -262,7 +270,7 @@ class Bridge(Forwarder):
     async def _first_address_answers(self) -> bool:
         """Return whether the first address accepts connections again."""
         with contextlib.suppress(OSError, TimeoutError):
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
+            async with asyncio.timeout(self._handshake.timeout_s):
                 _, writer = await asyncio.open_connection(*parse_address(self.section.addresses[0]))
                 writer.close()
                 return True
@@ -270,25 +278,10 @@ class Bridge(Forwarder):
 
     # Failures.
 
-    def _check_progress(self, connection: Connection, outbound: Outbound) -> None:
-        """Close a connection without progress, even if its socket is still open. Raises StoppedError."""
-        if outbound.stopped is not None:
-            raise StoppedError(outbound.stopped)
-        now, timeout_s = asyncio.get_running_loop().time(), self.section.ack_timeout / 1000
-        if connection.is_paused:
-            outbound.progress_at = now  # the acknowledgements aren't read
-        if outbound.inflight and now - outbound.progress_at > timeout_s:
-            connection.abort(f"no acknowledgement for {timeout_s:g} s")
-
     def _judge(self, error: ConnectionFailedError, peer: Peer, outbound: Outbound) -> None:
-        """Find out whether a failure will repeat for ever: another client with this client id, or a refusal."""
-        if error.reason_code == ReasonCode.SESSION_TAKEN_OVER:
+        """Find out whether a failure will repeat: another client with this client id, or a refusal."""
+        if error.reason_code == ReasonCode.SESSION_TAKEN_OVER and not self._handshake.explains_takeover():
             self._takeovers += 1
-            if self._takeovers >= MAX_TAKEOVERS:
-                raise StoppedError(
-                    f"another client uses the client id {self.client_id!r}; give each bridge its own `client_id`, "
-                    f"then run: highway bridge resume {self.name}"
-                )
         if error.by_peer:
             self._subscriptions.closed()
         self._is_reachable = self._trial.judge(error, outbound, gives_reasons=bool(peer.highway))

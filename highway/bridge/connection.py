@@ -21,7 +21,8 @@ from highway.mqtt import PINGREQ, ConnackPacket, ConnectPacket, DisconnectPacket
 from highway.mqtt.client import ClientProtocol
 from highway.mqtt.packets import Packet, PingrespPacket
 
-CONNECT_TIMEOUT_S = 10.0
+from .traffic import Traffic
+
 WRITE_BUFFER_BYTES = 256 * 1024
 READ_BYTES = 64 * 1024
 WEBSOCKET_PATH = "/mqtt"
@@ -38,6 +39,10 @@ class ConnectionFailedError(HighwayError):
         super().__init__(detail)
         self.reason_code = reason_code
         self.by_peer = by_peer
+
+
+class NoAnswerError(ConnectionFailedError):
+    """A step of connecting has taken too long."""
 
 
 class _WebSocket:
@@ -92,7 +97,9 @@ class Connection:
         self.version = version
         self.received_at = 0.0  # time of the event loop at which the other broker has last sent something
         self.sent_at = 0.0
-        self.unanswered_pings = 0
+        self.unanswered_pings = self.answered_pings = 0
+        self.round_trip_s = 0.0  # from the CONNECT to the CONNACK
+        self.traffic = Traffic(writer.transport)
         self._pings_answered = asyncio.Event()
         self.packets = self._receive()
         self._reader = reader
@@ -111,6 +118,7 @@ class Connection:
                 if websocket is not None:
                     data = websocket.decode(data)
                     self.write(b"")  # answers to pings, and what has waited for the end of the handshake
+                self.traffic.received += len(data)
                 for packet in protocol.receive_data(data):
                     if isinstance(packet, DisconnectPacket):
                         why = f"the other broker closed the connection: {words(packet.reason_code)}"
@@ -142,6 +150,7 @@ class Connection:
         if data:
             self.sent_at = asyncio.get_running_loop().time()
         if not self._writer.is_closing():
+            self.traffic.written += len(data)
             self._writer.write(data if self._websocket is None else self._websocket.encode(data))
 
     def ping(self, count: int = 1) -> None:
@@ -151,6 +160,8 @@ class Connection:
         self.write(PINGREQ * count)
 
     def _answer_ping(self) -> None:
+        self.answered_pings += 1
+        self.traffic.received -= len(PINGREQ)
         self.unanswered_pings = max(0, self.unanswered_pings - 1)
         if not self.unanswered_pings:
             self._pings_answered.set()
@@ -159,20 +170,19 @@ class Connection:
         """Wait until the other broker has answered all pings. Another task must read `packets`."""
         await self._pings_answered.wait()
 
-    async def keep_alive(self, keep_alive_s: float, timeout_s: float) -> None:
-        """Ping until the task is cancelled, and end the connection if the other broker stays silent."""
+    async def keep_alive(self, keep_alive_s: float) -> None:
+        """Ping until the task is cancelled. `progress.Watchdog` waits for the answers."""
+        step_s = min(keep_alive_s / 4, 1.0)
         while True:
-            await asyncio.sleep(min(keep_alive_s / 4, 1.0))
-            now = asyncio.get_running_loop().time()
-            if self.is_paused:
-                self.received_at = now  # its answers aren't read
-            silence_s = now - self.received_at
-            # Only what the client sends counts for the other broker, however much that sends: 5.0 [MQTT-3.1.2-20].
-            is_idle = now - self.sent_at > keep_alive_s / 2
-            if silence_s > keep_alive_s + timeout_s:
-                self.abort(f"no sign of life for {silence_s:.0f} s")
-            elif is_idle or (silence_s > keep_alive_s / 2 and not self.unanswered_pings):
-                self.ping()
+            await asyncio.sleep(step_s)
+            self.ping_if_due(keep_alive_s - step_s, asyncio.get_running_loop().time())
+
+    def ping_if_due(self, interval_s: float, now: float) -> None:
+        """Ping if either direction has been idle for so long."""
+        # Only what the client sends counts for the other broker, however much that sends: 5.0 [MQTT-3.1.2-20].
+        is_idle = now - self.sent_at >= interval_s
+        if is_idle or (now - self.received_at >= interval_s and not self.unanswered_pings):
+            self.ping()
 
     @property
     def is_paused(self) -> bool:
@@ -211,25 +221,51 @@ def words(reason_code: int) -> str:
     return ReasonCode(reason_code).name.lower().replace("_", " ")
 
 
-async def connect(address: str, section: BridgeSection, packet: ConnectPacket) -> tuple[Connection, ConnackPacket]:
-    """Connect to `address` (HOST:PORT) and log in. Raises ConnectionFailedError, or CertificateError for bad files."""
+async def _open(
+    address: str, section: BridgeSection, timeout_s: float
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect with TCP, and then with TLS. Raises OSError, TimeoutError or CertificateError."""
     context = None if section.tls is None else await asyncio.to_thread(client_context, section.tls)
     local_address = None if section.bind is None else (section.bind, 0)
+    host, port = parse_address(address)
+    async with asyncio.timeout(timeout_s):
+        reader, writer = await asyncio.open_connection(host, port, local_addr=local_address)
+    if context is not None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                # The event loop has a limit of its own, which must not come first.
+                await writer.start_tls(context, server_hostname=host, ssl_handshake_timeout=2 * timeout_s)
+        except BaseException:
+            writer.transport.abort()
+            raise
+    return reader, writer
+
+
+async def connect(
+    address: str, section: BridgeSection, packet: ConnectPacket, timeout_s: float | None = None
+) -> tuple[Connection, ConnackPacket]:
+    """Connect to `address` (HOST:PORT) and log in. TCP, TLS and the login may each take `timeout_s`.
+
+    Raises ConnectionFailedError, or CertificateError for bad files.
+    """
+    timeout_s = timeout_s or section.connect_timeout / 1000
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            streams = await asyncio.open_connection(*parse_address(address), ssl=context, local_addr=local_address)
-            websocket = _WebSocket(address) if section.transport == "websocket" else None
-            connection = Connection(packet.protocol_version, *streams, websocket)
-            try:
-                connection.write(packet.encode())
+        streams = await _open(address, section, timeout_s)
+        websocket = _WebSocket(address) if section.transport == "websocket" else None
+        connection = Connection(packet.protocol_version, *streams, websocket)
+        try:
+            connection.write(packet.encode())
+            asked_at = connection.sent_at
+            async with asyncio.timeout(timeout_s):
                 connack = await anext(connection.packets)
-            except BaseException:
-                connection.abort("no CONNACK")
-                raise
+        except BaseException:
+            connection.abort("no CONNACK")
+            raise
     except TimeoutError as error:
-        raise ConnectionFailedError(f"no answer within {CONNECT_TIMEOUT_S:g} s") from error
+        raise NoAnswerError(f"no answer within {timeout_s:.4g} s") from error
     except OSError as error:
         raise ConnectionFailedError(str(error.strerror or error)) from error
+    connection.round_trip_s = connection.received_at - asked_at
     if not isinstance(connack, ConnackPacket) or connack.reason_code:
         connection.abort("refused")
         code = connack.reason_code if isinstance(connack, ConnackPacket) else ReasonCode.PROTOCOL_ERROR

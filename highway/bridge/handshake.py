@@ -8,9 +8,13 @@ from highway.broker.extensions.bridging import VERSION
 from highway.config.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, ConnackPacket, ConnectPacket, PropertyId, ReasonCode
 
-from .connection import Connection, ConnectionFailedError, connect
+from .connection import Connection, ConnectionFailedError, NoAnswerError, connect
 
 logger = logging.getLogger("highway.bridge")
+
+# An outage looks like a slow link. The time for connecting grows up to the longest `backoff`, but at least by this factor.
+MIN_GROWTH = 8
+MAX_ABANDONED = 3  # older attempts are taken for lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,8 @@ class Handshake:
     """Opens the connections of one bridge."""
 
     def __init__(self, section: BridgeSection) -> None:
+        self.timeout_s = section.connect_timeout / 1000  # for each step of the next attempt
+        self._abandoned = 0  # attempts whose CONNECT may still arrive
         self._section = section
         self._plain: set[str] = set()  # addresses that refuse the bridge bit
 
@@ -80,11 +86,22 @@ class Handshake:
         logger.warning("%s refuses the bridge bit: using plain MQTT 3.1.1, in which it may send messages back", address)
         return connection, peer
 
+    def explains_takeover(self) -> bool:
+        """Return whether the CONNECT of an abandoned attempt may have arrived after all. Each explains one takeover."""
+        was_abandoned = self._abandoned > 0
+        self._abandoned -= was_abandoned
+        return was_abandoned
+
     async def _log_in(self, address: str, packet: ConnectPacket) -> tuple[Connection, Peer]:
         """Connect, with a will that the other broker supports: 5.0 [MQTT-3.2.2-12], [MQTT-3.2.2-13]."""
         while True:
             try:
-                connection, connack = await connect(address, self._section, packet)
+                connection, connack = await connect(address, self._section, packet, self.timeout_s)
+            except NoAnswerError:
+                self._abandoned = min(self._abandoned + 1, MAX_ABANDONED)
+                longest_s = max(self._section.backoff[1], MIN_GROWTH * self._section.connect_timeout) / 1000
+                self.timeout_s = min(2 * self.timeout_s, longest_s)
+                raise
             except ConnectionFailedError as error:
                 will = packet.will
                 if will is not None and will.retain and error.reason_code == ReasonCode.RETAIN_NOT_SUPPORTED:
@@ -94,4 +111,6 @@ class Handshake:
                 else:
                     raise
             else:
+                # TLS takes up to two round trips.
+                self.timeout_s = max(self._section.connect_timeout / 1000, 3 * connection.round_trip_s)
                 return connection, _peer_of(connack)

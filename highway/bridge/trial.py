@@ -9,7 +9,6 @@ carries pings with twice the size of the message. The message counts as refused 
 and the message never is. The connections without pings let it pass a link that can carry it, but not much more.
 """
 
-import asyncio
 import time
 
 from highway.forwarding.policy import MQTT_FAILURES, Failure
@@ -22,21 +21,21 @@ from .outbound import Flight, Outbound
 MAX_STRIKES = 6  # connections in a row
 MAX_PING_BYTES = 1024 * 1024  # a link that carries this much counts as healthy
 PINGS_AT_ONCE = 4096
-PROMPT_S = 5.0  # a broker that refuses a message closes at once; one that is busy may be cut off later
 
 
 class Trial:
     """The suspect of one bridge, over several connections."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
+    def __init__(self, prompt_s: float) -> None:
+        """A broker that refuses a message closes within `prompt_s`; one that is busy may be cut off later."""
+        self._prompt_s = prompt_s
         self._suspect: Flight | None = None
         self._strikes = 0
         self._is_checked = False  # whether this connection has proved healthy
         self._prompt_until: float | None = None  # monotonic time; unknown if the speed of the link is
 
     async def check(self, connection: Connection) -> Reader | None:
-        """Test a new connection if there is a suspect, and return its reader. Raises ConnectionFailedError."""
+        """Test a new connection if there is a suspect, and return its reader."""
         if self._suspect is None:
             return None
         strikes, self._strikes = self._strikes, 0  # they only count if the check ends well
@@ -46,13 +45,10 @@ class Trial:
         while left > 0:
             connection.ping(min(left, PINGS_AT_ONCE))
             left -= PINGS_AT_ONCE
-            try:
-                await asyncio.wait_for(connection.pings_answered(), self._timeout_s)
-            except TimeoutError:
-                raise ConnectionFailedError(f"no answer to a ping for {self._timeout_s:g} s") from None
+            await connection.pings_answered()
         now = time.monotonic()
         transfer_s = (now - began) * max(1.0, self._suspect.size / MAX_PING_BYTES)
-        self._prompt_until = now + transfer_s + PROMPT_S if is_loaded else None
+        self._prompt_until = now + transfer_s + self._prompt_s if is_loaded else None
         self._strikes, self._is_checked = strikes, True
         return self._suspect.reader
 

@@ -204,8 +204,10 @@ class BridgeSection(Section):
     """Times of the day, by the local clock, at which the bridge is connected. Default: always."""
     backoff: Backoff = (1000, 300_000)
     """Pause before another attempt to connect, or to send a refused topic: the first and the longest."""
+    connect_timeout: Annotated[int, duration("100ms", "1h")] = 10_000
+    """Time for each of TCP, TLS and the login. It doubles after each attempt that took longer."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """Without an acknowledgement for this long, the bridge connects again and resends."""
+    """If an answer is due and no bytes move for this long, the bridge connects again, and then waits twice as long."""
     on_refused: Literal["skip", "stop"] = "skip"
     """If the other broker can never take a message: set it aside for `highway bridge retry`, or stop the bridge."""
     retain: Literal["keep", "drop"] = "keep"

@@ -19,7 +19,7 @@ from tests.harness.raw_client import close_all
 
 TOPICS = [{"topic": "plant/#", "log": "plant"}]
 # Short times, so that a test need not wait for a bridge.
-QUICK = {"backoff": "20ms..100ms", "ack_timeout": "1s"}
+QUICK = {"backoff": "20ms..100ms", "connect_timeout": "1s", "ack_timeout": "1s"}
 
 
 class Forwarding:

@@ -192,13 +192,13 @@ def test_never_more_messages_are_on_their_way_than_the_other_broker_allows(new_g
         assert other.received == numbers(15)
 
 
-def test_a_bridge_stops_if_another_client_has_its_client_id(new_gateway: Callable[..., Bridged]):
+def test_a_bridge_names_another_client_with_its_client_id_and_goes_on(new_gateway: Callable[..., Bridged]):
     with FakeBroker(lambda _: "taken over") as other:
         gateway = new_gateway(other.port, client_id="site7")
         publish(gateway, b"0")
-        status = gateway.wait_for(lambda status: status["state"] == "stopped")
-        assert status["error"].startswith("another client uses the client id 'site7'")
-        assert other.connections == 3
+        gateway.wait_for(lambda status: (status["error"] or "").startswith("another client uses the client id 'site7'"))
+        other.answer = lambda _: 0
+        gateway.wait_until_sent()
 
 
 @pytest.fixture

@@ -156,7 +156,7 @@ def test_the_bridge_pings_while_it_only_receives_and_while_it_does_not_read(is_p
         reader, writer = await asyncio.open_connection(sock=far)
         if is_paused:
             connection.pause_reading()
-        pinging = asyncio.create_task(connection.keep_alive(0.02, 0 if is_paused else 60))
+        pinging = asyncio.create_task(connection.keep_alive(0.02))
         pings = asyncio.create_task(reader.readexactly(5 * len(PINGREQ)))
         while not is_paused and not pings.done():
             writer.write(encode_publish(V5, b"a", b""))
