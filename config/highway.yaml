@@ -253,6 +253,7 @@ sinks: {}
 #     payload: false # write the whole payload, too; default: only without columns
 #     start: earliest # or latest: a new sink starts with the next message
 #     backoff: 1s..1m # pause before the next attempt: the first and the longest
+#     timeout: 1m # if a database makes no progress for this long, try again with a smaller batch
 #     postgresql: # or one of the two below
 #       url: postgresql://highway@db.example/plant?sslmode=require
 #       password: {file: db.password}

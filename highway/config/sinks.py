@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field
 
 from highway.broker.access.authorisation import is_reserved
 from highway.config.problems import KeyPath
-from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, matching, valid_filter
+from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
 from highway.config.yaml_loader import Document
 from highway.exporting.readings import FIELD_PATTERN
 from highway.exporting.rows import RESERVED_NAMES
@@ -108,6 +108,8 @@ class SinkSection(Section):
     """Where a new sink starts: with the oldest stored message, or with the next one."""
     backoff: Backoff = (1000, 60_000)
     """Pause before another attempt after a failure: the first and the longest."""
+    timeout: Annotated[int, duration("100ms", "1h")] = 60_000
+    """If a database makes no progress for this long, the sink tries again with a smaller batch and twice the time."""
     parquet: ParquetSection | None = None
     postgresql: PostgresqlSection | None = None
     influxdb: InfluxdbSection | None = None
@@ -128,6 +130,8 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
             )
         if section.influxdb is not None and (section.influxdb.measurement or "").startswith("#"):
             document.add((*path, "influxdb", "measurement"), "InfluxDB ignores lines that begin with '#': remove it")
+        if section.parquet is not None and "timeout" in section.model_fields_set:
+            document.warn((*path, "timeout"), "this has no effect on Parquet files: remove it")
         for number, topic_filter in enumerate(section.topics):
             if is_reserved(topic_filter.encode()):
                 document.warn((*path, "topics", number), "no log stores the broker's own topics, so the sink gets none")

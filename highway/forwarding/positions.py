@@ -5,8 +5,8 @@ Keys in the broker's key-value store:
     b/<bridge>                                  JSON: `Memory`
     b/<bridge> NUL <log> NUL <start u64>        position u64 in the range that begins at `start`, and its end u64. Without
                                                 an end, it ends at the next range
-    B/<bridge> NUL <log> NUL <kind><page u64>   refused messages that wait (kind `w`) or are set aside (`a`): a bit for
-                                                each of 2048 offsets, and the reason
+    B/<bridge> NUL <log> NUL <kind><page u64>   refused messages that wait (kind `w`), are set aside (`a`) or were
+                                                written late (`l`): a bit for each of 2048 offsets, and the reason
 
 A position is stored together with the refused messages below it, and with the counts of those that were not sent.
 
@@ -50,6 +50,8 @@ class Memory:
     upgraded_ms: int = 0  # an earlier release may have sent older messages, see `messages.Identities`
     sought_ms: int = 0  # of the last `highway bridge seek`
     sought_logs: list[str] = field(default_factory=list)  # the database doesn't have their new positions yet
+    marked_as: str = ""  # the name of the sink and the broker in the marks of the database
+    receipt: tuple[str, int] = ("", 0)  # of the last write to the database, see `highway.sinks.progress`
     peers: dict[str, str] = field(default_factory=dict)  # by address: the name of that Highway, "" for another broker
     owes_retained: list[str] = field(default_factory=list)  # addresses that may lack retained messages
 
@@ -157,6 +159,7 @@ class Positions:
         feed.on_advance.discard(track.wake_ranges)
         track.count_deleted()
         track.lose_refused(0, NO_END)
+        track.refusals.late.remove_range(0, NO_END)
         for reader in track.ranges:
             reader.end = 0
         self._storage.put([*self._puts(track), *self._memory_puts()], Durability.FAST)
@@ -168,7 +171,7 @@ class Positions:
         for key, value in self._stored_refusals.pop(log):
             page = OffsetSet()
             page.load(0, value)
-            self.memory.lost += len(page)
+            self.memory.lost += 0 if key.startswith(b"l") else len(page)
             puts.append((self._key(b"B", log, key), None))
         self._storage.put([*puts, *self._memory_puts()], Durability.FAST)
 
@@ -303,7 +306,8 @@ class Positions:
             else:
                 puts.append((key, pack(">Q", position) if end == NO_END else pack(">QQ", position, end)))
         self.memory.lost += track.take_lost()
-        if not track.refusals.waiting.has_changes and not track.refusals.aside.has_changes:
+        refusals = track.refusals
+        if not (refusals.waiting.has_changes or refusals.aside.has_changes or refusals.late.has_changes):
             return puts  # the usual case, once a second for each of thousands of logs
         for kind, offsets in _refused(track).items():
             for page, value in offsets.take_changes():
@@ -323,4 +327,4 @@ class Positions:
 
 def _refused(track: Track) -> dict[bytes, OffsetSet]:
     """Return the refused messages by the kind in their keys."""
-    return {b"w": track.refusals.waiting, b"a": track.refusals.aside}
+    return {b"w": track.refusals.waiting, b"a": track.refusals.aside, b"l": track.refusals.late}

@@ -78,6 +78,8 @@ class Track:
         for reader in self.ranges:
             if reader.next_offset < start:
                 reader.advance(min(start, reader.end))
+        if self.refusals.late:
+            self.refusals.late.remove_range(0, start)
         if self.refusals:
             # A reader that comes back to its position counts those behind it.
             unfinished = [reader.position for reader in self.ranges if reader.position < reader.end]

@@ -19,7 +19,7 @@ class Refusals:
     """The messages that wait, those that are set aside, and the topics that are blocked.
 
     All later messages of a blocked topic wait too, so that the topic stays in order. When its first waiting message is
-    done, the topic is released, and `readers.RetryReader` sends the others. Only the two sets of offsets are stored:
+    done, the topic is released, and `readers.RetryReader` sends the others. Only the sets of offsets are stored:
     after a restart, the target's answers block the topics again.
 
     Beyond MAX_BLOCKED topics, a refused message waits without blocking its topic, so a later one may overtake it.
@@ -28,6 +28,7 @@ class Refusals:
     def __init__(self, log: str) -> None:
         self.waiting = OffsetSet()
         self.aside = OffsetSet()
+        self.late = OffsetSet()  # written to a database after later messages, so a restore there may undo them
         self.blocked: dict[bytes, int] = {}  # by topic: none of its messages below this offset waits
         self.released: list[bytes] = []  # blocked topics that the target takes again
         self.has_overflowed = False  # messages of topics that are not blocked wait for another attempt

@@ -1,7 +1,8 @@
 """Write the messages of some topics to a database, continuously.
 
 The sink reads all logs in turns, and writes what it finds as one batch. When it has caught up, it waits for a second.
-So a few messages take one write per second, and many take large ones.
+So a few messages take one write per second, and many take large ones. After a write has failed, the batches are half
+as large, and then grow again.
 
 If the database refuses a batch, the sink writes its halves, and so on, until the refused messages are alone. For them,
 `highway.forwarding.policy` decides.
@@ -17,14 +18,15 @@ from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Failure
-from highway.forwarding.readers import NO_END, Reader, Track
+from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
+from highway.forwarding.window import Window
 from highway.storage import Record
 
 from .progress import Progress, Target
 from .rows import Row
-from .sink import INCOMPLETE, RefusedError, Sink
+from .sink import INCOMPLETE, RefusedError, Sink, TargetError
 
-# A batch ends at the first of these limits.
+# A batch ends at the first of these limits. They shrink together.
 MAX_RECORDS = 10_000
 MAX_BYTES = 8 * 1024 * 1024
 
@@ -36,6 +38,7 @@ class DatabaseSink(Sink):
         super().__init__(broker, name, section, client_id, target.address)
         self._target = target
         self._tracks: dict[str, Track] = {}  # by name: the logs whose positions the database knows
+        self._window = Window(MAX_RECORDS)
 
     def _sought(self, logs: list[str]) -> None:
         super()._sought(logs)
@@ -43,58 +46,80 @@ class DatabaseSink(Sink):
         memory.sought_logs = sorted({*memory.sought_logs, *logs})
 
     async def _serve(self) -> None:
-        progress = Progress(self._target, self.client_id, self._generations)
+        progress = Progress(self._target, self.client_id, self._generations, self.positions.memory)
         try:
             await self._target.connect()
+            await self._find_positions(progress, is_restored=await progress.is_restored())
             while self._is_wanted():
-                await self._find_positions(progress)
                 self.state = "connected"  # only now, because before, no message would count as waiting
-                batch, is_full = await self._read()
-                await self._write(progress, batch)
+                batch, weight = await self._read()
+                is_full = weight >= self._window.size
+                try:
+                    await (self._write(progress, batch) if batch else progress.check())
+                except TargetError:
+                    if batch:
+                        self._window.shrink(weight)
+                    raise
+                self._window.grow(weight)
                 self.error = ""
                 if not is_full:
                     await self._sleep(TICK_S)
+                await self._find_positions(progress)
         finally:
             self._tracks = {}
             await self._target.close()
 
-    async def _find_positions(self, progress: Progress) -> None:
+    async def _find_positions(self, progress: Progress, *, is_restored: bool = False) -> None:
         """Begin to read new logs, at the positions that the database has."""
         positions, memory = self.positions, self.positions.memory
         await positions.look_for_logs()
         tracks = {track.source.name: track for track in positions.logs.values()}
         new = {log: track.ranges[0] for log, track in tracks.items() if self._tracks.get(log) is not track}
         if new:
-            found = await progress.open({log: reader.position for log, reader in new.items()}, set(memory.sought_logs))
+            found = await progress.open(new, {feed.log.name: feed.log.last_ms for feed in positions.logs})
             for log, reader in new.items():
-                counted = min(reader.position, reader.track.source.start)  # what is deleted below this was counted
-                reader.skip_to(max(found[log], counted))
-                reader.returns_waiting = True  # the database must get a mark for each of them
+                self._continue_at(reader, found[log], is_restored=is_restored)
         self._tracks = tracks
-        if memory.sought_logs:
+        if is_restored:
+            progress.accept_restore()
+        if memory.sought_logs or is_restored:
             memory.sought_logs = []
-            await positions.store_durably([])  # otherwise, a crash would move the database's positions again
+            # Otherwise, a crash would move the database's positions again, or hide the restore.
+            await positions.store_durably(positions.logs)
 
-    async def _read(self) -> tuple[dict[Reader, list[Record]], bool]:
-        """Return the next messages of all logs, and whether there may be more."""
-        ready = self.positions.ready
+    @staticmethod
+    def _continue_at(reader: RangeReader, offset: int, *, is_restored: bool) -> None:
+        track = reader.track
+        reader.returns_waiting = True  # the database must get a mark for each of them
+        counted = min(reader.position, track.source.start)  # what is deleted below this was written, or is in `lost`
+        reader.skip_to(offset if is_restored else max(offset, counted))
+        track.count_deleted()
+        if is_restored and track.refusals.late:
+            track.refusals.late.remove_range(reader.position, NO_END)
+            track.refusals.late.move_to(track.refusals.waiting)  # their marks decide
+            track.retry.send_everything()
+
+    async def _read(self) -> tuple[dict[Reader, list[Record]], int]:
+        """Return the next messages of all logs, and their weight: their number, or more if they are large."""
+        ready, most = self.positions.ready, self._window.size
         batch: dict[Reader, list[Record]] = defaultdict(list)
-        count = size = 0
-        while count < MAX_RECORDS and size < MAX_BYTES:
+        count = size = weight = 0
+        while weight < most:
             reader = next((one for one in ready if self._tracks.get(one.track.source.name) is one.track), None)
             if reader is None:
-                return batch, False
+                break
             track = reader.track
             if reader is track.retry:
                 # After a rewind, the other reader returns these again.
                 track.refusals.waiting.remove_range(track.ranges[0].position, NO_END)
-            if records := await self.positions.read(reader, MAX_RECORDS):
+            if records := await self.positions.read(reader, most - weight):
                 reader.hold(self, records[0][0])
                 self.positions.notify(reader)  # the other logs come first
                 batch[reader] += records
                 count += len(records)
                 size += sum(len(record[5]) for record in records)
-        return batch, True
+                weight = max(count, size * MAX_RECORDS // MAX_BYTES)
+        return batch, weight
 
     async def _write(self, progress: Progress, batch: dict[Reader, list[Record]]) -> None:
         waiting: dict[str, list[Record]] = {}
@@ -104,16 +129,15 @@ class DatabaseSink(Sink):
             written = await progress.written(log, records, were_refused=reader is track.retry)
             part = waiting if reader is track.retry else new
             part[log] = [record for record in records if record[0] not in written]
-        if batch:
-            retried, incomplete = await asyncio.to_thread(self._rows.rows, waiting)
-            await self._put(progress, retried)
-            self._forget_rowless(batch, retried)
-            await self._set_aside(incomplete)
-            rows, incomplete = await asyncio.to_thread(self._rows.rows, new)
-            await self._set_aside(incomplete)
-            await self._put(progress, rows)
-            await progress.finish(new)
-            self._report_unconverted()
+        retried, incomplete = await asyncio.to_thread(self._rows.rows, waiting)
+        await self._put(progress, retried)
+        self._forget_rowless(batch, retried)
+        await self._set_aside(incomplete)
+        rows, incomplete = await asyncio.to_thread(self._rows.rows, new)
+        await self._set_aside(incomplete)
+        await self._put(progress, rows)
+        await progress.finish(new)
+        self._report_unconverted()
         for reader in batch:
             reader.release(self)
             self.positions.notify(reader)

@@ -17,11 +17,11 @@ from urllib.parse import urlsplit
 from highway.config.sinks import SinkSection
 from highway.forwarding.policy import Failure
 
+from .patience import Patience
 from .progress import Change, Key
 from .rows import Row
 from .sink import RefusedError, TargetError
 
-TIMEOUT_S = 60.0
 # InfluxDB answers 400 both to bad points and to a bad URL. Only the text tells them apart.
 _ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)
 _ABOUT_REQUEST = re.compile(r"database|bucket|\borg|\bdb\b|precision|header|https|<html", re.IGNORECASE)
@@ -35,6 +35,8 @@ _QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
 class InfluxdbTarget:
     """An HTTP connection to InfluxDB."""
 
+    has_marks = False
+
     def __init__(self, section: SinkSection) -> None:
         assert section.influxdb is not None
         self._section = section
@@ -46,6 +48,7 @@ class InfluxdbTarget:
         self._url = url._replace(query="&".join(parameters)).geturl()
         self._scheme = "Bearer" if "/api/v3/" in url.path else "Token"
         self._session: Any = None
+        self._patience = Patience(section.timeout)
 
     async def connect(self) -> None:
         """Read the token. InfluxDB is asked at the first write."""
@@ -55,7 +58,7 @@ class InfluxdbTarget:
         headers = {"Content-Type": "text/plain; charset=utf-8"}
         if token is not None:
             headers["Authorization"] = f"{self._scheme} {await asyncio.to_thread(token.read)}"
-        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=TIMEOUT_S))
+        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=None))
 
     async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  it keeps none
         return {}
@@ -66,15 +69,19 @@ class InfluxdbTarget:
         if not rows:
             return
         data = await asyncio.to_thread(encode_lines, rows, self._section)
+        pieces, length = self._patience.pieces(data), {"Content-Length": str(len(data))}
         try:
-            async with self._session.post(self._url, data=data, allow_redirects=False) as answer:
+            async with (
+                self._patience.watch(is_write=True),
+                self._session.post(self._url, data=pieces, headers=length, allow_redirects=False) as answer,
+            ):
                 # Any other success comes from a web page or a proxy, which has written nothing.
                 if answer.status == HTTPStatus.NO_CONTENT:
                     return
                 body = b""
                 while part := await answer.content.read(_MAX_ANSWER_BYTES - len(body)):
                     body += part
-        except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
+        except (aiohttp.ClientError, OSError, ValueError) as error:
             raise TargetError(str(error) or "InfluxDB doesn't answer") from error
         if answer.ok:
             hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"

@@ -5,28 +5,36 @@ the table `highway_positions`, next to the table of the sink; `progress` describ
 
 After a lost connection, the old transaction may still be running, and may commit later. So a transaction moves only the
 positions that it began at, and fails otherwise.
+
+PgBouncer may give each transaction another session, which other programs use too. So all statements run in
+transactions, and all settings are local to them.
 """
 
 import asyncio
 import importlib
+import math
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
+from highway.forwarding.forwarder import CLOSE_TIMEOUT_S
 from highway.forwarding.policy import Failure
 from highway.log_lines import rfc3339
 
+from .patience import Patience
 from .progress import Change, Key
 from .rows import Row
 from .sink import RefusedError, TargetError
 
-TIMEOUT_S = 60.0
 # Ends the session of a broker that is gone, so that its transaction doesn't keep the positions locked.
-_SESSION = "SET idle_in_transaction_session_timeout = '60s'; SET tcp_keepalives_idle = 60; SET synchronous_commit = on"
+_BEGIN = """
+    BEGIN; SET LOCAL synchronous_commit = on;
+    SET LOCAL idle_in_transaction_session_timeout = '{0}s'; SET LOCAL tcp_keepalives_idle = {0}
+"""
 # Classes of SQLSTATE that concern the data: data exceptions, integrity constraints, program limits, and triggers.
 _UNFIT = ("22", "23", "54", "P0")
 _NO_PRIVILEGE = "42501"
@@ -49,9 +57,10 @@ _COLUMNS_OF = """
 _CREATE_POSITIONS = """
     CREATE TABLE {} (sink text, log text, next_offset bigint NOT NULL, PRIMARY KEY (sink, log))
 """
+# Naming the key makes this fail during a restore, which adds the key after all rows.
 _ADD_POSITIONS = """
-    INSERT INTO {} SELECT sink, log, coalesce(before, 0)
-    FROM unnest($1::text[], $2::text[], $3::bigint[]) AS added (sink, log, before) ON CONFLICT DO NOTHING
+    INSERT INTO {} SELECT sink, log, 0 FROM unnest($1::text[], $2::text[]) AS added (sink, log)
+    ON CONFLICT (sink, log) DO NOTHING
 """
 _READ_POSITIONS = "SELECT sink, log, next_offset FROM {} WHERE sink = ANY($1::text[]) AND log = ANY($2::text[])"
 _MOVE_POSITIONS = """
@@ -64,6 +73,8 @@ _MOVE_POSITIONS = """
 
 class PostgresqlTarget:
     """A connection to PostgreSQL."""
+
+    has_marks = True
 
     def __init__(self, section: SinkSection) -> None:
         assert section.postgresql is not None
@@ -83,6 +94,7 @@ class PostgresqlTarget:
         if self._has_payload:
             self._columns |= {"payload": "text", "payload_bytes": "bytea"}
         self._connection: Any = None
+        self._patience = Patience(section.timeout)
 
     async def connect(self) -> None:
         try:
@@ -90,17 +102,32 @@ class PostgresqlTarget:
         except ImportError as error:
             install = install_command("postgresql")
             raise TargetError(f"PostgreSQL needs asyncpg: {install} ({error})") from error
-        password = self._postgresql.password
+        secret = self._postgresql.password
+        password = None if secret is None else await asyncio.to_thread(secret.read)
         with _translated():
-            self._connection = await asyncpg.connect(
-                self._postgresql.url,
-                password=None if password is None else await asyncio.to_thread(password.read),
-                timeout=TIMEOUT_S / 4,
-                command_timeout=TIMEOUT_S,
-                statement_cache_size=0,  # PgBouncer doesn't support prepared statements
-            )
-            await self._connection.execute(_SESSION)
+            async with self._patience.watch():
+                self._connection = await asyncpg.connect(
+                    self._postgresql.url,
+                    password=password,
+                    timeout=self._patience.seconds,
+                    statement_cache_size=0,  # PgBouncer doesn't support prepared statements
+                )
+        async with self._transaction():
             await self._prepare_tables()
+
+    @asynccontextmanager
+    async def _transaction(self, *, is_write: bool = False) -> AsyncIterator[None]:
+        """Run statements in a transaction. Raises RefusedError, and TargetError, after which the caller must close."""
+        async with self._patience.watch(is_write=is_write):
+            try:
+                with _translated():
+                    await self._connection.execute(_BEGIN.format(math.ceil(self._patience.seconds)))
+                    yield
+                    await self._connection.execute("COMMIT")
+            except RefusedError:
+                with _translated():
+                    await self._connection.execute("ROLLBACK")
+                raise
 
     async def _prepare_tables(self) -> None:
         """Create the tables if they don't exist, and check that the columns fit."""
@@ -124,32 +151,39 @@ class PostgresqlTarget:
                 raise TargetError(f"column {name} has the type {kind}, and {wanted} is needed")
 
     async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
-        with _translated():
+        async with self._transaction():
             found = await self._connection.fetch(_READ_POSITIONS.format(self._positions_table), list(sinks), list(logs))
         return {(sink, log): offset for sink, log, offset in found}
 
     async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:
         data = await asyncio.to_thread(encode_rows, rows, has_payload=self._has_payload)
-        with _translated():
-            async with asyncio.timeout(TIMEOUT_S), self._connection.transaction():
-                if rows:
-                    await self._connection.copy_to_table(
-                        self._table, schema_name=self._schema, columns=list(self._columns), source=data
-                    )
-                # This comes last, so that the positions are locked only for a moment.
-                if changes:
-                    await self._change(changes)
+        async with self._transaction(is_write=bool(rows)):
+            if rows:
+                pieces = self._patience.pieces(data)
+                await self._connection.copy_to_table(
+                    self._table, schema_name=self._schema, columns=list(self._columns), source=pieces
+                )
+            # This comes last, so that the positions are locked only for a moment.
+            if changes:
+                await self._change(changes)
 
     async def _change(self, changes: Mapping[Key, Change]) -> None:
         sinks, logs, before, after = zip(*((*key, *change) for key, change in changes.items()), strict=True)
-        await self._connection.execute(_ADD_POSITIONS.format(self._positions_table), sinks, logs, before)
+        await self._connection.execute(_ADD_POSITIONS.format(self._positions_table), sinks, logs)
         done = await self._connection.execute(_MOVE_POSITIONS.format(self._positions_table), sinks, logs, before, after)
         if done != f"UPDATE {len(sinks)}":
-            raise TargetError("an earlier connection has moved the position")
+            raise TargetError("a restore or an earlier connection has moved the position")
 
     async def close(self) -> None:
-        if self._connection is not None:
-            self._connection.terminate()
+        connection, self._connection = self._connection, None
+        if connection is None:
+            return
+        try:
+            # This cancels a statement that has timed out, which would otherwise go on beside its repetition.
+            with suppress(TargetError, RefusedError), _translated():
+                await asyncio.wait_for(connection.close(), CLOSE_TIMEOUT_S)
+        finally:
+            connection.terminate()
 
 
 def _quoted(schema: str | None, table: str) -> str:
@@ -187,7 +221,7 @@ def _translated() -> Iterator[None]:
         raise TargetError(f"PostgreSQL: {str(error) or 'no answer'}") from error
 
 
-def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> memoryview:
+def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> bytes:
     """Return the rows in the text format of COPY."""
     lines = []
     for log, record, values, _ in rows:
@@ -197,7 +231,7 @@ def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> memoryview:
             cells += _payload(payload)
         lines.append("\t".join(cells))
     lines.append("")
-    return memoryview("\n".join(lines).encode())  # asyncpg takes bytes for the name of a file
+    return "\n".join(lines).encode()
 
 
 _time = lru_cache(4096)(rfc3339)  # many messages have the same

@@ -3,28 +3,36 @@
     sink                            log         next_offset
     <sink>/<generation>             <log>       the generation's messages below this offset are written, or refused
     <sink>/<generation>/<log>       <offset>    a message that was refused: 0, and 1 once it is written
+    <sink>/<generation>                         the receipt: the number of writes while this generation was the newest
 
 Offsets repeat after a restore of the broker, but not within a generation, see `highway.broker.extensions.generations`. The sink
-continues at its own position or at that of the database, whichever is lower, and leaves out what is written. So either
-of them may be restored.
+continues at its own position or at the first message that no mark covers, whichever is lower, and leaves out what is
+written. So either of them may be restored. A database without a mark for a log has none of its messages.
+
+The broker remembers the last receipt. A lower one in the database shows a restore, which may also have undone messages
+below the positions: those that were written late, after a refusal.
 """
 
 from collections import ChainMap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
-from highway.broker.extensions.generations import Generations
+from highway.broker.extensions import generations
+from highway.forwarding.positions import Memory
+from highway.forwarding.readers import RangeReader, Track
 from highway.storage import Record
 
 from .rows import Row
+from .sink import TargetError
 
 Key: TypeAlias = tuple[str, str]  # the first two columns
 
 _REFUSED, _WRITTEN = 0, 1
+_RECEIPT = ""  # in place of a log
 
 
 class Change(NamedTuple):
-    """A new value for a mark. The transaction fails unless the mark is `before`; a missing one is, and None is any."""
+    """A new value for a mark. The transaction fails unless the mark is `before`; a missing one is 0, and None is any."""
 
     before: int | None
     after: int
@@ -34,6 +42,7 @@ class Target(Protocol):
     """A connection to the database at `address`. One that keeps no marks gets each message at least once."""
 
     address: str
+    has_marks: bool
 
     async def connect(self) -> None:
         """Connect, and check that the database can take the rows. Raises TargetError."""
@@ -51,10 +60,14 @@ class Target(Protocol):
 class Progress:
     """The marks of one sink, during one connection."""
 
-    def __init__(self, target: Target, sink: str, generations: Generations) -> None:
+    def __init__(self, target: Target, sink: str, known: generations.Generations, memory: Memory) -> None:
         self._target = target
-        self._generations = generations
-        self._sinks = {name: f"{sink}/{name}" for name in generations.names}
+        self._generations = known
+        self._memory = memory
+        self._sinks = {name: f"{sink}/{name}" for name in known.names}
+        self._first, self._current = self._sinks[known.names[0]], self._sinks[known.names[-1]]
+        self._receipts: dict[Key, int] = {}  # as the database has them
+        self._tracks: dict[str, Track] = {}  # by log
         self._ranks = {name: rank for rank, name in enumerate(self._sinks.values())}
         self._positions: dict[Key, int] = {}  # as the database has them
         self._newest: dict[str, str] = {}  # by log: the first column of its position in the newest generation
@@ -62,15 +75,65 @@ class Progress:
         self._aside: set[tuple[str, int]] = set()  # the same for those that are read again while they are set aside
         self._refusals: dict[Key, Change] = {}  # for the next transaction
 
-    async def open(self, positions: Mapping[str, int], sought: Collection[str]) -> dict[str, int]:
-        """Return where to continue in some logs, given the broker's positions. In the logs `sought`, these decide."""
-        found = await self._target.marks(self._ranks, positions)
+    async def is_restored(self) -> bool:
+        """Return whether the database lacks the last write that the broker remembers."""
+        sink, count = self._memory.receipt
+        self._receipts = await self._target.marks({sink, self._current}, [_RECEIPT])
+        return self._receipts.get((sink, _RECEIPT), 0) < count
+
+    async def check(self) -> None:
+        """Raise TargetError if the database was restored during this connection. A write notices that by itself."""
+        if self._target.has_marks and await self.is_restored():
+            raise TargetError("the database has lost rows, which the sink writes again")
+
+    def accept_restore(self) -> None:
+        """Record that the positions allow for the restore."""
+        sink, _ = self._memory.receipt
+        self._memory.receipt = sink, self._receipts.get((sink, _RECEIPT), 0)
+
+    async def open(self, readers: Mapping[str, RangeReader], last_ms: Mapping[str, int]) -> dict[str, int]:
+        """Return where to continue in some logs. `last_ms` has the commit time of the newest message of each."""
+        memory = self._memory
+        self._tracks |= {log: reader.track for log, reader in readers.items()}
+        found = await self._target.marks(self._ranks, readers)
         self._remember(found)
-        current = self._sinks[self._generations.names[-1]]
-        keys = [key for key in found if key[1] in sought]
-        keys += [(current, log) for log in positions if log not in self._newest]
-        await self._commit([], {key: positions[key[1]] for key in keys})
-        return {log: min(position, self._positions[self._newest[log], log]) for log, position in positions.items()}
+        # A broker gets another name when it moves to a cluster. Then only it knows what the database has.
+        is_known = self._target.has_marks and (bool(found) or memory.marked_as == self._first)
+        sought = set(memory.sought_logs)
+        moved = {key: readers[key[1]].position for key in found if key[1] in sought}
+        for log, reader in readers.items():
+            if log in sought or not is_known:
+                moved[self._sink_at(last_ms[log]), log] = reader.position
+            elif log not in self._newest:
+                moved[self._current, log] = min(reader.start, reader.position)
+        await self._commit([], moved)
+        memory.marked_as = self._first
+        starts = {log: await self._first_unmarked(reader, last_ms[log]) for log, reader in readers.items()}
+        # The broker forgets old generations, and with them their marks.
+        oldest_kept = len(self._ranks) - generations.MAX_GENERATIONS // 2
+        fading = [log for log in readers if self._ranks[self._newest[log]] < oldest_kept]
+        await self._commit([], {(self._current, log): starts[log] for log in fading})
+        return starts
+
+    async def _first_unmarked(self, reader: RangeReader, last_ms: int) -> int:
+        """Return the position of a reader, or the offset of an earlier message that the database may lack."""
+        source = reader.track.source
+        newest = self._newest[source.name]
+        high = min(reader.position, self._positions[newest, source.name])
+
+        def is_later(commit_ms: int | None) -> bool:
+            return commit_ms is None or self._ranks[self._sink_at(commit_ms)] > self._ranks[newest]
+
+        # After a restore of the broker, a later generation may have messages below the mark.
+        low = max(source.start, reader.start) if is_later(last_ms) else high
+        middle = high - 1  # mostly, this settles it
+        while low < high:
+            if is_later(await source.time_at(middle)):
+                high = middle
+            else:
+                low = middle + 1
+            middle = (low + high) // 2
+        return high
 
     async def written(self, log: str, records: Sequence[Record], *, were_refused: bool) -> set[int]:
         """Return the offsets of those records that the database has."""
@@ -86,6 +149,9 @@ class Progress:
         unmarked = _REFUSED if were_refused else _WRITTEN
         written = {offset for offset, key in keys.items() if marks.get(key, unmarked) == _WRITTEN}
         self._repeated.update((log, offset) for offset in keys.keys() - written)
+        for offset in written:
+            if keys[offset] in marks:
+                self._tracks[log].refusals.late.add(offset, "")
         return written
 
     def refuse(self, row: Row) -> None:
@@ -123,15 +189,30 @@ class Progress:
 
     async def _commit(self, rows: Sequence[Row], positions: dict[Key, int]) -> None:
         changes = {key: Change(self._positions.get(key, 0), offset) for key, offset in positions.items()}
+        late = []
         for row in rows if self._repeated or self._aside else ():
-            if (row.log, row.record[0]) in self._repeated:
-                changes[self._key_of(row.log, row.record[0], row.commit_ms)] = Change(_REFUSED, _WRITTEN)
-            elif (row.log, row.record[0]) in self._aside:
-                changes[self._key_of(row.log, row.record[0], row.commit_ms)] = Change(None, _WRITTEN)
+            place = row.log, row.record[0]
+            if place in self._repeated or place in self._aside:
+                before = _REFUSED if place in self._repeated else None
+                changes[self._key_of(*place, row.commit_ms)] = Change(before, _WRITTEN)
+                late.append(place)
+        receipts = self._next_receipts() if rows else {}
         if rows or changes or self._refusals:
-            await self._target.write(rows, ChainMap(changes, self._refusals))
+            await self._target.write(rows, ChainMap(changes, receipts, self._refusals))
         self._refusals = {}
         self._remember(positions)
+        if receipts and self._target.has_marks:
+            count = receipts[self._current, _RECEIPT].after
+            self._receipts = {(self._current, _RECEIPT): count}
+            self._memory.receipt = self._current, count
+            for log, offset in late:
+                self._tracks[log].refusals.late.add(offset, "")
+
+    def _next_receipts(self) -> dict[Key, Change]:
+        """Return the changes that count a write, and that let it fail if a restore has undone the last one."""
+        unchanged = {key: Change(count, count) for key, count in self._receipts.items()}
+        count = self._receipts.get((self._current, _RECEIPT), 0)
+        return unchanged | {(self._current, _RECEIPT): Change(count, count + 1)}
 
     def _remember(self, positions: dict[Key, int]) -> None:
         self._positions |= positions

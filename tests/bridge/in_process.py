@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -31,6 +32,15 @@ class Centre(BrokerHarness):
 def publish(harness: BrokerHarness, topic: str, *payloads: bytes, **settings: Any) -> None:
     device = harness.connect5("device")
     device.send(b"".join(packets5.publish(topic, payload, **settings) for payload in payloads))
+
+
+def delete_everything(harness: BrokerHarness) -> None:
+    """Let retention delete all stored messages."""
+    logs = [feed.log for feed in harness.broker.logs.feeds.values()]
+    harness.storage.change_logs([replace(log.settings, retention_ms=60_000) for log in logs])
+    for _ in range(4):
+        harness.advance(60)
+    assert all(log.log_start_offset == log.log_end_offset for log in logs)
 
 
 async def new_bridge(gateway: BrokerHarness, **settings: Any) -> Bridge:

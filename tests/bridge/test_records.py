@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from highway.forwarding.policy import Failure
-from tests.bridge.in_process import CENTRE, Centre, forward, new_bridge, publish, settled
+from tests.bridge.in_process import CENTRE, Centre, delete_everything, forward, new_bridge, publish, settled
 from tests.broker.harness import BrokerHarness
 
 
@@ -19,15 +19,6 @@ def gateway(tmp_path_factory):
 @pytest.fixture
 def centre(tmp_path_factory):
     return Centre(tmp_path_factory.mktemp("centre"))
-
-
-def delete_everything(harness):
-    """Let retention delete all stored messages."""
-    logs = [feed.log for feed in harness.broker.logs.feeds.values()]
-    harness.storage.change_logs([replace(log.settings, retention_ms=60_000) for log in logs])
-    for _ in range(4):
-        harness.advance(60)
-    assert all(log.log_start_offset == log.log_end_offset for log in logs)
 
 
 def test_messages_that_were_set_aside_are_lost_when_retention_deletes_them(gateway, centre):

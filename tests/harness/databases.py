@@ -122,16 +122,50 @@ class Postgresql(_Database):
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         """Run one statement, and return its rows."""
-        import asyncpg
+        return _query(self.url, sql)
 
-        async def run() -> list[tuple[Any, ...]]:
-            connection = await asyncpg.connect(self.url, password="secret")
-            try:
-                return [tuple(row) for row in await connection.fetch(sql)]
-            finally:
-                await connection.close()
 
-        return asyncio.run(run())
+class Pgbouncer(_Database):
+    """PgBouncer, whose clients all share one connection to a PostgreSQL, a transaction at a time."""
+
+    def __init__(self, database: Postgresql) -> None:
+        self._program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+        if self._program is None:
+            pytest.skip("PgBouncer is not installed (Debian: pgbouncer)")
+        super().__init__()
+        self.user = database.user
+        self.url = f"postgresql://highway@127.0.0.1:{self.port}/postgres"
+        settings = ["[databases]", f"postgres = host=127.0.0.1 port={database.port} user=highway password=secret"]
+        settings += ["[pgbouncer]", "listen_addr = 127.0.0.1", f"listen_port = {self.port}", "unix_socket_dir ="]
+        settings += ["auth_type = any", "pool_mode = transaction", "default_pool_size = 1"]
+        self.directory.chmod(0o755)
+        (self.directory / "pgbouncer.ini").write_text("\n".join(settings))
+
+    def _command(self) -> list[object]:
+        return [self._program, self.directory / "pgbouncer.ini"]
+
+    def is_ready(self) -> bool:
+        try:
+            return bool(self.query("SELECT 1"))
+        except OSError:
+            return False
+
+    def query(self, sql: str) -> list[tuple[Any, ...]]:
+        """Run one statement, and return its rows."""
+        return _query(self.url, sql)
+
+
+def _query(url: str, sql: str) -> list[tuple[Any, ...]]:
+    import asyncpg
+
+    async def run() -> list[tuple[Any, ...]]:
+        connection = await asyncpg.connect(url, password="secret", statement_cache_size=0)
+        try:
+            return [tuple(row) for row in await connection.fetch(sql)]
+        finally:
+            await connection.close()
+
+    return asyncio.run(run())
 
 
 class Influxdb(_Database):

@@ -13,10 +13,12 @@ import pytest
 
 from tests.bridge.campaign import publish_readings
 from tests.bridge.conftest import TOPICS, restore_in_place, save
-from tests.harness.databases import Postgresql
+from tests.harness.broker_process import wait_until
+from tests.harness.databases import Pgbouncer, Postgresql
 from tests.sinks.conftest import Sinking
 
 COLUMNS = {"speed": {"type": "float"}, "gear": {"type": "integer"}}
+TABLE = "time timestamptz, topic text, log text, log_offset bigint, speed real, gear bigint"
 
 
 @pytest.fixture(scope="module")
@@ -117,8 +119,7 @@ def test_a_table_that_refuses_everything_loses_nothing(
 
 
 def test_a_topic_waits_for_its_missing_partition_while_the_others_are_written(new_sink, database, target):
-    columns = "time timestamptz, topic text, log text, log_offset bigint, speed real, gear bigint"
-    database.query(f"CREATE TABLE readings ({columns}) PARTITION BY LIST (topic)")
+    database.query(f"CREATE TABLE readings ({TABLE}) PARTITION BY LIST (topic)")
     database.query("CREATE TABLE a PARTITION OF readings FOR VALUES IN ('plant/a')")
     sink = new_sink(**target)
     for number in range(6):
@@ -240,3 +241,69 @@ def test_a_retry_after_a_restore_does_not_repeat_what_a_seek_has_written(new_sin
     assert sink.command("retry", "up") == "sending 1 message again\n"
     sink.wait_until_sent()
     assert database.query("SELECT log_offset FROM readings") == [(0,)]
+
+
+def back_up(database):
+    for table in ("readings", "highway_positions"):
+        database.query(f"DROP TABLE IF EXISTS saved_{table}")
+        database.query(f"CREATE TABLE saved_{table} AS SELECT * FROM {table}")
+
+
+def restore(database):
+    """Go back to the backup in one transaction, while the sink may be connected."""
+    tables = ("readings", "highway_positions")
+    steps = "".join(f"DELETE FROM {table}; INSERT INTO {table} SELECT * FROM saved_{table};" for table in tables)
+    database.query(f"DO 'BEGIN {steps} END'")
+
+
+def speeds(database):
+    return [speed for (speed,) in database.query("SELECT speed FROM readings ORDER BY speed")]
+
+
+def test_a_running_sink_repairs_a_restore_from_before_a_new_log_and_before_a_retry(new_sink, database, target):
+    database.query(f"CREATE TABLE readings ({TABLE}, CONSTRAINT slow CHECK (speed <> 1))")
+    topics = [{**TOPICS[0], "per_topic": True}]
+    sink = new_sink({"topics": topics}, **target | {"columns": {"speed": {"type": "float", "required": True}}})
+    sink.publish("plant/old", {"speed": 0}, {"speed": 1}, {"kmh": 2})
+    sink.wait_for(lambda status: status["set_aside"] == 2 and not status["lag_records"])
+    back_up(database)
+    database.query("ALTER TABLE readings DROP CONSTRAINT slow")
+    sink.publish("plant/new", {"speed": 3})
+    sink.command("retry", "up")
+    wait_until(lambda: speeds(database) == [0, 1, 3], every=0.1)
+    sink.sink["columns"] = {"speed": {"type": "float", "field": "kmh", "required": True}}
+    sink.process.write_config({"topics": topics, "sinks": {"up": sink.sink}})
+    sink.command("reload", group=())
+    sink.publish("plant/newer", {"kmh": 4})
+    sink.command("retry", "up")
+    wait_until(lambda: speeds(database) == [0, 1, 2, 3, 4], every=0.1)
+    restore(database)
+    sink.wait_for(lambda status: status["set_aside"] == 2 and not status["lag_records"])  # 1 and 3 have no `kmh`
+    assert speeds(database) == [0, 2, 4]
+
+
+def test_the_sink_leaves_no_setting_to_other_users_of_pgbouncer(new_sink, database, target):
+    settings = "SELECT name, setting FROM pg_settings ORDER BY 1"
+    with Pgbouncer(database) as pool:
+        before = pool.query(settings)
+        sink = new_sink(**target | {"postgresql": target["postgresql"] | {"url": pool.url}})
+        sink.publish("plant/a", {"speed": 1})
+        sink.wait_until_sent()
+        assert (set(pool.query(settings)) - set(before), speeds(database)) == (set(), [1])
+
+
+def test_a_table_that_is_slower_than_its_time_limits_gets_smaller_batches_and_more_time(new_sink, database, target):
+    database.query(f"CREATE TABLE readings ({TABLE})")
+    database.query(
+        "CREATE OR REPLACE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " IF (SELECT count(*) FROM added) > 20 THEN RAISE query_canceled; END IF;"
+        " PERFORM pg_sleep(0.25) FROM added WHERE speed = 0; RETURN NULL; END $$"
+    )
+    database.query(
+        "CREATE TRIGGER slow AFTER INSERT ON readings REFERENCING NEW TABLE AS added EXECUTE PROCEDURE slow()"
+    )
+    sink = new_sink(**target, timeout="100ms")
+    sink.publish("plant/a", *({"speed": number} for number in range(100)))
+    assert sink.wait_until_sent()["skipped"] == 0
+    assert speeds(database) == list(range(100))
+    assert sink.process.lines("no progress for 0.1 s")
