@@ -31,6 +31,7 @@ from highway.storage import FLAG_RETAIN, Engine, Record
 from .connection import Connection, words
 from .handshake import Peer
 from .messages import Encoder, Identities, Outgoing, Producer, Route
+from .order import Order
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
@@ -74,6 +75,7 @@ class Outbound:
         self._time = storage.time
         self._section = section
         self._positions = positions
+        self._order = Order(positions)
         self._counters = counters
         self._connection = connection
         self._peer = peer
@@ -106,13 +108,15 @@ class Outbound:
         """Send until the bridge must stop, beginning with the reader `first`."""
         ready, wake = self._positions.ready, self._positions.wake
         while self.stopped is None:
+            if not ready:
+                self._order.resume_all()
             if not ready or not self._has_room:
                 wake.clear()
                 await wake.wait()
                 continue
             reader = first if first is not None and first in ready else self._next_reader()
             first = None
-            records = await self._positions.read(reader, min(CHUNK_RECORDS, self._window - self._on_their_way))
+            records = await self._order.read(reader, min(CHUNK_RECORDS, self._window - self._on_their_way))
             if records:
                 self._send(reader, records)
                 # Otherwise the next acknowledgement continues.
@@ -324,5 +328,6 @@ class Outbound:
         self._widen()
         flight.reader.release(packet_id)
         self._positions.notify(flight.reader)
+        self._order.answered(flight.reader.track)
         self._positions.wake.set()  # there is room for others, also if the log of this reader is gone
         return flight

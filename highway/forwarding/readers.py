@@ -289,6 +289,11 @@ class RetryReader(Reader):
         """Whether newer messages must wait, because older ones of their topics may not be sent yet."""
         return self._wants_everything or (self._pass is _Pass.UNBLOCKED and self._next_wanted() is not None)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether messages that have waited are on their way, or are about to be."""
+        return self.goes_first or bool(self._held)
+
     async def read(self, most: int = sys.maxsize) -> Sequence[Record]:
         while True:
             offset = self._next_wanted()

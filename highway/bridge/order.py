@@ -1,0 +1,135 @@
+"""Send the messages of a topic in order, also if it has moved to another log. Subscribers do the same: see `moved_topics`.
+
+A message follows the older ones of its topic in a former log. While the bridge advances there, the reader stops before
+the message. If the former log has a delay or a fault, or the other broker refuses the topic, only that topic waits, as
+after a refusal.
+
+No two readers wait for each other: a range waits only for lower offsets and for retries, and a retry never stops.
+
+Owner: the event loop.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+
+from highway.broker.logs.feed import Feed, Former
+from highway.forwarding.policy import Failure
+from highway.forwarding.positions import Positions
+from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
+from highway.forwarding.sources import LogSource
+from highway.mqtt.topics import has_wildcard, matches
+from highway.storage import Record
+
+
+class Order:
+    """Reads for one connection, and leaves out the messages that would overtake older ones."""
+
+    def __init__(self, positions: Positions) -> None:
+        self._positions = positions
+        # By the former log, the offset there that they wait for, and whether they read new messages.
+        self._stopped: dict[Feed, dict[tuple[int, bool], set[Reader]]] = {}
+
+    async def read(self, reader: Reader, most: int) -> Sequence[Record]:
+        """Return the next messages of a reader in `Positions.ready` that may be sent now. Raises StorageError."""
+        source = reader.track.source
+        if not isinstance(source, LogSource):
+            return await self._positions.read(reader, most)
+        if source.feed.read_first:
+            await self._positions.look_for_logs()  # the former log may be new, too
+            if reader not in self._positions.ready:
+                return ()
+        records = await self._positions.read(reader, most)
+        if not records:
+            self._resume(source.feed)
+        elif formers := [former for former in source.feed.read_first if self._is_unfinished(former, reader)]:
+            records = self._without_overtaking(reader, records, formers)
+            if not records:
+                await asyncio.sleep(0)
+        return records
+
+    def answered(self, track: Track) -> None:
+        """Let the readers go on that have waited for the answers to the messages of a log."""
+        if self._stopped and isinstance(track.source, LogSource):
+            self._resume(track.source.feed)
+
+    def resume_all(self) -> None:
+        """Let all readers go on that have no reason to wait, for example because their former log is gone."""
+        for feed in list(self._stopped):
+            self._resume(feed)
+
+    def _resume(self, feed: Feed) -> None:
+        by_end = self._stopped.pop(feed, {})
+        for end, is_live in list(by_end):
+            if not self._advances(feed, end, is_live=is_live):
+                for reader in by_end.pop((end, is_live)):
+                    self._positions.notify(reader)
+        if by_end:
+            self._stopped[feed] = by_end
+
+    def _without_overtaking(self, reader: Reader, records: Sequence[Record], formers: list[Former]) -> list[Record]:
+        by_name = defaultdict(list)  # a `per_topic` entry may have left thousands
+        for one in formers:
+            by_name[one.topic_filter].append(one)
+        wide = [former for former in formers if has_wildcard(former.topic_filter)]
+        is_live = _is_live(reader)
+        chosen: list[Record] = []
+        for record in records:
+            offset, topic_name = record[0], record[3]
+            matching = [*by_name.get(topic_name, ()), *(one for one in wide if matches(one.topic_filter, topic_name))]
+            former = next(
+                (one for one in matching if one.end <= offset and self._may_have(one, topic_name, reader)), None
+            )
+            if former is None:
+                chosen.append(record)
+            elif reader is not reader.track.retry and self._advances(former.feed, former.end, is_live=is_live):
+                reader.unread(offset)
+                self._stopped.setdefault(former.feed, {}).setdefault((former.end, is_live), set()).add(reader)
+                return chosen
+            else:
+                reason = f"older messages of the topic wait in log {former.feed.log.name}"
+                reader.track.refusals.refuse(offset, topic_name, Failure.CORRECTABLE, reason)
+        if not chosen:  # otherwise the sender does it
+            self._positions.notify(reader)
+        return chosen
+
+    def _is_unfinished(self, former: Former, reader: Reader) -> bool:
+        """Return whether a former log has messages on any topic that are not done."""
+        track = self._positions.logs.get(former.feed)
+        if track is None:
+            return False
+        return _has_waiting(track, former.end) or bool(_unsent(track, former.end, is_live=_is_live(reader)))
+
+    def _may_have(self, former: Former, topic_name: bytes, reader: Reader) -> bool:
+        """Return whether a former log may have messages on a topic that are not done."""
+        track = self._positions.logs[former.feed]
+        if track.refusals.blocked.get(topic_name, NO_END) < former.end or _is_retrying(track, former.end):
+            return True
+        return bool(_unsent(track, former.end, is_live=_is_live(reader)))
+
+    def _advances(self, feed: Feed, end: int, *, is_live: bool) -> bool:
+        """Return whether the bridge is sending messages of a log below an offset."""
+        track = self._positions.logs.get(feed)
+        if track is None or any(reader in self._positions.unreadable for reader in (track.retry, *track.ranges)):
+            return False
+        return _is_retrying(track, end) or any(reader.lag for reader in _unsent(track, end, is_live=is_live))
+
+
+def _is_live(reader: Reader) -> bool:
+    return reader.end == NO_END
+
+
+def _unsent(track: Track, end: int, *, is_live: bool) -> list[RangeReader]:
+    """Return the ranges with messages below `end`. New messages don't wait for those that `live_first` has put off."""
+    ranges = track.ranges[-1:] if is_live else track.ranges
+    return [reader for reader in ranges if track.source.count(reader.position, min(end, reader.end))]
+
+
+def _has_waiting(track: Track, end: int) -> bool:
+    first = track.refusals.waiting.first_from(0)
+    return first is not None and first < end
+
+
+def _is_retrying(track: Track, end: int) -> bool:
+    """Return whether refused messages below `end` are being sent again. Until the answers, their topics are unknown."""
+    return track.retry.is_busy and _has_waiting(track, end)
