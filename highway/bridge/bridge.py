@@ -39,6 +39,7 @@ from .messages import Encoder, Identities
 from .outbound import Outbound
 from .progress import Watchdog
 from .queues import LeftOver, OwnValues, RetainedQueue
+from .remote_values import RemoteValues
 from .subscriptions import GAP_TOPICS, Subscriptions
 from .trial import Trial
 
@@ -76,7 +77,8 @@ class Bridge(Forwarder):
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
         queues = [self._left_over.source, self._own_values.source]
-        self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues)
+        self._values = RemoteValues(broker.core, name)
+        self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues, self._values)
         self._identities = Identities(broker.core.generations, self.client_id, self.positions)
 
     def sends(self, topic_name: bytes) -> bool:
@@ -135,7 +137,7 @@ class Bridge(Forwarder):
         self._has_packet_limit = peer.max_packet_bytes < MAX_PACKET_BYTES
         encoder = Encoder(core, section, peer, client_prefix(self.name))
         outbound = Outbound(
-            core.storage, section, positions, self.counters, connection, peer, encoder, self._identities
+            core.storage, section, positions, self.counters, connection, peer, encoder, self._identities, self._values
         )
         inbound = None
         if self._subscriptions.wanted:
@@ -262,6 +264,7 @@ class Bridge(Forwarder):
                 self._takeovers = 0
             self._subscriptions.retry(connection, peer)
             await self.positions.look_for_logs()
+            await self._retained.make_up(self.address)
             if self.address != self.section.addresses[0] and time.monotonic() > probe_at:
                 if await self._first_address_answers():
                     return

@@ -11,7 +11,7 @@ from highway.broker.core import Core
 from highway.broker.extensions.bridging import FLAG_COPIED_TRAIL, NO_TRAIL, RESTORING, Trail, identity, split_trail
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
 from highway.broker.extensions.generations import Generations
-from highway.broker.message import remaining, split_publisher
+from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
 from highway.forwarding.positions import Positions
@@ -103,6 +103,14 @@ class Head:
 Outgoing: TypeAlias = tuple[int, Route, Head, bytes]
 
 
+def retained_now(core: Core, topic_name: bytes) -> Message | None:
+    """Return the retained message of a topic; None if there is none, or it has expired."""
+    message = core.retained.get(topic_name)
+    if message is None or remaining(message.properties, message.stored_ms, core.storage.time.age_ms) is None:
+        return None
+    return message
+
+
 class Encoder:
     """Encodes the messages of one connection."""
 
@@ -140,7 +148,7 @@ class Encoder:
 
     def is_retained_now(self, topic_name: bytes, payload: bytes) -> bool:
         """Return whether a message with RETAIN has the value that this broker retains now."""
-        retained = self._core.retained.get(topic_name)
+        retained = retained_now(self._core, topic_name)
         return payload == (b"" if retained is None else retained.payload)
 
     def single(self, message: Outgoing, producer: Producer, packet_id: int, *, is_resent: bool) -> bytes:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from highway.broker.access.token_bucket import TokenBucket
 from highway.broker.extensions.bridging import RESTORING
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
+from highway.broker.message import expires
 from highway.broker.publishing.requests import WINDOW
 from highway.config.bridges import BridgeSection
 from highway.forwarding.forwarder import Counters
@@ -32,6 +33,7 @@ from .connection import Connection, words
 from .handshake import Peer
 from .messages import Encoder, Identities, Outgoing, Producer, Route
 from .order import Order
+from .remote_values import RemoteValues
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
@@ -66,6 +68,7 @@ class Outbound:
         peer: Peer,
         encoder: Encoder,
         identities: Identities,
+        values: RemoteValues,
     ) -> None:
         self.inflight: dict[int, Flight] = {}  # by packet id, the oldest first
         self.packets_sent = 0
@@ -81,6 +84,8 @@ class Outbound:
         self._peer = peer
         self._encoder = encoder
         self._identities = identities
+        self._values = values
+        values.on_their_way.clear()
         self._max_inflight = min(section.max_inflight, peer.receive_maximum, MAX_PACKET_ID)
         self._has_bundles = bool(peer.highway) and peer.max_packet_bytes > 2 * MAX_BUNDLE_BYTES
         self._last_id = 0
@@ -167,6 +172,7 @@ class Outbound:
         most_bundled = MAX_BUNDLED_BYTES if has_bundles and not self._may_be_skipped(producer) else -1
         packets: list[bytes] = []
         bundled: list[Outgoing] = []
+        is_state = producer.name == RESTORING
         size = done = 0
         for offset, flags, commit_ms, topic_name, properties, payload in records:
             if size > self._chunk_bytes:
@@ -177,7 +183,10 @@ class Outbound:
             message = offset, route, head, payload
             message_size = len(route.field) + len(head.properties) + len(payload)
             size += message_size
-            if not self._is_wanted(message) or (producer.name == RESTORING and not head.retain):
+            is_wanted = self._is_wanted(message, is_state=is_state) and (head.retain or not is_state)
+            if flags & FLAG_RETAIN and route.rule is not None:
+                self._note_retained(reader, message, is_sent=bool(is_wanted))
+            if not is_wanted:
                 reader.track.refusals.done(offset, topic_name)
             elif not route.field:
                 self.refuse(reader, offset, route, Failure.UNFIT, f"its topic would have {len(route.topic_name)} bytes")
@@ -209,13 +218,24 @@ class Outbound:
             return False
         return not self._encoder.is_retained_now(topic_name, payload)
 
-    def _is_wanted(self, message: Outgoing) -> bool:
-        """Return whether a message must be sent; otherwise count why not."""
+    def _note_retained(self, reader: Reader, message: Outgoing, *, is_sent: bool) -> None:
+        """Keep track of what the other broker retains."""
+        offset, route, head, payload = message
+        if is_sent and head.retain:
+            self._values.sent(route.local_name, reader.track, offset, payload, expires=expires(head.properties))
+        elif head.is_echo and head.retain:
+            self._values.note(route.local_name, payload)
+        elif not (is_sent or head.is_echo or head.is_looped) and reader.track.source.name != RESTORING:
+            self._positions.owe_retained()
+
+    def _is_wanted(self, message: Outgoing, *, is_state: bool) -> bool:
+        """Return whether a message must be sent; otherwise count why not. A current state is never too old."""
         _, route, head, _ = message
         rule = route.rule
         if rule is None or head.is_echo:
             return False
-        if head.is_expired or (rule.max_age_ms is not None and self._time.age_ms(head.commit_ms) > rule.max_age_ms):
+        max_age_ms = None if is_state else rule.max_age_ms
+        if head.is_expired or (max_age_ms is not None and self._time.age_ms(head.commit_ms) > max_age_ms):
             self._counters.expired += 1
         elif head.is_looped:
             self._counters.looped += 1
@@ -238,6 +258,7 @@ class Outbound:
         else:
             self._counters.acknowledged += 1
             reader.track.refusals.done(offset, route.local_name)
+            self._values.accepted(route.local_name, reader.track, offset)
         return packet
 
     def _bundle(self, reader: Reader, messages: Sequence[Outgoing], producer: Producer) -> bytes:
@@ -295,6 +316,9 @@ class Outbound:
         if refusals := flight.reader.track.refusals:
             for offset, route in zip(flight.offsets, flight.routes, strict=True):
                 refusals.accepted(offset, route.local_name)
+        if self._values.on_their_way:
+            for offset, route in zip(flight.offsets, flight.routes, strict=True):
+                self._values.accepted(route.local_name, flight.reader.track, offset)
 
     def refuse_packet(self, packet_id: int, failure: Failure, reason: str, sequences: str | None = None) -> None:
         """Handle the refusal of all messages of a packet, or of some `sequences` of a bundle, separated by commas."""
@@ -308,6 +332,7 @@ class Outbound:
             else:
                 self._counters.acknowledged += 1
                 reader.track.refusals.accepted(offset, route.local_name)
+                self._values.accepted(route.local_name, reader.track, offset)
         if self.stopped is None:
             self._finish(packet_id)
 

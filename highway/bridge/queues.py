@@ -4,6 +4,7 @@ Owner: the event loop.
 """
 
 import asyncio
+from hashlib import sha256
 from itertools import takewhile
 from struct import Struct
 
@@ -16,6 +17,9 @@ from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
 from highway.forwarding.sources import QueueSource
 from highway.storage import FLAG_RETAIN, Record
+
+from .messages import retained_now
+from .remote_values import RemoteValues
 
 MAX_QUEUED = 10_000  # own values that the other broker hasn't taken; beyond this, the oldest ones are lost
 TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loop
@@ -89,40 +93,95 @@ class LeftOver:
 
 
 class RetainedQueue:
-    """The retained messages of this broker, for another one that is new or has lost its state."""
+    """The retained messages and deletions that the other broker lacks.
 
-    def __init__(self, broker: Broker, rules: list[TopicRule], positions: Positions, others: list[QueueSource]) -> None:
+    One that is new or has lost its state gets them at once. After messages were left out, it gets them behind the
+    backlog, which may have older values and further losses.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        rules: list[TopicRule],
+        positions: Positions,
+        others: list[QueueSource],
+        values: RemoteValues,
+    ) -> None:
         """`others` are the other queues of the bridge."""
         self._broker = broker
         self._rules = rules
         self._positions = positions
         self._others = others
+        self._values = values
         self._source = QueueSource(RESTORING)
         self._track = positions.add_queue(self._source)
-        self._address: str | None = None  # that the queued messages are for
+        self._address = ""  # that the queued messages and `values` are for
+        self._sought_ms = positions.memory.sought_ms
         self._offsets: dict[bytes, int] = {}  # in the queue, by topic
+        self._queued_debts = -1  # the value of `Positions.debts` that the queue makes up for
+        self._backlog: tuple[int, dict[Track, int]] | None = None  # a later value, and the ends of the logs then
+        self._compare_rules()
+
+    def _compare_rules(self) -> None:
+        """Owe the values of topics that are new to the bridge."""
+        memory = self._positions.memory
+        routes = [(rule.topic_filter, rule.exclude, rule.remove, rule.add) for rule in self._rules]
+        digest = sha256(repr(routes).encode()).hexdigest()[:16]
+        if memory.retained_rules not in ("", digest):
+            self._positions.owe_retained()
+        elif not memory.retained_rules and memory.peers:
+            self._values.doubt(self._matching())  # an earlier release has sent them
+        memory.retained_rules = digest
 
     async def fill(self, address: str, *, has_lost_state: bool) -> None:
-        """Queue the retained messages if the broker at `address` lacks them. Nothing may be on its way."""
-        owed = self._positions.memory.owes_retained
-        if has_lost_state and address not in owed:
-            owed.append(address)
-        if address == self._address and not has_lost_state:
+        """Begin a connection, and queue the retained messages if that broker has none. Nothing may be on its way."""
+        memory = self._positions.memory
+        lacking = [other for other in memory.peers if other != address]  # they miss what this connection carries
+        memory.owes_retained = list(dict.fromkeys(memory.owes_retained + lacking + [address] * has_lost_state))
+        if (address, memory.sought_ms) == (self._address, self._sought_ms) and not has_lost_state:
             return  # continue where the last connection has ended
-        self._address = None
+        self._address, self._sought_ms = address, memory.sought_ms  # a seek may follow a restore of that broker
+        self._values.doubt(list(self._values))
         self._track.ranges[0].skip_to(self._source.end)
-        for offsets in (self._track.refusals.waiting, self._track.refusals.aside):
-            offsets.remove_range(0, self._source.end)
-        if address not in owed:
+        self._track.refusals.remove_range(0, self._source.end)
+        self._offsets, self._queued_debts = {}, -1
+        if has_lost_state:
+            await self._queue_differences(self._positions.debts)
+
+    async def make_up(self, address: str) -> None:
+        """Queue what the connected broker is owed, when the backlog is sent. Call it about once a second."""
+        positions = self._positions
+        if address != self._address or address not in positions.memory.owes_retained:
             return
+        if self._queued_debts == positions.debts:
+            return
+        if self._backlog is None or self._backlog[0] <= self._queued_debts:
+            self._backlog = positions.debts, {track: track.source.end for track in positions.logs.values()}
+        debts, ends = self._backlog
+        readers = [reader for track in ends for reader in track.ranges if reader not in positions.unreadable]
+        if all(reader.position >= min(reader.end, ends[reader.track]) for reader in readers):
+            self._backlog = None
+            await self._queue_differences(debts)
+
+    async def _queue_differences(self, debts: int) -> None:
+        core = self._broker.core
         queued = {record[3] for other in self._others for record in other.records.values() if record[1] & FLAG_RETAIN}
-        for number, message in enumerate(self._matching(), 1):
+        for number, topic_name in enumerate(dict.fromkeys([*self._matching(), *self._values]), 1):
             if number % TURN_MESSAGES == 0:
                 await asyncio.sleep(0)
-            if message.topic_name not in queued and not await self._is_pending(message):
-                record = _append(self._source, message, self._broker.core.storage.time.now_ms())
-                self._offsets[message.topic_name] = record[0]
-        self._address = address
+            if rule_for(self._rules, topic_name) is None:
+                self._values.note(topic_name, b"")
+                continue
+            message = retained_now(core, topic_name) or Message(topic_name, b"", 1, True, b"")
+            if topic_name in queued or self._values.has(topic_name, message.payload) or self._is_queued(message):
+                continue
+            if not message.payload or not await self._is_pending(message):
+                self._offsets[topic_name] = _append(self._source, message, core.storage.time.now_ms())[0]
+        self._queued_debts = debts
+
+    def _is_queued(self, message: Message) -> bool:
+        offset = self._offsets.get(message.topic_name, -1)
+        return _is_unsent(self._track, offset) and self._source.records[offset][5] == message.payload
 
     def is_on_its_way(self, message: Message) -> bool:
         """Return whether a retained message is known to be unsent or unacknowledged, in this queue or in its log."""
@@ -131,11 +190,10 @@ class RetainedQueue:
         feed = self._broker.logs.feeds.get(message.log)
         return feed in self._positions.logs and self._positions.logs[feed].is_pending(message.offset)
 
-    def _matching(self) -> list[Message]:
-        """Return the retained messages that a filter matches. Those that a rule excludes are left out later."""
+    def _matching(self) -> list[bytes]:
+        """Return the topics with a retained message that a filter matches, also those that a rule excludes."""
         retained = self._broker.core.retained
-        names = dict.fromkeys(name for rule in self._rules for name in retained.find(rule.topic_filter))
-        return [retained[name] for name in names]
+        return [name for rule in self._rules for name in retained.find(rule.topic_filter)]
 
     async def _is_pending(self, message: Message) -> bool:
         """Return whether the message is still to be sent from its log, so that it would arrive twice."""
@@ -144,7 +202,7 @@ class RetainedQueue:
             track = self._positions.logs[feed]
             if message.offset >= 0:
                 if message.log == feed.log.name:
-                    return message.offset >= track.source.start and track.is_pending(message.offset)
+                    return _is_unsent(track, message.offset)
             elif len(track.ranges) == 1 and not track.refusals.waiting:
                 # After a restart, only its time is known. If in doubt, a repetition is better than a missing value.
                 oldest_ms = await track.oldest_ms()
@@ -154,11 +212,17 @@ class RetainedQueue:
     def trim(self) -> None:
         """Remove the messages that are done, and note when all are."""
         for offset in _done(self._source, self._track):
-            del self._source.records[offset]
+            topic_name = self._source.records.pop(offset)[3]
+            if self._offsets.get(topic_name) == offset:
+                del self._offsets[topic_name]
+        self._values.store()
         owed = self._positions.memory.owes_retained
-        if self._address in owed and not self._track.lag:
+        if self._address in owed and self._queued_debts == self._positions.debts and not self._track.lag:
             owed.remove(self._address)
-            self._offsets = {}
+
+
+def _is_unsent(track: Track, offset: int) -> bool:
+    return offset >= track.source.start and (track.is_pending(offset) or offset in track.refusals.aside)
 
 
 def _append(queue: QueueSource, message: Message, now_ms: int) -> Record:

@@ -54,6 +54,7 @@ class Memory:
     receipt: tuple[str, int] = ("", 0)  # of the last write to the database, see `highway.sinks.progress`
     peers: dict[str, str] = field(default_factory=dict)  # by address: the name of that Highway, "" for another broker
     owes_retained: list[str] = field(default_factory=list)  # addresses that may lack retained messages
+    retained_rules: str = ""  # stands for the rules by which they got them
 
 
 class Positions:
@@ -68,6 +69,7 @@ class Positions:
         self.unreadable: dict[Reader, str] = {}  # with the error
         self.first: Reader | None = None  # others have their turn only when it has nothing to read
         self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the current ones
+        self.debts = 0  # calls of `owe_retained`
         self._queues: list[Track] = []
         self._broker = broker
         self._storage = storage = broker.core.storage
@@ -105,6 +107,11 @@ class Positions:
     def add_lost(self, count: int) -> None:
         """Count messages that were deleted on the other side."""
         self.memory.lost += count
+
+    def owe_retained(self) -> None:
+        """Record that messages were left out, so that the other brokers may have outdated retained values."""
+        self.debts += 1
+        self.memory.owes_retained = list(dict.fromkeys([*self.memory.owes_retained, *self.memory.peers]))
 
     # Sources.
 
@@ -168,6 +175,7 @@ class Positions:
     def _lose_refused(self, log: str) -> None:
         """Count the refused messages of a log that was removed before it was opened here."""
         puts: Puts = []
+        self.owe_retained()
         for key, value in self._stored_refusals.pop(log):
             page = OffsetSet()
             page.load(0, value)
@@ -233,6 +241,8 @@ class Positions:
         """Skip all unread messages."""
         for track in self.tracks:
             for reader in track.ranges:
+                if reader.lag:
+                    self.owe_retained()
                 reader.skip_to(max(reader.position, reader.visible_end))
 
     def seek(self, track: Track, offset: int) -> None:
@@ -246,6 +256,7 @@ class Positions:
         track.refusals.waiting.move_to(track.refusals.aside)
         track.retry.send_everything()  # unblocks all topics
         self.memory.sought_ms = self._storage.time.now_ms()
+        self.owe_retained()
 
     def note_client_id(self, client_id: str) -> None:
         """Let a client id name the messages that are stored from now on. The first one also names all older ones."""
@@ -305,7 +316,9 @@ class Positions:
                 puts.append((key, None))
             else:
                 puts.append((key, pack(">Q", position) if end == NO_END else pack(">QQ", position, end)))
-        self.memory.lost += track.take_lost()
+        if lost := track.take_lost():
+            self.memory.lost += lost
+            self.owe_retained()
         refusals = track.refusals
         if not (refusals.waiting.has_changes or refusals.aside.has_changes or refusals.late.has_changes):
             return puts  # the usual case, once a second for each of thousands of logs

@@ -69,12 +69,21 @@ async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: 
     core, positions = gateway.broker.core, bridge.positions
     encoder = Encoder(core, bridge.section, peer, "bridge up ")
     outbound = Outbound(
-        core.storage, bridge.section, positions, bridge.counters, connection, peer, encoder, bridge._identities
+        core.storage,
+        bridge.section,
+        positions,
+        bridge.counters,
+        connection,
+        peer,
+        encoder,
+        bridge._identities,
+        bridge._values,
     )
     await settled(gateway, bridge._begin(connection, peer))
     sending = asyncio.ensure_future(outbound.run())
     for _ in range(3):
         await settled(gateway, bridge.tick())
+        await settled(gateway, bridge._retained.make_up(bridge.address))
         while positions.wake.is_set() or positions.ready or outbound.inflight or sending._fut_waiter is None:
             for ack in link.acks():
                 outbound.acknowledged(PubackPacket([ack.packet_id], ack.reason_code))

@@ -7,6 +7,7 @@ from highway.bridge.handshake import Peer
 from highway.bridge.inbound import Inbound
 from highway.bridge.messages import Encoder, Identities
 from highway.bridge.outbound import Outbound
+from highway.bridge.remote_values import RemoteValues
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.replay_requests import user_property
 from highway.config.bridges import BridgeSection
@@ -46,7 +47,17 @@ async def forward(gateway, positions, link):
             outbound.stopped = "done"
 
     connection = SimpleNamespace(version=V5, write=link.send, drain=answer)
-    outbound = Outbound(gateway.storage, section, positions, Counters(), connection, CENTRE, encoder, identities)
+    outbound = Outbound(
+        gateway.storage,
+        section,
+        positions,
+        Counters(),
+        connection,
+        CENTRE,
+        encoder,
+        identities,
+        RemoteValues(gateway.broker.core, "up"),
+    )
     await asyncio.wait_for(outbound.run(), 20)
 
 

@@ -14,6 +14,7 @@ from highway.bridge.bridge import Bridge
 from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities, Producer
 from highway.bridge.outbound import Outbound
+from highway.bridge.remote_values import RemoteValues
 from highway.broker.extensions.generations import Generations
 from highway.config.bridges import BridgeSection
 from highway.errors import DiskFailedError, OutOfResourcesError
@@ -133,7 +134,17 @@ async def new_outbound(harness: BrokerHarness, connection: Any) -> Outbound:
     section = BridgeSection(addresses=["central:1"], topics=["# out 1"])
     encoder = Encoder(harness.broker.core, section, Peer(), "bridge up ")
     identities = Identities(Generations(harness.storage, "0"), "up", positions)
-    return Outbound(harness.storage, section, positions, Counters(), connection, Peer(), encoder, identities)
+    return Outbound(
+        harness.storage,
+        section,
+        positions,
+        Counters(),
+        connection,
+        Peer(),
+        encoder,
+        identities,
+        RemoteValues(harness.broker.core, "up"),
+    )
 
 
 def test_nothing_is_read_after_a_message_that_must_stop_the_bridge(harness: BrokerHarness):

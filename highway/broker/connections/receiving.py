@@ -251,7 +251,7 @@ def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> N
         if client.bridge and requests.producer == RESTORING:
             requests = requests._replace(producer="")
             retained = client.core.retained.get(packet.topic_name)
-            if retained is not None and retained.payload == packet.payload:  # nothing was lost
+            if packet.payload == (b"" if retained is None else retained.payload):  # nothing was lost
                 if packet.qos:
                     _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id]))
                 return

@@ -27,6 +27,7 @@
     x/<kind> NUL <name>                      a ban (JSON): see `bans`
     n/                                       u64: end of the logs that were removed; new logs begin above it
     b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.queues`
+    R/                                       retained topics of a bridge: see `highway.bridge.remote_values`
     G/                                       see `generations`
     m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;
