@@ -161,7 +161,11 @@ def load_before(segments: Sequence[Segment], offset: int, end_offset: int, topic
 
 
 def find_time(segments: Sequence[Segment], timestamp_ms: int) -> int | None:
-    """Return the first offset committed at or after `timestamp_ms`, or None if no segment has one."""
+    """Return the first offset committed at or after `timestamp_ms`, or None if no segment has one.
+
+    If damage comes directly before that record, return its first offset: it may have held such records too.
+    """
+    lost = None  # at the end of the last segment
     for segment in segments:
         try:
             # A linear search, because empty and damaged segments have no time. Indexes are small and stay in memory.
@@ -169,7 +173,8 @@ def find_time(segments: Sequence[Segment], timestamp_ms: int) -> int | None:
         except (CorruptionError, FileNotFoundError):
             continue  # use the next readable segment; reads from this one report the damage
         if offset is not None:
-            return offset
+            return lost if lost is not None and offset == segment.base_offset else offset
+        lost = segment.lost_end
     return None
 
 

@@ -118,6 +118,11 @@ class SparseIndex:
     def __len__(self) -> int:
         return len(self._offsets)
 
+    @property
+    def start_position(self) -> int:
+        """The position of the first frame."""
+        return self._positions[0] if self._offsets else self.end_position
+
     def locate(self, offset: int) -> int:
         """Return the last entry that starts at or below `offset`: only its frames may hold it. -1 if there is none."""
         return bisect_right(self._offsets, offset) - 1
