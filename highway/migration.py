@@ -35,7 +35,8 @@ from highway.server.engines import (
 from highway.storage import COMPARED, DISK, Durability, LogSettings, RecordBatch, Storage, skip_gaps
 from highway.storage.checking.directory_view import is_data_directory
 from highway.storage.disk.filesystem import read_only
-from highway.storage.disk.layout import Layout, lock_directory
+from highway.storage.disk.layout import Layout
+from highway.storage.disk.locking import locked
 from highway.storage.log.commit_time import RUNS_KEY
 from highway.storage.segment.format import FRAME_RECORDS
 from highway.storage.segment.records import MAX_DELTA_MS, encode_record
@@ -158,15 +159,12 @@ async def _open_to_read(settings: Settings, *, may_run: bool = False) -> AsyncIt
     elif not is_data_directory(directory):
         yield None
     else:
-        lock = lock_directory(DISK, Layout(directory), clock)
-        try:
+        with locked(DISK, Layout(directory), clock):
             loop = asyncio.get_running_loop()
             with closing(
                 Storage.open(directory, [], scheduler=loop, clock=clock, filesystem=read_only(DISK))
             ) as storage:
                 yield storage
-        finally:
-            DISK.close(lock)
 
 
 @asynccontextmanager

@@ -213,12 +213,21 @@ def _decode(data: bytes, path: Path) -> str:
 @contextmanager
 def editing(path: Path) -> Iterator[None]:
     """Let other commands that change the password file wait, so that no change overwrites another one."""
-    folder = os.open(path.resolve().parent, os.O_RDONLY)  # each change replaces the file, and would lose a lock on it
-    try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(folder)
+    # Each change replaces the file, and would lose a lock on it. Its folder may be a data directory, which a broker locks.
+    lock = Path(f"{path.resolve()}.lock")
+    while True:
+        fd = os.open(lock, os.O_RDONLY | os.O_CREAT, 0o644)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            if not os.fstat(fd).st_nlink:
+                continue  # the command before this one has deleted it
+            try:
+                yield
+            finally:
+                lock.unlink(missing_ok=True)
+            return
+        finally:
+            os.close(fd)
 
 
 def change_password_file(path: Path, name: str, stored: str | None) -> None:

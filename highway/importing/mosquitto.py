@@ -23,6 +23,7 @@ from highway.importing.state import Imported, store_state
 from highway.importing.translation import translate
 from highway.log_lines import counted, printable
 from highway.storage import DISK, replace_file
+from highway.storage.disk.layout import content_of
 
 CONFIG_FILE = "highway.yaml"
 _UNFINISHED = "unfinished.yaml"
@@ -34,7 +35,7 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
 
     Absolute paths in the configuration begin at `root`. Raises HighwayError or OSError, and leaves nothing then.
     """
-    if target.exists() and any(target.iterdir()):
+    if content_of(DISK, target):
         raise TargetNotEmptyError(f"{target} is not empty", "choose a new or empty directory")
     conf = ConfFile(conf_path, report, root)
     database_path = _find_database(conf)
@@ -89,12 +90,12 @@ def _removed_after_error(target: Path) -> Iterator[None]:
     """Create a directory that is missing or empty, and make it so again after an error."""
     created = [folder for folder in (target, *target.parents) if not folder.exists()]
     target.mkdir(parents=True, exist_ok=True)
-    if any(target.iterdir()):  # a path with `..` can lead to an existing directory once its parents are there
+    if content_of(DISK, target):  # a path with `..` can lead to an existing directory once its parents are there
         raise TargetNotEmptyError(f"{target} is not empty", "choose a new or empty directory")
     try:
         yield
     except BaseException:
-        for path in target.iterdir():
+        for path in map(target.joinpath, content_of(DISK, target)):
             if path.is_dir():
                 shutil.rmtree(path)
             else:

@@ -23,8 +23,9 @@ from highway.storage.checkpoint.checkpoint import LogState
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.core import Core
-from highway.storage.disk.filesystem import DISK, FileSystem, storage_error
-from highway.storage.disk.layout import Layout, is_read_only, lock_directory, remove_directories
+from highway.storage.disk.filesystem import DISK, FileSystem, hint_for, storage_error
+from highway.storage.disk.layout import Layout, is_read_only, remove_directories
+from highway.storage.disk.locking import locked
 from highway.storage.disk.medium import check_medium, fit_to_machine
 from highway.storage.disk.pool import Mailbox, Pool, Scheduler, answer_to, run
 from highway.storage.disk.small_files import delete_file
@@ -170,8 +171,7 @@ class Storage:
             try:
                 last_run, mark = read_last_run(filesystem, layout), None
                 if not read_only:
-                    mark = RunMark(filesystem, layout, lock_directory(filesystem, layout, clock))
-                    resources.callback(mark.close)
+                    mark = RunMark(filesystem, layout, resources.enter_context(locked(filesystem, layout, clock)))
                 if filesystem.exists(layout.poison):
                     _logger.error("an earlier sync failed; dropping all cached pages: directory=%s", directory)
                     drop_caches(filesystem, layout)
@@ -188,9 +188,7 @@ class Storage:
                     storage._start(recovered, mark)
                     storage.maintainer.index_active_segments()
             except OSError as error:
-                fault = storage_error(error, f"can't open {directory}")
-                hint = "check the disk, owner and mode" if isinstance(fault, DiskFailedError) else fault.hint
-                raise DataDirectoryError(fault.detail, hint) from error
+                raise DataDirectoryError(f"can't open {directory}: {error}", hint_for(error)) from error
             storage._resources = resources.pop_all()
         if call_soon is not None:
             committer = storage._committer

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import fcntl
 import io
 import json
 import subprocess
@@ -8,12 +9,21 @@ import sys
 import pytest
 
 from highway.config.passwords import load_passwords, verify_password
+from highway.storage.disk.filesystem import DISK
 
 
 @pytest.fixture
 def type_in(monkeypatch):
     """Return a function that sets the standard input."""
     return lambda text: monkeypatch.setattr(sys, "stdin", io.StringIO(text))
+
+
+def test_the_password_file_may_be_in_the_data_directory_of_a_running_broker(highway, monkeypatch, tmp_path):
+    broker, flock = DISK.lock_directory(tmp_path), fcntl.flock
+    monkeypatch.setattr(fcntl, "flock", lambda fd, how: flock(fd, how | fcntl.LOCK_NB))  # fail, instead of waiting
+    assert highway("users", "generate", "alice", "--file", tmp_path / "passwd").code == 0
+    DISK.close(broker)
+    assert [path.name for path in tmp_path.glob("passwd*")] == ["passwd"]
 
 
 def test_a_user_can_be_added_changed_and_removed(highway, type_in, tmp_path):

@@ -75,6 +75,14 @@ def test_a_failure_of_the_disk_leaves_nothing(site, monkeypatch):
     assert not site.target.exists()
 
 
+def test_a_new_disk_is_accepted_and_keeps_its_own_folder_after_a_failure(site, monkeypatch):
+    (site.target / "lost+found").mkdir(parents=True)
+    monkeypatch.setattr(mosquitto, "record_run", None)
+    with pytest.raises(TypeError):
+        site.run_import()
+    assert os.listdir(site.target) == ["lost+found"]  # noqa: PTH208
+
+
 def test_a_database_that_was_not_written_at_a_stop_is_named(site, content):
     site.database.write_bytes(content[:39] + b"\0" + content[40:])
     site.run_import()

@@ -626,6 +626,14 @@ class SimulatedFileSystem:
             self._open[self._next_fd] = _Open(path, node, write=True, locked=True)
             return self._next_fd
 
+    def lock_directory(self, path: Path) -> int:
+        with self._lock:
+            if any(opened.locked and opened.path == path for opened in self._open.values()):
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN), str(path))
+            fd = self.open_directory(path)
+            self._open[fd].locked = True
+            return fd
+
     def free_bytes(self, path: Path) -> int:
         with self._lock:
             return 1 << 40 if self.capacity is None else max(0, self.capacity - self._used())

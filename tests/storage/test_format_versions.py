@@ -99,8 +99,8 @@ def main() -> None:
     write_example(harness)
     with tarfile.open(FORMATS / f"{DATA_FORMAT}.tar.xz", "w:xz") as archive:
         for path, node in sorted(harness.filesystem._names.items()):
-            entry = tarfile.TarInfo(str(path.relative_to(harness.directory.parent)))
-            if entry.name != "." and path.name not in ("LOCK", "RESERVE"):
+            if path.is_relative_to(harness.directory) and path.name not in ("LOCK", "RESERVE"):
+                entry = tarfile.TarInfo(str(path.relative_to(harness.directory.parent)))
                 entry.type, entry.mode = (tarfile.DIRTYPE, 0o700) if node is None else (tarfile.REGTYPE, 0o600)
                 entry.size = 0 if node is None else len(node.cached)
                 archive.addfile(entry, None if node is None else io.BytesIO(node.cached))

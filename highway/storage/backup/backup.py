@@ -46,7 +46,7 @@ from highway.storage.checkpoint.checkpoint import (
 from highway.storage.checkpoint.meta import COPY_SUFFIX, snapshot_path
 from highway.storage.disk.copying import Copied, checksum_of, read_on
 from highway.storage.disk.filesystem import DISK, FileSystem, opened
-from highway.storage.disk.layout import Layout
+from highway.storage.disk.layout import Layout, content_of
 from highway.storage.disk.small_files import numbers_of, read_file, replace_file
 from highway.storage.journal.format import encode_file_header, next_block, parse_file_header, split_position
 from highway.storage.journal.reader import scan_journal
@@ -84,7 +84,7 @@ def require_empty(filesystem: FileSystem, directory: Path, source: Path) -> None
     if directory.resolve().is_relative_to(source.resolve()):
         raise TargetNotEmptyError(f"{directory} is inside {source}", "choose another directory")
     if filesystem.exists(directory):
-        if filesystem.listdir(directory):
+        if content_of(filesystem, directory):
             raise TargetNotEmptyError(f"{directory} isn't empty", "choose a directory that is empty or doesn't exist")
         return
     missing = [*takewhile(lambda path: not filesystem.exists(path), (directory, *directory.parents))]

@@ -1,7 +1,8 @@
 """Restoring a backup to a data directory, and verifying a backup."""
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from highway.storage.checkpoint.checkpoint import CheckpointSlots
 from highway.storage.disk.copying import Copied, checksum_of, copy_file
 from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.layout import Layout
+from highway.storage.disk.locking import locked_without_file
 from highway.storage.recovery.floors import Floors, read_floors, write_floors
 from highway.storage.recovery.replay import RESERVATION_BOUND
 
@@ -99,7 +101,7 @@ def restore_backup(
 
     FORMAT is copied last, and the broker refuses a directory without it, so it never starts with an incomplete restore.
     With `accept_damage`, damaged files are restored too, and the broker handles the damage. Raises TargetNotEmptyError,
-    FileNotFoundError if there is no manifest, and CorruptionError if a file is damaged.
+    DirectoryInUseError, FileNotFoundError if there is no manifest, and CorruptionError if a file is damaged.
 
     The logs skip the offsets that the source can have used since the backup. For a backup of 0.1.0, they only do so
     with `skip_offsets`.
@@ -109,7 +111,7 @@ def restore_backup(
     require_empty(filesystem, directory, backup)
     layout = Layout(directory)
     skips = skip_offsets or manifest.skip_offsets
-    try:
+    with locked_without_file(filesystem, layout), _as_storage_error(directory):
         findings = _copy_all(backup, layout, manifest, filesystem, on_bytes)
         if findings and not accept_damage:
             first = findings[0]
@@ -124,12 +126,18 @@ def restore_backup(
             write_floors(filesystem, layout, Floors(all_logs=floor, new_logs=floor))
         copy_file(filesystem, backup / layout.format.name, layout.format, on_bytes)
         filesystem.sync_dir(directory)
-    except OSError as error:
-        raise StorageError(f"the restore to {directory} failed: {error}") from error
     view = look_at(directory, filesystem)
     report = str(view.recovered.report)
     findings += view.find_holes()
     return Restored(manifest, findings, report, time.monotonic() - started, skips)
+
+
+@contextmanager
+def _as_storage_error(directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(f"the restore to {directory} failed: {error}") from error
 
 
 def _first_unused_offset(manifest: Manifest, backup: Path, filesystem: FileSystem) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, DataDirectoryError
 from highway.storage.checkpoint.checkpoint import Checkpoint, CheckpointSlots
-from highway.storage.disk.filesystem import DISK, FileSystem, read_only
+from highway.storage.disk.filesystem import DISK, FileSystem, hint_for, read_only
 from highway.storage.disk.layout import Layout
 from highway.storage.gaps import CORRUPTION, close_gaps, subtract
 from highway.storage.log.faults import refused_ranges
@@ -109,7 +109,7 @@ def look_at(directory: Path, filesystem: FileSystem = DISK) -> DirectoryView:
             time.sleep(_PAUSE_S)
             continue
         except OSError as error:
-            raise DataDirectoryError(f"can't read {directory}: {error}", "check its owner and mode") from error
+            raise DataDirectoryError(f"can't read {directory}: {error}", hint_for(error)) from error
         # The journal files that a checkpoint needs are kept until the second checkpoint after it is written.
         newest = max([checkpoint.sequence for checkpoint in CheckpointSlots(filesystem, directory).load()], default=0)
         if newest <= recovered.slots.sequence + 1:

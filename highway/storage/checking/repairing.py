@@ -27,7 +27,8 @@ from highway.errors import CorruptionError, StorageError
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.filesystem import DISK, FileSystem, opened, read_salvaged
-from highway.storage.disk.layout import Layout, lock_directory
+from highway.storage.disk.layout import Layout
+from highway.storage.disk.locking import locked
 from highway.storage.disk.small_files import file_size, read_file, replace_file
 from highway.storage.engine import Storage
 from highway.storage.gaps import subtract
@@ -81,8 +82,7 @@ def repair(
     loss. Raises DirectoryInUseError while a broker has the directory open.
     """
     layout = Layout(directory)
-    lock = lock_directory(filesystem, layout, SystemClock())
-    try:
+    with locked(filesystem, layout, SystemClock()):
         if write_off_unreadable:
             _replace_unreadable(directory, filesystem)
         before = verify(directory, filesystem=filesystem, on_bytes=on_bytes)
@@ -90,8 +90,6 @@ def repair(
         if not todo:
             return RepairResult(before, before, None)
         _prepare(layout, todo, filesystem)
-    finally:
-        filesystem.close(lock)
     # Deleting this missing key counts as a change, so that a new snapshot is written.
     new_snapshot = [(b"\0repair", None)] if any(found.kind == "snapshot" for found in todo) else []
     with closing(open_quietly(layout, filesystem, rebuild=True)) as storage:

@@ -17,7 +17,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NoReturn, cast
@@ -31,12 +31,23 @@ DIRECTORY_MODE = 0o700  # other users must not read payloads and client ids
 FILE_MODE = 0o600
 DISK_HINT = "data written since the last successful sync may be lost; check the disk, then restart"
 
+NO_INODES = "No inodes left on device"  # instead of the system's text for ENOSPC, which speaks of space
+
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 # Error numbers, and hints for the operator.
-_SHORTAGES = {
+_HINTS: dict[int | None, str] = {
+    errno.ENOSPC: "free some space",
+    errno.EDQUOT: "free some space, or raise the quota",
+    errno.EFBIG: "raise the limit of file sizes: ulimit -f, or LimitFSIZE= of the service",
     errno.EMFILE: "raise the limit of open files: ulimit -n, or LimitNOFILE= of the service",
     errno.ENFILE: "raise the limit of open files of the machine: sysctl fs.file-max",
     errno.ENOMEM: "free some memory",
+    errno.EROFS: "make the file system writable; a systemd service needs the directory in ReadWritePaths=",
+    errno.EACCES: "check its owner and mode",
+    errno.EPERM: "check its owner and mode, and its attributes with lsattr",
+    errno.ENOTDIR: "a file is in the place of a directory",
+    errno.EISDIR: "a directory is in the place of a file",
 }
 
 _ZEROS = bytes(1024 * 1024)
@@ -73,15 +84,24 @@ def is_shortage(error: Exception) -> bool:
     return isinstance(error, OSError) and error.errno in _SHORTAGES
 
 
+def hint_for(error: Exception) -> str:
+    """Return what the operator can do about a failed operation."""
+    if not isinstance(error, OSError):
+        return "check the disk"
+    if error.strerror == NO_INODES:
+        return "delete some files: df -i shows the free inodes"
+    return _HINTS.get(error.errno, "check the disk")
+
+
 def storage_error(error: Exception, what: str) -> DiskFullError | OutOfResourcesError | DiskFailedError:
     """Return the StorageError for a write that failed with `error`; its text begins with `what`.
 
     After a DiskFailedError, data written since the last sync may be lost. After the others the write can be repeated.
     """
     if is_full(error):
-        return DiskFullError(f"{what}: {error}", "free some space")
-    if isinstance(error, OSError) and error.errno in _SHORTAGES:
-        return OutOfResourcesError(f"{what}: {error}", _SHORTAGES[error.errno])
+        return DiskFullError(f"{what}: {error}", hint_for(error))
+    if is_shortage(error):
+        return OutOfResourcesError(f"{what}: {error}", hint_for(error))
     return DiskFailedError(f"{what}: {error if isinstance(error, OSError) else repr(error)}", DISK_HINT)
 
 
@@ -139,9 +159,10 @@ class FileSystem:
     def open(self, path: Path, *, write: bool = False, create: bool = False) -> int:
         """Return a descriptor. `create` implies `write`, and raises FileExistsError if the file exists."""
         flags = os.O_CLOEXEC | (os.O_RDWR if write or create else os.O_RDONLY)
-        if create:
-            flags |= os.O_CREAT | os.O_EXCL
-        return os.open(path, flags, FILE_MODE)
+        if not create:
+            return os.open(path, flags)
+        with _creating(path):
+            return os.open(path, flags | os.O_CREAT | os.O_EXCL, FILE_MODE)
 
     def close(self, fd: int) -> None:
         os.close(fd)
@@ -251,7 +272,8 @@ class FileSystem:
 
     def mkdir(self, path: Path) -> None:
         """Create a directory unless it exists; durable only after `sync_dir` of its parent."""
-        path.mkdir(mode=DIRECTORY_MODE, exist_ok=True)
+        with _creating(path):
+            path.mkdir(mode=DIRECTORY_MODE, exist_ok=True)
 
     def rmdir(self, path: Path) -> None:
         """Delete an empty directory; durable only after `sync_dir` of its parent."""
@@ -306,13 +328,12 @@ class FileSystem:
 
         Raises BlockingIOError if another process has the lock.
         """
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(fd)
-            raise
-        return fd
+        with _creating(path):
+            return _with_lock(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
+
+    def lock_directory(self, path: Path) -> int:
+        """Do what `lock` does, for an existing directory."""
+        return _with_lock(self.open_directory(path))
 
     def free_bytes(self, path: Path) -> int:
         """Return the free space on the file system of `path` for this user."""
@@ -367,6 +388,30 @@ class ReadOnly:
 def read_only(filesystem: FileSystem) -> FileSystem:
     """Return the same file system, without any way to change it."""
     return cast("FileSystem", ReadOnly(filesystem))
+
+
+@contextmanager
+def _creating(path: Path) -> Iterator[None]:
+    """Correct the text of ENOSPC if `path` can't be created for lack of inodes."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.ENOSPC:
+            with suppress(OSError):
+                state = os.statvfs(path.parent)
+                if state.f_files and not state.f_favail:  # btrfs has no fixed number, and reports 0 of 0
+                    error.strerror = NO_INODES
+        raise
+
+
+def _with_lock(fd: int) -> int:
+    """Lock a descriptor and return it; close it if that fails."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
 
 
 def _full_sync(fd: int) -> None:

@@ -1,9 +1,9 @@
-"""The paths in a data directory, its lock, and its FORMAT file."""
+"""The paths in a data directory, and its FORMAT file."""
 
 import contextlib
 import errno
 import json
-import os
+import re
 import uuid
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,17 +11,22 @@ from urllib.parse import quote, unquote
 
 from crc32c import crc32c
 
-from highway.clock import Clock
-from highway.errors import CorruptionError, DataDirectoryError, DirectoryInUseError
-from highway.storage.disk.small_files import read_file
+from highway.errors import CorruptionError
 
-from .filesystem import FileSystem
-from .mounts import boot_id
+from .filesystem import FileSystem, is_full, opened
+from .small_files import replace_file
 
-DATA_FORMAT = 2  # version 1 has segments with a single copy of their header
+# Each release that stores anything new has a number of its own, so that no earlier release opens what it would ignore.
+DATA_FORMAT = 3
 _FORMAT_CRC = b', "crc32c": "'
+_FORMAT_UUID = re.compile(rb'"([0-9a-f]{32})"')
 _MAX_NAME_BYTES = 200  # of a log directory's name before its uuid; file names have at most 255 B
 _CUT = "+"  # the last character of a shortened name; percent-encoded names have none
+# What ext4, XFS, btrfs, ZFS and macOS keep at the top of a disk.
+_OF_FILE_SYSTEMS = frozenset(
+    {"lost+found", "aquota.user", "aquota.group", ".snapshot", ".snapshots", ".zfs"}
+    | {".DS_Store", ".fseventsd", ".Spotlight-V100", ".TemporaryItems", ".Trashes"}
+)
 
 
 class Layout:
@@ -82,6 +87,11 @@ def remove_directories(filesystem: FileSystem, directories: Iterable[Path]) -> N
             filesystem.rmdir(directory)
 
 
+def content_of(filesystem: FileSystem, directory: Path) -> list[str]:
+    """Return the names in a directory, without those that a new disk has; none if the directory is missing."""
+    return [name for name in filesystem.listdir(directory) if name not in _OF_FILE_SYSTEMS]
+
+
 def is_read_only(filesystem: FileSystem, layout: Layout) -> bool:
     """Return whether there is a data directory on a read-only file system.
 
@@ -94,38 +104,28 @@ def is_read_only(filesystem: FileSystem, layout: Layout) -> bool:
     return False
 
 
-def lock_directory(filesystem: FileSystem, layout: Layout, clock: Clock) -> int:
-    """Create the directory if it is missing and lock it; return the descriptor that holds the lock.
+def write_format(filesystem: FileSystem, layout: Layout, earlier: bytes) -> None:
+    """Give FORMAT the number of this release, durably. `earlier` is its content so far, which may be damaged.
 
-    Raises DirectoryInUseError, with the pid, if another process has the lock. The kernel releases the lock when the
-    process ends, so a killed broker leaves nothing to clean up.
+    The uuid stays, because other brokers know a gateway by it.
     """
+    found = _FORMAT_UUID.search(earlier)
+    data = encode_format(name=found[1].decode() if found else None)
     try:
-        if not filesystem.exists(layout.directory):
-            filesystem.mkdir(layout.directory)
-        if not filesystem.exists(layout.format):  # this open, or an interrupted first one, has created the directory
-            with contextlib.suppress(PermissionError):  # another user has created it in a directory that isn't readable
-                filesystem.sync_dir(layout.directory.parent)
-        fd = filesystem.lock(layout.lock)
-    except BlockingIOError:
-        raise DirectoryInUseError(f"{layout.directory}: {_holder(filesystem, layout)}", "stop it first") from None
+        replace_file(filesystem, layout.format, data)
     except OSError as error:
-        raise DataDirectoryError(
-            f"{layout.directory} can't be written: {error.strerror or error}", "check its owner and mode"
-        ) from error
-    holder = {"pid": os.getpid(), "boot_id": boot_id(), "start_ms": clock.now_ms()}
-    try:
-        filesystem.truncate(fd, 0)
-        filesystem.pwrite(fd, json.dumps(holder).encode() + b"\n", 0)
-    except OSError:
-        pass  # with a full disk the broker must still start to serve readers
-    return fd
+        if not is_full(error) or len(data) != len(earlier):
+            raise
+        # A broker must start on a full disk. This needs no space, and a torn FORMAT is repaired by the next start.
+        with opened(filesystem, layout.format, write=True) as fd:
+            filesystem.pwrite(fd, data, 0)
+            filesystem.fsync(fd)
 
 
-def encode_format(version: int | None = None) -> bytes:
-    """Return the content of FORMAT for a new data directory: JSON that ends with a checksum of the text before it."""
+def encode_format(version: int | None = None, name: str | None = None) -> bytes:
+    """Return the content of FORMAT: JSON that ends with a checksum of the text before it. `name` is its uuid."""
     version = version or DATA_FORMAT
-    content = {"format": version, "min_reader": version, "uuid": uuid.uuid4().hex}
+    content = {"format": version, "min_reader": version, "uuid": name or uuid.uuid4().hex}
     head = json.dumps(content).encode()[:-1]
     return head + _FORMAT_CRC + b'%08x"}\n' % crc32c(head)
 
@@ -143,12 +143,3 @@ def parse_format(data: bytes, path: str) -> tuple[int, int]:
     if not found and (written, needed, len(content)) != (1, 1, 3):  # the first versions wrote no checksum
         raise CorruptionError(path, len(data), "FORMAT has no checksum")
     return written, needed
-
-
-def _holder(filesystem: FileSystem, layout: Layout) -> str:
-    """Return "in use by pid N" with the pid in the LOCK file."""
-    try:
-        holder = json.loads(read_file(filesystem, layout.lock))
-        return f"in use by pid {int(holder['pid'])}"
-    except (OSError, ValueError, KeyError, TypeError, CorruptionError):
-        return "in use by another process"

@@ -24,7 +24,7 @@ from pathlib import Path
 from highway.errors import DiskFullError
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
-from highway.storage.disk.filesystem import FileSystem, is_full, opened
+from highway.storage.disk.filesystem import NO_INODES, FileSystem, is_full, opened, storage_error
 from highway.storage.disk.pool import answer_to, run
 from highway.storage.disk.small_files import delete_file, file_size
 from highway.storage.journal.files import JournalFiles
@@ -56,7 +56,10 @@ class SpaceGuard:
         try:
             made = self._make()
         except OSError as error:
-            _logger.warning("can't create the file RESERVE: %s", error)
+            if is_full(error):
+                self._committer.report(storage_error(error, "can't create the file RESERVE"))
+            else:
+                _logger.warning("can't create the file RESERVE: %s", error)
             return
         if not made:
             free = _mib(self._core.filesystem.free_bytes(self._core.layout.directory))
@@ -68,7 +71,7 @@ class SpaceGuard:
         if self._committer.fault is not None:
             return
         self._committer.refuse(error)
-        needed = _mib(self._size + self._headroom)
+        needed = "some inodes" if NO_INODES in error.detail else _mib(self._size + self._headroom)
         _logger.error("disk full: publishes are refused until %s are free: %s", needed, error)
         run(self._wait_for_space())
 
@@ -109,7 +112,8 @@ class SpaceGuard:
         try:
             return await self._core.pool.call(work)
         except OSError as error:
-            _logger.warning("can't %s the file RESERVE: %s", verb, error)
+            if not is_full(error):
+                _logger.warning("can't %s the file RESERVE: %s", verb, error)
             return False
 
 
@@ -128,11 +132,9 @@ def _make_reserve(filesystem: FileSystem, path: Path, size: int, headroom: int =
         try:
             with opened(filesystem, path, create=True) as fd:
                 filesystem.preallocate(fd, size)
-        except BaseException as error:
+        except BaseException:
             if filesystem.exists(path):
                 filesystem.unlink(path)
-            if isinstance(error, OSError) and is_full(error):
-                return False
             raise
     return True
 

@@ -29,8 +29,8 @@ from highway.errors import CorruptionError, DataDirectoryError
 from highway.storage.checkpoint.checkpoint import Checkpoint, CheckpointSlots, LogState
 from highway.storage.checkpoint.meta import Meta, list_snapshots, load_snapshot
 from highway.storage.disk.filesystem import FileSystem, is_full, opened, read_salvaged
-from highway.storage.disk.layout import DATA_FORMAT, Layout, encode_format, parse_format, remove_directories
-from highway.storage.disk.small_files import delete_file, read_file, replace_file
+from highway.storage.disk.layout import DATA_FORMAT, Layout, parse_format, remove_directories, write_format
+from highway.storage.disk.small_files import delete_file, read_file
 from highway.storage.journal.format import (
     BlockEntry,
     Entry,
@@ -71,6 +71,7 @@ class Recovery:
         self._configured = {settings.name: settings for settings in configured}
         self._now_ms = now_ms
         self._needs_format = False  # FORMAT must be written
+        self._is_format_damaged = False
         self._is_backup = False  # the directory is a backup, or was restored and not started since
         self._checkpoint = Checkpoint()
         self._mark = NO_MARK
@@ -126,9 +127,10 @@ class Recovery:
             filesystem.mkdir(path)
         quarantine = Quarantine(filesystem, layout.quarantine)
         if self._needs_format:
-            if filesystem.exists(layout.format):
-                quarantine.keep(layout.format, 0, read_file(filesystem, layout.format))
-            replace_file(filesystem, layout.format, encode_format())
+            earlier = read_file(filesystem, layout.format) if filesystem.exists(layout.format) else b""
+            if self._is_format_damaged:
+                quarantine.keep(layout.format, 0, earlier)
+            write_format(filesystem, layout, earlier)
         if self.report.new or self.report.rebuilt or self._mark.durable_frame > self.start.frame_sequence:
             delete_file(filesystem, layout.synced)  # the numbers of its frames may be used again
         filesystem.sync_dir(layout.directory)
@@ -175,7 +177,8 @@ class Recovery:
                 reason = f"{error}; it has {data[:80]!r}, and there is no readable checkpoint"
                 raise DataDirectoryError(reason) from None
             _logger.error("FORMAT damaged; the format of the checkpoint is used: %s", error)
-            return isinstance(error, CorruptionError)  # an unreadable file is left as it is
+            self._is_format_damaged = isinstance(error, CorruptionError)
+            return self._is_format_damaged  # an unreadable file is left as it is
         if needed > DATA_FORMAT:
             raise DataDirectoryError(
                 f"{layout.directory} has format {written} and needs a version that reads format {needed}; "

@@ -55,7 +55,7 @@ def _identify(filesystem: FileSystem, layout: Layout) -> str:
 
 
 class RunMark:
-    """Writes the mark of this run to `fd`, which holds the lock."""
+    """Writes the mark of this run to `fd`, the descriptor of LOCK."""
 
     def __init__(self, filesystem: FileSystem, layout: Layout, fd: int) -> None:
         self._filesystem = filesystem
@@ -75,10 +75,6 @@ class RunMark:
         if added and self._is_written:
             self._fast |= added
             self._write()
-
-    def close(self) -> None:
-        """Release the lock."""
-        self._filesystem.close(self._fd)
 
     def _write(self) -> None:
         filesystem = self._filesystem
