@@ -233,7 +233,7 @@ bridges: {}
 #     backoff: 1s..5m # pause before the next attempt to connect: the first and the longest
 #     connect_timeout: 10s # for each of TCP, TLS and the login; it doubles after each attempt that took longer
 #     ack_timeout: 30s # if an answer is due and no bytes move for this long, connect again and resend
-#     on_refused: skip # set a message aside that the other broker can never take; or stop
+#     on_refused: skip # set a message aside that the receiving broker can never take; or stop
 #     retain: keep # or drop: send retained messages as ordinary ones
 #     max_hops: 1 # bridges that a message may cross
 #     notifications: both # or local, off: state 1 or 0 on $SYS/broker/connection/site7/state

@@ -8,14 +8,17 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from itertools import islice
+from typing import Any
 
 from highway.broker import Broker
-from highway.broker.extensions.bridging import VERSION
+from highway.broker.extensions.ages import CLOCK
+from highway.broker.extensions.bridging import VERSION, number_in
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
 from highway.errors import HighwayError
-from highway.forwarding.forwarder import STEADY_S, TICK_S, Forwarder, StoppedError
+from highway.forwarding.forwarder import MAX_SHOWN_TOPICS, STEADY_S, TICK_S, Forwarder, StoppedError
 from highway.log_lines import about
 from highway.mqtt import (
     MAX_PACKET_BYTES,
@@ -32,20 +35,24 @@ from highway.mqtt import (
     publish_first_byte,
 )
 
+from .bookmarks import Bookmarks
 from .connection import Connection, ConnectionFailedError
 from .handshake import Handshake, Peer
-from .inbound import Inbound, client_prefix
+from .inbound import Inbound
+from .local_client import client_prefix
 from .messages import Encoder, Identities
 from .outbound import Outbound
 from .progress import Watchdog
 from .queues import LeftOver, OwnValues, RetainedQueue
 from .remote_values import RemoteValues
-from .subscriptions import GAP_TOPICS, Subscriptions
+from .set_aside import SetAside
+from .subscriptions import Subscriptions
 from .trial import Trial
 
 logger = logging.getLogger("highway.bridge")
 
 PROBE_INTERVAL_S = 60.0  # while connected to another address than the first
+NO_AGES = "max_age has no effect on the messages of the other broker, which is no Highway and tells no age"
 NEVER_EXPIRES = 0xFFFF_FFFF
 MANY_TAKEOVERS = 3  # in a row, before the bridge blames another client
 
@@ -73,7 +80,11 @@ class Bridge(Forwarder):
         self._handshake = Handshake(section)
         self._trial = Trial(section.connect_timeout / 2000)
         self._watchdog = Watchdog(section.ack_timeout / 1000)
-        self._subscriptions = Subscriptions(section, self.positions)
+        self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
+        self._bookmarks = Bookmarks(broker.core, name)
+        self._aside = SetAside(broker, name, self.positions, self.counters)
+        self._subscriptions = Subscriptions(section, self.positions, self._bookmarks)
+        self._lacks_ages = False  # `max_age` can't apply to the messages of the other broker
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
         queues = [self._left_over.source, self._own_values.source]
@@ -97,14 +108,18 @@ class Bridge(Forwarder):
             self._own_values.add(message, is_connected=self.state == "connected")
 
     async def retry(self) -> int:
+        self._bookmarks.notice_losses()
         async with self._restarting:
+            commands = 0 if self._is_closed else len(self._aside)
+            if commands:
+                await self._aside.retry(self._inbound_rules)
             # Only a new CONNACK shows that the limit was raised. With `start: latest`, connecting would skip messages.
-            is_limited = self.state == "connected" and self._has_packet_limit and self.set_aside > 0
+            is_limited = self.state == "connected" and self._has_packet_limit and super().set_aside > 0
             if not is_limited or self._is_closed or self.section.start == "latest":
-                return await super().retry()
+                return commands + await super().retry()
             await self._stop()
             try:
-                return await super().retry()
+                return commands + await super().retry()
             finally:
                 self._start()
 
@@ -122,7 +137,23 @@ class Bridge(Forwarder):
             return f"another client uses the client id {self.client_id!r}; give each bridge its own `client_id`"
         for topic_filter, reason in self._subscriptions.refused.items():
             return f"the other broker refused a subscription to {topic_filter!r}: {reason}"
-        return super().refusal()
+        if refusal := super().refusal():
+            return refusal
+        if self._bookmarks.has_unnoticed_loss:
+            what = "the other broker has lost the session, and the messages that waited in it"
+            return f"{what}; to clear this, run: highway bridge retry {self.name}"
+        return NO_AGES if self._lacks_ages else ""
+
+    @property
+    def set_aside(self) -> int:
+        return super().set_aside + len(self._aside)
+
+    def status(self) -> dict[str, Any]:
+        return {
+            **super().status(),
+            "sessions_lost": self._bookmarks.sessions_lost,
+            "set_aside_incoming": list(islice(self._aside.shown(), MAX_SHOWN_TOPICS)),
+        }
 
     def _is_scheduled(self) -> bool:
         return self.section.is_scheduled(time.strftime("%H:%M"))
@@ -142,7 +173,15 @@ class Bridge(Forwarder):
         inbound = None
         if self._subscriptions.wanted:
             inbound = Inbound(
-                self._broker, self.name, section, connection, self.counters, peer, self._is_sent_out, self._is_overtaken
+                self._broker,
+                self.name,
+                section,
+                connection,
+                self.counters,
+                peer,
+                self._aside,
+                self._is_sent_out,
+                self._is_overtaken,
             )
         keep_alive_s = peer.keep_alive_s or section.keepalive // 1000
         new_task = asyncio.get_running_loop().create_task
@@ -153,7 +192,7 @@ class Bridge(Forwarder):
         try:
             await self._begin(connection, peer)
             tasks.append(new_task(self._send(connection, outbound), name=f"bridge {self.name}: send"))
-            await self._watch(tasks, connection, peer, outbound)
+            await self._watch(tasks, connection, outbound, inbound)
         except ConnectionFailedError as error:
             self._judge(error, peer, outbound)
             if error.reason_code == ReasonCode.SESSION_TAKEN_OVER and self._takeovers >= MANY_TAKEOVERS:
@@ -195,6 +234,8 @@ class Bridge(Forwarder):
         if version == V5:
             packet.properties.add_user_property("bridge", VERSION)
             packet.properties.receive_maximum = min(section.max_inflight, self._broker.core.settings.receive_maximum)
+            if self._subscriptions.wanted:
+                self._bookmarks.introduce(packet.properties)
             if not packet.clean_start:
                 packet.properties.session_expiry_interval = NEVER_EXPIRES
         return packet
@@ -202,7 +243,8 @@ class Bridge(Forwarder):
     async def _begin(self, connection: Connection, peer: Peer) -> None:
         """Subscribe on a new connection, and prepare the positions."""
         positions = self.positions
-        self._subscriptions.begin(connection, peer)
+        self._subscriptions.begin(connection, peer, is_known=self.address in positions.memory.peers)
+        self._check_ages(peer)
         await positions.look_for_logs()
         if self.section.start == "latest":
             positions.skip_to_latest()
@@ -218,6 +260,13 @@ class Bridge(Forwarder):
         self.state = "connected"
         self._publish_state(connection, peer, b"1")
         self._own_values.queue_missed()  # those that have changed while the retained messages were examined
+
+    def _check_ages(self, peer: Peer) -> None:
+        """Warn if `max_age` can't apply to incoming messages."""
+        lacked_ages = self._lacks_ages
+        self._lacks_ages = not peer.highway and any(rule.max_age_ms is not None for rule in self._inbound_rules)
+        if self._lacks_ages and not lacked_ages:
+            logger.warning("bridge %s: %s", self.name, NO_AGES)
 
     def _has_lost_state(self, peer: Peer) -> bool:
         """Return whether the other broker is new to the bridge, or has started without its data."""
@@ -237,16 +286,17 @@ class Bridge(Forwarder):
             if isinstance(packet, PubackPacket):
                 outbound.acknowledged(packet)
             elif isinstance(packet, SubackPacket | UnsubackPacket):
-                self._subscriptions.answered(packet)
+                self._subscriptions.answered(packet, _at_once if inbound is None else inbound.when_stored)
+                if inbound is not None and (clock := packet.properties.first_user_property(CLOCK)):
+                    inbound.set_clock(number_in(clock))
             elif isinstance(packet, PublishPacket) and inbound is not None:
-                if packet.topic_name.startswith(GAP_TOPICS):
-                    self._subscriptions.note_gap(packet)
+                self._subscriptions.received(packet)
                 inbound.publish(packet)
             elif isinstance(packet, PublishPacket) and packet.qos:  # of a subscription that has ended
                 connection.write(PubackPacket([packet.packet_id]).encode(connection.version))
 
     async def _watch(
-        self, tasks: list[asyncio.Task[None]], connection: Connection, peer: Peer, outbound: Outbound
+        self, tasks: list[asyncio.Task[None]], connection: Connection, outbound: Outbound, inbound: Inbound | None
     ) -> None:
         """Return when the connection is no longer wanted. Raises the error of a task, or StoppedError."""
         loop = asyncio.get_running_loop()
@@ -257,12 +307,12 @@ class Bridge(Forwarder):
             for task in tasks:
                 if task.done():
                     task.result()  # raises the error that ended it, unless the bridge must stop
-            if outbound.stopped is not None:
-                raise StoppedError(outbound.stopped)
+            if stopped := outbound.stopped or (inbound and inbound.stopped):
+                raise StoppedError(stopped)
             self._watchdog.check(connection, outbound, loop.time())
             if time.monotonic() > steady_at:
                 self._takeovers = 0
-            self._subscriptions.retry(connection, peer)
+            self._subscriptions.tick(connection)
             await self.positions.look_for_logs()
             await self._retained.make_up(self.address)
             if self.address != self.section.addresses[0] and time.monotonic() > probe_at:
@@ -311,6 +361,10 @@ class Bridge(Forwarder):
         if self.section.notifications != "off":
             packet = PublishPacket(_state_topic(self.name), publish_first_byte(0, retain=True), payload)
             self._broker.dispatcher.publish_own_value(packet)
+
+
+def _at_once(then: Callable[[], None]) -> None:
+    then()
 
 
 def _state_topic(name: str) -> bytes:

@@ -5,6 +5,7 @@ Owner: the event loop.
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 
 from websockets.client import ClientProtocol as WebSocketProtocol
@@ -96,6 +97,7 @@ class Connection:
     ) -> None:
         self.version = version
         self.received_at = 0.0  # time of the event loop at which the other broker has last sent something
+        self.packet_at = 0.0  # monotonic time at which its last whole packet was read
         self.sent_at = 0.0
         self.unanswered_pings = self.answered_pings = 0
         self.round_trip_s = 0.0  # from the CONNECT to the CONNACK
@@ -120,6 +122,7 @@ class Connection:
                     self.write(b"")  # answers to pings, and what has waited for the end of the handshake
                 self.traffic.received += len(data)
                 for packet in protocol.receive_data(data):
+                    self.packet_at = time.monotonic()
                     if isinstance(packet, DisconnectPacket):
                         why = f"the other broker closed the connection: {words(packet.reason_code)}"
                         raise ConnectionFailedError(why, packet.reason_code, by_peer=True)

@@ -4,7 +4,8 @@ import asyncio
 import logging
 from dataclasses import dataclass, replace
 
-from highway.broker.extensions.bridging import VERSION
+from highway.broker.extensions.ages import CLOCK
+from highway.broker.extensions.bridging import VERSION, number_in
 from highway.config.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, ConnackPacket, ConnectPacket, PropertyId, ReasonCode
 
@@ -30,11 +31,17 @@ class Peer:
     max_qos: int = 1  # 5.0 [MQTT-3.2.2-11]
     has_retain: bool = True  # 5.0 [MQTT-3.2.2-14]
     has_wildcards: bool = True
+    clock_ms: int | None = None  # of a Highway that tells the ages of messages
+
+    @property
+    def has_bookmarks(self) -> bool:
+        return self.clock_ms is not None
 
 
 def _peer_of(connack: ConnackPacket) -> Peer:
     granted, unlimited = connack.properties, Peer()
     highway = granted.first_user_property("highway") or ""
+    clock = granted.first_user_property(CLOCK) if highway else None
     return Peer(
         has_session=connack.session_present,
         highway=highway,
@@ -45,6 +52,7 @@ def _peer_of(connack: ConnackPacket) -> Peer:
         max_qos=granted.get(PropertyId.MAXIMUM_QOS, 1),
         has_retain=granted.retain_available != 0,
         has_wildcards=granted.get(PropertyId.WILDCARD_SUBSCRIPTION_AVAILABLE) != 0,
+        clock_ms=None if clock is None else number_in(clock),
     )
 
 

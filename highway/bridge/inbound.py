@@ -1,69 +1,47 @@
 """Publish messages of the other broker here, and acknowledge them once they are synced.
 
-The other broker keeps a session for the bridge, so it resends what was not acknowledged. Another Highway also sends the
-origin of each message, see `highway.broker.extensions.bridging`. Within a generation, the sequences of a topic never repeat,
-so each message is stored once.
+The other broker resends what was not acknowledged. Another Highway also sends the origin of each message, see
+`highway.broker.extensions.bridging`. Within a generation, the sequences of a topic never repeat, so each message is stored
+once. A message that this broker refuses is acknowledged when its copy in `set_aside` is synced.
 
 Owner: the event loop.
 """
 
 import logging
-import secrets
 from collections import OrderedDict, deque
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from highway.broker import Broker
-from highway.broker.access.authentication import Identity
-from highway.broker.connections.receiving import receive
-from highway.broker.extensions.bridging import (
-    NO_TRAIL,
-    ORIGIN,
-    RESTORING,
-    VERSION,
-    Trail,
-    identity,
-    number_in,
-    split_trail,
-)
+from highway.broker.extensions.ages import AGE
+from highway.broker.extensions.bridging import NO_TRAIL, ORIGIN, RESTORING, Trail, identity, number_in, split_trail
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.losses import counts_as_lost
-from highway.broker.message import mark_publisher
 from highway.broker.publishing.requests import NO_REQUESTS
-from highway.config.bridges import BridgeSection, rule_for
-from highway.errors import ProtocolError
+from highway.config.bridges import BridgeSection, TopicRule, rule_for
+from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import Counters
+from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.log_lines import about
-from highway.mqtt import (
-    V5,
-    ConnectPacket,
-    PropertyId,
-    PubackPacket,
-    PublishPacket,
-    ReasonCode,
-    check_stored_properties,
-    encode_properties,
-    encode_publish,
-    publish_properties,
-)
-from highway.mqtt.client import ClientProtocol
+from highway.mqtt import PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
 from highway.mqtt.reason_codes import PacketType
+from highway.mqtt.topics import matches
+from highway.storage import Durability
 
 from .connection import Connection, words
 from .handshake import Peer
+from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
+from .set_aside import SetAside
 
 logger = logging.getLogger("highway.bridge")
 
-MAX_HEADER_BYTES = 13  # of a PUBLISH: fixed header, packet id, and the lengths of topic name and properties
 MAX_GENERATION_CHARS = 32  # so that the producer id is valid, whatever the other broker sends
 MAX_REMEMBERED_RETAINED = 1000
-_FIRST_REFUSAL = ReasonCode.UNSPECIFIED_ERROR
-
-
-def client_prefix(bridge: str) -> str:
-    """Return how the client id begins under which a bridge publishes here."""
-    return f"bridge {bridge} "
+# Two clocks may differ by 200 in a million. Counting time slowly, the bridge never takes a message for older than it is.
+SLOWEST_CLOCK = 0.9998
 
 
 def _digest(name: bytes) -> str:
@@ -79,16 +57,27 @@ class Origin(NamedTuple):
     has_copied_trail: bool = False
 
 
-def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | None]:
-    """Return the properties of a message without what another Highway has appended, and its origin if it has one."""
+class Age(NamedTuple):
+    """How old a message was when another Highway sent it, and what the clock of that one showed."""
+
+    age_ms: int
+    clock_ms: int
+
+
+def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | None, Age | None]:
+    """Return the properties of a message without what another Highway has appended, and its origin and age if known."""
     if not peer.highway or (packet.topic_name.startswith(b"$") and not peer.is_current):
-        return packet.properties, None
+        return packet.properties, None, None
     properties = publish_properties(packet.properties)
     pairs = list(properties.user_properties)
     gaps = []
     while [name for name, _ in pairs[-2:]] == ["gap", "gap-reason"]:
         gaps.append((pairs[-2][1], pairs[-1][1]))
         del pairs[-2:]
+    origin = age = None
+    if peer.has_bookmarks and pairs and pairs[-1][0] == AGE:
+        age_ms, _, clock_ms = pairs.pop()[1].partition(" ")
+        age = Age(number_in(age_ms), number_in(clock_ms))
     names = [name for name, _ in pairs[-2:]]
     if names[-1:] == [ORIGIN] and pairs[-1][1].count(" ") == len(Origin._fields) - 1:
         generation, sequence, time_ms, is_copy = pairs.pop()[1].split(" ")
@@ -96,24 +85,26 @@ def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | Non
     elif names == ["offset", "timestamp"] and not peer.is_current:
         origin = Origin(peer.highway, number_in(pairs[-2][1]), number_in(pairs[-1][1]))
         del pairs[-2:]
-    else:
-        return packet.properties, None  # a retained message
+    elif age is None:
+        return packet.properties, None, None  # a retained message
     for offsets, reason in () if peer.is_current else gaps:  # the current version also sends notices on $gap
         if counts_as_lost(reason):
             what = "offsets %s of the other broker are gone (%s) before the bridge got them"
             logger.warning(what, offsets, reason, extra=about(topic=packet.topic_name))
     properties[PropertyId.USER_PROPERTY] = pairs
-    return encode_properties(properties, PacketType.PUBLISH), origin
+    return encode_properties(properties, PacketType.PUBLISH), origin, age
+
+
+@dataclass(slots=True)
+class _Due:
+    """What follows once a message and all before it are done."""
+
+    then: Callable[[], None]
+    is_done: bool = False
 
 
 class Inbound:
-    """Receives the messages of one connection to another broker, and publishes them as a client within this process.
-
-    To this broker it is the `Link` of a client. It needs no password and has all rights.
-    """
-
-    congested = False
-    ssl_object: Any = None
+    """Receives the messages of one connection to another broker, and publishes them here."""
 
     def __init__(
         self,
@@ -123,6 +114,7 @@ class Inbound:
         connection: Connection,
         counters: Counters,
         remote: Peer,
+        aside: SetAside,
         is_sent_out: Callable[[bytes], bool],
         is_overtaken: Callable[[bytes], bool] = lambda _: False,
     ) -> None:
@@ -130,66 +122,83 @@ class Inbound:
 
         `is_overtaken` tells whether the retained message of a topic here is about to replace that of the other broker.
         """
+        self.stopped: str | None = None  # why the bridge must stop, because of `on_refused: stop`
+        self.client = LocalClient(broker, name, connection)
         self._broker = broker
         self._section = section
         self._rules = [rule for rule in section.rules() if rule.inbound]
         self._connection = connection
         self._counters = counters
         self._remote = remote
+        self._aside = aside
         self._is_sent_out = is_sent_out
         self._is_overtaken = is_overtaken
-        # Packet ids in the order of arrival, which is that of the acknowledgements ([MQTT-4.6.0-2]), and whether the
-        # message waits for this broker.
-        self._unacknowledged: deque[tuple[int, bool]] = deque()
+        self._due: deque[_Due] = deque()  # in the order of arrival, which is that of the answers: [MQTT-4.6.0-2]
         self._last_retained: OrderedDict[bytes, str] = OrderedDict()  # digests of payloads, by topic name
-        self._is_open = True
         self._awaits_resending = False  # a message couldn't be stored, so no later one may be acknowledged
-        self._protocol = ClientProtocol(V5)
-        self._max_packet_bytes = broker.core.settings.max_packet_bytes  # the client keeps this limit after a reload
-        # No other client can know this client id, and take the session over.
-        self.peer = client_prefix(name) + secrets.token_hex(8)
-        self._client = broker.connect(self, Identity(is_internal=True))
-        packet = ConnectPacket(V5, self.peer)
-        packet.properties.add_user_property("bridge", VERSION)
-        self._send(packet.encode())
-        self._client.window = None  # with MQTT 3.1.1, the other broker knows no receive maximum
+        self._has_warned_of_filter = False
+        self.set_clock(remote.clock_ms or 0)
+
+    def set_clock(self, clock_ms: int) -> None:
+        """Note what the clock of the other broker has shown when it sent the last packet."""
+        self._clock_ms, self._clock_at = clock_ms, self._broker.core.clock.monotonic()
+
+    def when_stored(self, then: Callable[[], None]) -> None:
+        """Call `then` once all messages so far are synced; never, if one of them has to be resent."""
+        if self.stopped is None and not self._awaits_resending:
+            self._due.append(_Due(then, is_done=True))
+            self._go_on()
 
     def publish(self, packet: PublishPacket) -> None:
         """Publish a message of the other broker here."""
-        if self._awaits_resending and packet.qos:
+        if self.stopped is not None or (self._awaits_resending and packet.qos):
             return
-        translated = None
-        try:
-            translated = self._translate(packet)
-        except ProtocolError as error:
-            self._refused(1, str(error))
+        due = _Due(partial(self._acknowledge, packet.packet_id))
         if packet.qos:
-            self._unacknowledged.append((packet.packet_id, translated is not None))
-        if translated is None:
-            self._acknowledge(0)
+            self._due.append(due)
+        command = self._translate(packet)
+        if command is None:
+            self._finish(due)
             return
-        topic_name, block = translated
-        self._send(
-            encode_publish(
-                V5,
-                topic_name,
-                packet.payload,
-                qos=min(packet.qos, 1),
-                retain=packet.retain and self._section.retain == "keep" and not self._is_overtaken(topic_name),
-                packet_id=packet.packet_id,
-                properties=block,
-            )
-        )
+        try:
+            self.client.publish(command, partial(self._answered, command, due))
+        except ProtocolError as error:
+            self._refused(command, due, str(error))
 
-    def _translate(self, packet: PublishPacket) -> tuple[bytes, bytes] | None:
-        """Return the topic name and the properties of a message here; None if it isn't wanted. Raises ProtocolError."""
+    def _translate(self, packet: PublishPacket) -> Command | None:
+        """Return a message in the form in which it is published here; None if it isn't wanted."""
         rule = rule_for(self._rules, packet.topic_name)
         if rule is None:
+            self._count_if_foreign(packet.topic_name)
             return None
         self._counters.received += 1
         topic_name = rule.rename(packet.topic_name)
-        block, origin = split_origin(packet, self._remote)
+        block, origin, age = split_origin(packet, self._remote)
         block, trail = split_trail(block)
+        longer = self._extend(trail, origin, packet.topic_name, topic_name)
+        age_ms = self._age_ms(origin, age)
+        if longer is None or self._has_expired(rule, age_ms):
+            return None
+        own_identity = self._identify(packet, topic_name, origin)
+        if own_identity is None:
+            return None
+        retain = packet.retain and self._section.retain == "keep" and not self._is_overtaken(topic_name)
+        block += longer.encode()
+        qos = min(packet.qos, 1)
+        return Command(packet.topic_name, topic_name, block, own_identity, packet.payload, qos, retain, age_ms)
+
+    def _count_if_foreign(self, topic_name: bytes) -> None:
+        """Count a message that the session had for an earlier filter, or for the gateway that this one is a copy of."""
+        if topic_name.startswith(b"$gap/") or any(matches(rule.topic_filter, topic_name) for rule in self._rules):
+            return
+        self._counters.skipped += 1
+        if not self._has_warned_of_filter:
+            self._has_warned_of_filter = True
+            what = "messages of the other broker skipped: they match no filter; does a copy have the same `client_id`?"
+            logger.warning(what, extra=about(topic=topic_name))
+
+    def _extend(self, trail: Trail, origin: Origin | None, remote_name: bytes, topic_name: bytes) -> Trail | None:
+        """Return the trail of a message with this bridge; None if it has crossed too many."""
         if origin is not None and origin.has_copied_trail:
             trail = NO_TRAIL
         max_hops = max(self._section.max_hops, trail.max_hops)
@@ -199,25 +208,42 @@ class Inbound:
         if trail.hops >= max_hops and not may_be_new:
             if not self._counters.looped:
                 what = "message not taken: it has crossed %d bridges; raise max_hops if this is no loop"
-                logger.warning(what, trail.hops, extra=about(topic=packet.topic_name))
+                logger.warning(what, trail.hops, extra=about(topic=remote_name))
             self._counters.looped += 1
             return None
         stored_ms = self._broker.core.clock.now_ms() if origin is None else origin.time_ms
-        block += Trail(trail.hops + 1, trail.original_ms or stored_ms, max_hops).encode()
+        return Trail(trail.hops + 1, trail.original_ms or stored_ms, max_hops)
+
+    def _age_ms(self, origin: Origin | None, age: Age | None) -> int:
+        """Return the age of a message that arrives now; 0 if that is unknown."""
+        core = self._broker.core
+        if age is not None:
+            clock_ms = self._clock_ms + int((core.clock.monotonic() - self._clock_at) * 1000 * SLOWEST_CLOCK)
+            return age.age_ms + max(0, clock_ms - age.clock_ms)
+        if origin is not None and core.time.settled:  # an earlier release tells only the time of its wall clock
+            return max(0, core.clock.now_ms() - origin.time_ms)
+        return 0
+
+    def _has_expired(self, rule: TopicRule, age_ms: int) -> bool:
+        has_expired = rule.is_too_old(age_ms)
+        self._counters.expired += has_expired
+        return has_expired
+
+    def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:
+        """Return the properties by which this broker stores a message once; None if it is known to have it."""
         if origin is not None:
             if self._was_stored_before_upgrade(topic_name, _digest(packet.topic_name), origin):
                 return None
+            if packet.retain:
+                self._note_retained(topic_name, packet.payload)
             # Another bridge may store the same message under another name.
             topic = _digest(packet.topic_name + b"\0" + topic_name)
-            block += identity(f"{origin.generation[:MAX_GENERATION_CHARS]}/{topic}", origin.sequence)
-        elif self._remote.is_current and not packet.topic_name.startswith(b"$"):  # there, a new one may lack an origin
-            if packet.retain and self._is_needless_copy(topic_name, packet.payload):
-                return None
-            block += identity(RESTORING, 0)  # a retained message, which this broker may have already
-        self._check(topic_name, block, packet.payload)
-        if packet.retain and origin is not None:
-            self._note_retained(topic_name, packet.payload)
-        return topic_name, block
+            return identity(f"{origin.generation[:MAX_GENERATION_CHARS]}/{topic}", origin.sequence)
+        if not self._remote.is_current or packet.topic_name.startswith(b"$"):  # there, a new one may lack an origin
+            return b""
+        if packet.retain and self._is_needless_copy(topic_name, packet.payload):
+            return None
+        return identity(RESTORING, 0)  # a retained message, which this broker may have already
 
     def _note_retained(self, topic_name: bytes, payload: bytes) -> None:
         self._last_retained[topic_name] = _digest(payload)
@@ -243,84 +269,64 @@ class Inbound:
             return origin.generation == self._remote.highway
         return is_stored
 
-    def _check(self, topic_name: bytes, properties: bytes, payload: bytes) -> None:
-        """Raise ProtocolError if this broker would close the connection because of this message, each time it is resent."""
-        if not topic_name:
-            raise ProtocolError("the topic name is empty without its prefix")
-        if exceeded := self._broker.router.exceeded_by(topic_name):
-            raise ProtocolError(f"the topic name exceeds limits.{exceeded}")
-        check_stored_properties(properties)
-        mark_publisher(self.peer, properties)  # checks the length as it is stored
-        if len(topic_name) + len(properties) + len(payload) + MAX_HEADER_BYTES > self._max_packet_bytes:
-            raise ProtocolError("the message exceeds limits.max_packet")
+    # Answers.
 
-    def _refused(self, count: int, why: str) -> None:
-        self._counters.skipped += count
-        logger.warning("message of the other broker refused: %s", why)
-
-    def _answered(self, answers: PubackPacket) -> None:
-        """Pass the acknowledgements of this broker on."""
-        code = answers.reason_code
+    def _answered(self, command: Command, due: _Due, code: int) -> None:
+        """Pass the answer of this broker on."""
         if self._awaits_resending:
             return
-        if code == ReasonCode.QUOTA_EXCEEDED:
-            # Only a new connection brings the message again. Until then, this one serves the other direction.
+        if code == CANNOT_STORE:
+            self._await_resending()
+        elif code in MQTT_ACCEPTED:
+            self._aside.discard(command.identity)  # it was resent after the cause was corrected
+            self._finish(due)
+        elif code == FORGOTTEN and self._remote.highway:
+            self._finish(due)
+        else:
+            self._refused(command, due, words(code))
+
+    def _refused(self, command: Command, due: _Due, reason: str) -> None:
+        """Set a message aside, or have the bridge stopped."""
+        if self._section.on_refused == "stop":
+            self.stopped = (
+                self.stopped or f"a message of the other broker on {command.remote_name.decode()!r}: {reason}"
+            )
+            return  # `due` holds back all later acknowledgements
+        try:
+            self._aside.add(command, reason)
+        except StorageError:
+            self._await_resending()
+        else:
+            self._broker.core.storage.after(Durability.SAFE, partial(self._was_set_aside, due))
+
+    def _was_set_aside(self, due: _Due, error: StorageError | None) -> None:
+        if error is None:
+            self._finish(due)
+        else:
+            self._await_resending()
+
+    def _await_resending(self) -> None:
+        """Only a new connection brings a message again. Until then, this one serves the other direction."""
+        if not self._awaits_resending:
             self._awaits_resending = True
             self._broker.core.scheduler.call_later(self._section.ack_timeout / 1000, self._reconnect)
-            return
-        if code >= _FIRST_REFUSAL and not (self._remote.highway and code == ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR):
-            self._refused(len(answers.packet_ids), words(code))
-        self._acknowledge(len(answers.packet_ids))
 
     def _reconnect(self) -> None:
-        if self._is_open:
+        if self.client.is_open:
             self._connection.abort("this broker can't store messages now")
 
-    def _acknowledge(self, answered: int) -> None:
-        """Acknowledge the next messages that this broker has answered, and those behind them that it never got."""
-        while self._unacknowledged:
-            packet_id, waits = self._unacknowledged[0]
-            if waits and not answered:
-                return
-            answered -= waits
-            self._unacknowledged.popleft()
-            self._connection.write(PubackPacket([packet_id]).encode(self._connection.version))
+    def _finish(self, due: _Due) -> None:
+        due.is_done = True
+        self._go_on()
 
-    def _send(self, data: bytes) -> None:
-        """Send packets to this broker."""
-        if not self._is_open:
-            return
-        receive(self._client, data)
-        self._broker.pause_publishers([self._client])
-        if self._client.has_more:
-            self._broker.core.scheduler.call_soon(self.go_on)
+    def _go_on(self) -> None:
+        while self._due and self._due[0].is_done:
+            self._due.popleft().then()
+
+    def _acknowledge(self, packet_id: int) -> None:
+        self._connection.write(PubackPacket([packet_id]).encode(self._connection.version))
 
     def end(self) -> None:
         """End the connection to this broker."""
-        if self._is_open:
-            self._is_open = False
-            self._client.connection_lost()
-            del self._client  # it refers to this object
-
-    # Called by the broker.
-
-    def established(self, keep_alive_s: int) -> None: ...
-
-    def write(self, data: bytes) -> None:
-        for packet in self._protocol.receive_data(data):
-            if isinstance(packet, PubackPacket):
-                self._answered(packet)
-
-    def close(self, last: bytes = b"") -> None:  # noqa: ARG002  the reason is in the log
-        if self._is_open:
-            self._is_open = False
-            self._connection.abort("this broker can't take messages now")  # the other broker resends them later
-
-    def pause_reading(self) -> None:
-        self._connection.pause_reading()
-
-    def resume_reading(self) -> None:
-        self._connection.resume_reading()
-
-    def go_on(self) -> None:
-        self._send(b"")
+        self._due.clear()
+        self.client.end()

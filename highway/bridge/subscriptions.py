@@ -1,13 +1,20 @@
 """Keep the subscriptions of a bridge on the other broker. A refused one is tried again, and stops nothing else.
 
+A filter that the configuration doesn't have any more ends only when the wanted ones that overlap it have taken over, so
+that their common topics lose nothing.
+
 Owner: the event loop.
 """
 
 import json
 import logging
+import time
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from itertools import cycle
 
+from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED, VISIT
 from highway.broker.logs.losses import counts_as_lost
 from highway.config.bridges import BridgeSection
 from highway.forwarding.policy import Backoff
@@ -23,8 +30,9 @@ from highway.mqtt import (
     UnsubackPacket,
     UnsubscribePacket,
 )
-from highway.mqtt.topics import has_wildcard
+from highway.mqtt.topics import has_wildcard, intersection, matches
 
+from .bookmarks import Bookmarks
 from .connection import Connection, words
 from .handshake import Peer
 from .outbound import MAX_PACKET_ID
@@ -34,7 +42,13 @@ logger = logging.getLogger("highway.bridge")
 MAX_CLOSED = 3  # connections in a row that end without the answer to a SUBSCRIBE, before that counts as a refusal
 GAP_TOPICS = b"$gap/"  # another Highway reports there what it has deleted before the bridge got it
 MAX_REMEMBERED_GAPS = 100
+# Without messages, one filter gets a new bookmark so often. An old one costs a longer search, and a larger count of `lost`.
+IDLE_RENEWAL_S = 3600.0
 _ALWAYS, _IF_NEW = 0, 1  # Retain Handling
+
+
+def _overlap(one: str, other: str) -> bool:
+    return intersection(one.encode(), other.encode()) is not None
 
 
 class Subscriptions:
@@ -43,10 +57,12 @@ class Subscriptions:
     Each filter has a packet of its own, because brokers limit the size of a packet and the number of its filters.
     """
 
-    def __init__(self, section: BridgeSection, positions: Positions) -> None:
+    def __init__(self, section: BridgeSection, positions: Positions, bookmarks: Bookmarks) -> None:
         self.wanted = {rule.topic_filter.decode(): rule.qos for rule in reversed(section.rules()) if rule.inbound}
         self.refused: dict[str, str] = {}  # the reason, by filter
+        self._section = section
         self._positions = positions
+        self._bookmarks = bookmarks
         self._retries = Backoff(*section.backoff)
         self._packet_ids = cycle(range(MAX_PACKET_ID + 1, 65_536))
         self._unanswered: dict[int, str] = {}  # filters by packet id
@@ -54,51 +70,130 @@ class Subscriptions:
         self._confirmed: set[str] = set()  # filters that the session has with their present options
         self._gaps: deque[tuple[bytes, int, int]] = deque(maxlen=MAX_REMEMBERED_GAPS)  # a notice may be resent
         self._has_one_address = len(section.addresses) == 1
+        self._in_turn = cycle(self.wanted)
+        # Of the present connection. Times are monotonic.
+        self._peer = Peer()
+        self._obsolete: set[str] = set()  # filters
+        self._moved: set[str] = set()  # filters whose bookmark is missing, or behind their messages
+        self._received_at = self._renewed_at = 0.0
+        self._has_renewed = self._has_counted_loss = False
 
-    def begin(self, connection: Connection, peer: Peer) -> None:
-        """Subscribe on a new connection, and end the subscriptions that the configuration doesn't have any more."""
-        self._unanswered = {}
-        granted = self._positions.memory.subscriptions
+    def begin(self, connection: Connection, peer: Peer, *, is_known: bool) -> None:
+        """Subscribe on a new connection. `is_known` tells whether the bridge has been connected to this address before."""
+        self._peer, self._unanswered, self._moved = peer, {}, set()
+        self._received_at = self._renewed_at = time.monotonic()
+        self._has_renewed = self._has_counted_loss = False
+        granted, bookmarks = self._positions.memory.subscriptions, self._own_bookmarks()
+        if peer.has_bookmarks:
+            self._bookmarks.visited(peer.highway)
+        unmarked = [one for one in granted if one not in bookmarks and self._heirs(one)]
+        if is_known and unmarked and not peer.has_session:
+            self._count_lost_session()
         if not peer.has_session and self._has_one_address:
             granted.clear()
         # Before MQTT 5, each SUBSCRIBE brings all retained messages again.
         if connection.version == V5 or not peer.has_session or not self._has_one_address:
             self._confirmed.clear()
-        for topic_filter in set(granted) - self.wanted.keys():
-            packet = UnsubscribePacket(self._ask(topic_filter), [topic_filter.encode()])
-            connection.write(packet.encode(connection.version))
-        for topic_filter in self.wanted:
-            if topic_filter not in self._confirmed and self._closings.get(topic_filter, 0) < MAX_CLOSED:
-                self._subscribe(connection, peer, topic_filter)
-        if self.wanted and peer.is_current:
+        self._obsolete = {*granted, *self._bookmarks.of(peer.highway)} - self.wanted.keys()
+        self._end_obsolete(connection)
+        if self.wanted and peer.is_current:  # first, because a bookmark may be in a gap
             notices = SubscribePacket(next(self._packet_ids), [Subscription(GAP_TOPICS + b"#", 1)])
             connection.write(notices.encode(connection.version))
+        for topic_filter in self.wanted:
+            if topic_filter not in self._confirmed and self._closings.get(topic_filter, 0) < MAX_CLOSED:
+                self._subscribe(connection, topic_filter)
 
-    def note_gap(self, packet: PublishPacket) -> None:
+    def _own_bookmarks(self) -> dict[str, str]:
+        return self._bookmarks.of(self._peer.highway) if self._peer.has_bookmarks else {}
+
+    def _heirs(self, topic_filter: str) -> list[str]:
+        """Return the wanted filters that have topics in common with a filter."""
+        return [one for one in self.wanted if _overlap(one, topic_filter)]
+
+    def _count_lost_session(self) -> None:
+        if not self._has_counted_loss:
+            self._has_counted_loss = True
+            self._bookmarks.count_lost_session()
+            logger.warning(
+                "the other broker has lost the session of the bridge: messages that waited there are missing"
+            )
+
+    def received(self, packet: PublishPacket) -> None:
+        """Note a message of the other broker."""
+        if packet.topic_name.startswith(GAP_TOPICS):
+            self._note_gap(packet)
+        elif matching := [one for one in self.wanted if matches(one.encode(), packet.topic_name)]:
+            self._received_at = time.monotonic()
+            self._moved.update(matching)
+
+    def _note_gap(self, packet: PublishPacket) -> None:
         """Count the messages that a notice of another Highway reports as gone."""
         try:
             notice = json.loads(packet.payload)
             first, last, reason = int(notice["from"]), int(notice["to"]), notice["reason"]
         except (ValueError, KeyError, TypeError):
             return  # on a broker of another make, the topic has no special meaning
-        gap = packet.topic_name, first, last
-        if counts_as_lost(reason) and gap not in self._gaps:
-            self._gaps.append(gap)
-            self._positions.add_lost(last + 1 - first)
+        if counts_as_lost(reason) and (count := self._count_new(packet.topic_name, first, last)):
+            self._gaps.append((packet.topic_name, first, last))
+            self._moved.update(self.wanted)
+            self._positions.add_lost(count)
+            self._positions.store_memory()
             log = packet.topic_name.removeprefix(GAP_TOPICS).decode()
             what = "offsets %d to %d of the other broker's log %s are gone (%s) before the bridge got them"
             logger.warning(what, first, last, log, reason)
 
-    def retry(self, connection: Connection, peer: Peer) -> None:
-        """Ask for the refused subscriptions again when that is due."""
+    def _count_new(self, notice: bytes, first: int, last: int) -> int:
+        """Return how many offsets of a gap no earlier notice has had. Each filter may report its own part."""
+        count, start = 0, first
+        for name, begin, end in sorted(self._gaps):
+            if name == notice and begin <= last and end >= start:
+                count += max(0, begin - start)
+                start = end + 1
+        return count + max(0, last + 1 - start)
+
+    def tick(self, connection: Connection) -> None:
+        """Ask for refused subscriptions and new bookmarks, and end obsolete subscriptions, when that is due."""
         if not self.refused:
             self._retries.reset()
         elif not self._unanswered and self._retries.is_due():
             for topic_filter in list(self.refused):
-                self._subscribe(connection, peer, topic_filter)
+                self._subscribe(connection, topic_filter)
+        if self._peer.has_bookmarks and not self._unanswered:
+            self._renew_bookmarks(connection)
+        self._end_obsolete(connection)
 
-    def _subscribe(self, connection: Connection, peer: Peer, topic_filter: str) -> None:
-        name = topic_filter.encode()
+    def _renew_bookmarks(self, connection: Connection) -> None:
+        """Subscribe again, which changes nothing but the bookmark. After messages, do so once for each `keepalive`."""
+        elapsed_s = time.monotonic() - self._renewed_at
+        if elapsed_s > IDLE_RENEWAL_S:
+            self._moved.add(next(self._in_turn))
+        due = self._moved & self._confirmed
+        if due and (not self._has_renewed or elapsed_s > min(IDLE_RENEWAL_S, self._section.keepalive / 1000)):
+            self._renewed_at, self._has_renewed = time.monotonic(), True
+            self._moved -= due
+            for topic_filter in due:
+                self._subscribe(connection, topic_filter)
+
+    def _end_obsolete(self, connection: Connection) -> None:
+        has_taken_over = partial(self._has_taken_over, connection)
+        for topic_filter in [one for one in self._obsolete if all(map(has_taken_over, self._heirs(one)))]:
+            self._obsolete.remove(topic_filter)
+            self._bookmarks.remove(self._peer.highway, topic_filter)
+            packet = UnsubscribePacket(self._ask(topic_filter), [topic_filter.encode()])
+            connection.write(packet.encode(connection.version))
+
+    def _has_taken_over(self, connection: Connection, topic_filter: str) -> bool:
+        """Return whether a wanted filter gets all its messages without the obsolete ones."""
+        if topic_filter not in self._confirmed:
+            return False
+        if self._peer.has_bookmarks:
+            return topic_filter in self._own_bookmarks()
+        # An earlier Highway drops what waits for a filter when that ends. Other brokers have a queue for the session.
+        # Only a later packet shows that no large message is on its way.
+        return not self._peer.highway or connection.packet_at - self._received_at > self._section.ack_timeout / 1000
+
+    def _subscribe(self, connection: Connection, topic_filter: str) -> None:
+        name, peer = topic_filter.encode(), self._peer
         if has_wildcard(name) and not peer.has_wildcards:
             self._refuse(topic_filter, words(ReasonCode.WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED))
             return
@@ -108,19 +203,37 @@ class Subscriptions:
         subscription = Subscription(name, qos)
         if connection.version == V5:
             subscription = Subscription(name, qos, no_local=True, retain_as_published=True, retain_handling=handling)
-        properties = Properties()
-        if peer.highway and not peer.is_current:
-            properties.add_user_property("with-offset", "1")
-        packet = SubscribePacket(self._ask(topic_filter), [subscription], properties)
+        packet = SubscribePacket(self._ask(topic_filter), [subscription], self._properties_for(topic_filter))
+        if peer.has_bookmarks and len(packet.encode(V5)) > peer.max_packet_bytes:
+            packet = SubscribePacket(packet.packet_id, [subscription], Properties())
+            packet.properties.add_user_property(BOOKMARK, "")  # it is refused if the other broker has needed one
         connection.write(packet.encode(connection.version))
+
+    def _properties_for(self, topic_filter: str) -> Properties:
+        properties, bookmarks = Properties(), self._own_bookmarks()
+        if self._peer.highway and not self._peer.is_current:
+            properties.add_user_property("with-offset", "1")
+        elif self._peer.has_bookmarks and topic_filter in self._confirmed:
+            properties.add_user_property(VISIT, self._bookmarks.next_visit())
+        elif topic_filter in bookmarks:
+            properties.add_user_property(BOOKMARK, bookmarks[topic_filter])
+        elif self._peer.has_bookmarks:
+            # Without any property, a SUBSCRIBE that changes nothing would get no bookmark.
+            properties.add_user_property(VISIT, self._bookmarks.next_visit())
+            for other, bookmark in bookmarks.items():
+                if _overlap(other, topic_filter):
+                    properties.add_user_property(BOOKMARK, bookmark)
+        return properties
 
     def _ask(self, topic_filter: str) -> int:
         packet_id = next(self._packet_ids)
         self._unanswered[packet_id] = topic_filter
         return packet_id
 
-    def answered(self, packet: SubackPacket | UnsubackPacket) -> None:
-        """Handle an answer of the other broker."""
+    def answered(
+        self, packet: SubackPacket | UnsubackPacket, when_stored: Callable[[Callable[[], None]], None]
+    ) -> None:
+        """Handle an answer of the other broker. `when_stored` calls back once the messages before it are stored."""
         topic_filter = self._unanswered.pop(packet.packet_id, None)
         if topic_filter is None:
             return
@@ -131,10 +244,24 @@ class Subscriptions:
         elif max(packet.reason_codes) >= ReasonCode.UNSPECIFIED_ERROR:
             self._refuse(topic_filter, words(max(packet.reason_codes)))
         else:
+            if self._peer.has_bookmarks:
+                self._take_bookmark(packet, topic_filter, when_stored)
             self.refused.pop(topic_filter, None)
             self._confirmed.add(topic_filter)
             memory.subscriptions = sorted({*memory.subscriptions, topic_filter})
         self._positions.store_memory()
+
+    def _take_bookmark(
+        self, packet: SubackPacket, topic_filter: str, when_stored: Callable[[Callable[[], None]], None]
+    ) -> None:
+        if not self._unanswered:  # so the other broker has the newest name
+            self._bookmarks.visited(self._peer.highway)
+        if packet.properties.first_user_property(REFUSED):
+            self._count_lost_session()
+        if bookmark := packet.properties.first_user_property(BOOKMARK):
+            when_stored(partial(self._bookmarks.set, self._peer.highway, topic_filter, bookmark))
+        elif topic_filter not in self._confirmed:
+            self._moved.add(topic_filter)
 
     def closed(self) -> None:
         """Note that the other broker has closed the connection. Some refuse a subscription in this way."""
@@ -145,6 +272,7 @@ class Subscriptions:
                 self._refuse(topic_filter, "it closes the connection")
 
     def _refuse(self, topic_filter: str, reason: str) -> None:
+        self._confirmed.discard(topic_filter)
         if self.refused.pop(topic_filter, None) != reason:
             logger.warning("the other broker refused a subscription to %r: %s", topic_filter, reason)
         self.refused[topic_filter] = reason  # at the end, so that the others are tried first

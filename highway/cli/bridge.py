@@ -59,7 +59,12 @@ def show(name: str, data_dir: Path) -> None:
         if not isinstance(value, list)
     ]
     lines = [*counters, "", *table(logs)]
-    for key, title in (("waiting_topics", "Topics that wait:"), ("set_aside_offsets", "Offsets that are set aside:")):
+    titles = {
+        "waiting_topics": "Topics that wait:",
+        "set_aside_offsets": "Offsets that are set aside:",
+        "set_aside_incoming": "Messages of the other broker that are set aside:",
+    }
+    for key, title in titles.items():
         if rows := [{name.upper(): str(value) for name, value in row.items()} for row in found.get(key, ())]:
             lines += ["", title, *table(rows)]
     print_object(found, lines)

@@ -58,6 +58,9 @@ class TopicRule(NamedTuple):
         """Return the name that a topic has on the receiving broker."""
         return self.add + topic_name[len(self.remove) :]
 
+    def is_too_old(self, age_ms: int) -> bool:
+        return self.max_age_ms is not None and age_ms > self.max_age_ms
+
 
 def _check_filter(text: str) -> str:
     if text.startswith("$share/"):
@@ -102,7 +105,7 @@ class BridgeTopicSection(Section):
     exclude: list[Annotated[str, AfterValidator(_check_filter)]] = Field([])
     """Topic filters to leave out, on the sending broker."""
     max_age: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = None
-    """Messages older than this are not sent to the other broker."""
+    """Messages older than this are not forwarded. With `direction: in`, the other broker must be a Highway."""
 
     def rules(self) -> list[TopicRule]:
         exclude = tuple(topic_filter.encode() for topic_filter in self.exclude)
@@ -209,7 +212,7 @@ class BridgeSection(Section):
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
     """If an answer is due and no bytes move for this long, the bridge connects again, and then waits twice as long."""
     on_refused: Literal["skip", "stop"] = "skip"
-    """If the other broker can never take a message: set it aside for `highway bridge retry`, or stop the bridge."""
+    """If the receiving broker can never take a message: set it aside for `highway bridge retry`, or stop the bridge."""
     retain: Literal["keep", "drop"] = "keep"
     """Whether retained messages are retained there, too."""
     max_hops: int = Field(1, ge=1, le=100)
@@ -275,8 +278,27 @@ def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None
                 client_context(section.tls)
             except CertificateError as error:
                 document.add((*path, "tls", error.key), error.detail)
-        for number, text in [*_stale_lines(section), *_echoes(section)]:
+        for number, text in [*_stale_lines(section), *_echoes(section), *_unknown_ages(section)]:
             document.warn((*path, "topics", number), text)
+        for key in _keys_without_effect(section):
+            document.warn((*path, key), "has no effect on the topics that come from the other broker")
+
+
+def _keys_without_effect(section: BridgeSection) -> list[str]:
+    """Return the keys for outgoing messages that seem to be meant for incoming ones."""
+    directions = {rule.inbound for rule in section.rules()}
+    if directions == {True}:
+        given = {"start": section.start != "stored", "live_first": section.live_first, "rate_limit": section.rate_limit}
+        return [key for key, is_given in given.items() if is_given]
+    # Next to outgoing topics, only this one promises something that matters for commands.
+    return ["start"] if True in directions and section.start == "latest" else []
+
+
+def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
+    """Yield (index of a topic, warning) for a `max_age` of incoming messages in MQTT 3.1.1, which carries no time."""
+    for number, topic in enumerate(section.topics if section.protocol != 5 else ()):
+        if any(rule.inbound and rule.max_age_ms is not None for rule in _rules(topic)):
+            yield number, "max_age has no effect with `direction: in` and `protocol: 3.1.1`, which tells no age"
 
 
 def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from highway.bridge.bridge import Bridge
-from highway.bridge.handshake import Peer
+from highway.bridge.handshake import Peer, _peer_of
+from highway.bridge.inbound import Inbound
 from highway.bridge.messages import Encoder
 from highway.bridge.outbound import Outbound
+from highway.bridge.set_aside import SetAside
 from highway.config.bridges import BridgeSection
+from highway.forwarding.forwarder import Counters
+from highway.forwarding.positions import Positions
 from highway.mqtt import V5, PubackPacket
-from tests.broker.harness import BrokerHarness
-from tests.harness import packets5
+from highway.mqtt.client import ClientProtocol
+from tests.broker.harness import BrokerHarness, FakeClient
+from tests.harness import packets, packets5
 
 CENTRE = Peer(highway="centre", is_current=True)
 
@@ -92,3 +98,72 @@ async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: 
     sending.cancel()
     await settled(gateway, bridge.tick())
     positions.rewind()
+
+
+def new_inbound(
+    gateway: BrokerHarness, name: str, section: BridgeSection, link: Any, counters: Counters, peer: Peer, *more: Any
+) -> Inbound:
+    positions = Positions(gateway.broker, name, [], from_earliest=False)
+    aside = SetAside(gateway.broker, name, positions, counters)
+    return Inbound(gateway.broker, name, section, link, counters, peer, aside, *more)
+
+
+class Fetching:
+    """A connection on which a bridge gets the messages of a centre. Packets of the centre wait for `flow`."""
+
+    version = V5
+    packet_at = 0.0
+
+    def __init__(self, gateway: BrokerHarness, bridge: Bridge, centre: BrokerHarness, **peer: Any) -> None:
+        """`peer` replaces what the CONNACK says."""
+        self._gateway, self._bridge = gateway, bridge
+        self._client = FakeClient(centre, "", clean=True, connect=bridge._connect_packet().encode())
+        self._protocol = ClientProtocol(V5)
+        self._unwritten: list[bytes] = []
+        connack, *self._unread = self._take()
+        self.peer = replace(_peer_of(connack), **peer)
+        link: Any = self
+        self.inbound = Inbound(
+            gateway.broker, "up", bridge.section, link, bridge.counters, self.peer, bridge._aside, lambda _: False
+        )
+        self.write = self._unwritten.append
+
+    def _take(self) -> list[Any]:
+        data = b"".join(packets.packet(first_byte, body) for first_byte, body in self._client.take())
+        return list(self._protocol.receive_data(data))
+
+    @property
+    async def packets(self) -> AsyncIterator[Any]:
+        unread, self._unread = self._unread + self._take(), []
+        for packet in unread:
+            yield packet
+
+    async def begin(self) -> None:
+        link: Any = self
+        await settled(self._gateway, self._bridge._begin(link, self.peer))
+        await self.flow()
+
+    async def flow(self) -> None:
+        """Move packets until neither side has more to say."""
+        link: Any = self
+        for _ in range(8):
+            self._client.send(b"".join(self._unwritten))
+            self._unwritten.clear()
+            await self._bridge._receive(link, link, self.inbound)
+            self._gateway.settle()
+            self._bridge._subscriptions.tick(link)
+
+    def end(self) -> None:
+        self.inbound.end()
+        self._client.drop()
+        self._bridge.positions.store()
+        self._gateway.advance(1)
+
+
+async def fetch(gateway: BrokerHarness, centre: BrokerHarness, *topics: Any, **settings: Any) -> Bridge:
+    """Start a bridge, get all that the centre has for it, and disconnect."""
+    bridge = await new_bridge(gateway, topics=list(topics), **settings)
+    connection = Fetching(gateway, bridge, centre)
+    await connection.begin()
+    connection.end()
+    return bridge

@@ -4,7 +4,6 @@ import asyncio
 from types import SimpleNamespace
 
 from highway.bridge.handshake import Peer
-from highway.bridge.inbound import Inbound
 from highway.bridge.messages import Encoder, Identities
 from highway.bridge.outbound import Outbound
 from highway.bridge.remote_values import RemoteValues
@@ -14,6 +13,7 @@ from highway.config.bridges import BridgeSection
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.positions import Positions
 from highway.mqtt import V5, PubackPacket, PublishPacket, publish_first_byte
+from tests.bridge.in_process import new_inbound
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 
@@ -28,7 +28,7 @@ def test_two_bridges_store_the_same_command_under_each_of_their_names(tmp_path):
     origin = user_property("highway-origin", "first 7 1 0")
     for name, prefix in (("a", "east/"), ("b", "west/"), ("c", "west/")):
         section = BridgeSection(addresses=["central:1883"], topics=[f'stop in 1 {prefix} ""'])
-        inbound = Inbound(harness.broker, name, section, other, Counters(), CENTRE, lambda _: False)
+        inbound = new_inbound(harness, name, section, other, Counters(), CENTRE, lambda _: False)
         inbound.publish(PublishPacket(b"stop", publish_first_byte(1), b"", packet_id=1, properties=origin))
         harness.settle()
     assert [message.topic for message in device.messages()] == ["east/stop", "west/stop"]

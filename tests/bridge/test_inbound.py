@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from highway.bridge.handshake import Peer
-from highway.bridge.inbound import Inbound
 from highway.broker.extensions.replay_requests import user_property
 from highway.config.bridges import BridgeSection
 from highway.errors import DiskFullError
 from highway.forwarding.forwarder import Counters
 from highway.mqtt import V5, PubackPacket, PublishPacket, ReasonCode, publish_first_byte
 from highway.storage import Durability
+from tests.bridge.in_process import new_inbound
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets5
 from tests.harness.authenticator import NobodyAuthenticator
@@ -40,7 +40,7 @@ def test_a_message_that_this_broker_can_not_take_stops_no_others(
     written: list[bytes] = []
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section, counters = BridgeSection(addresses=["central:1883"], topics=['# in 1 plant/ ""']), Counters()
-    client = Inbound(harness.broker, "up", section, other, counters, Peer(), lambda _: False)
+    client = new_inbound(harness, "up", section, other, counters, Peer(), lambda _: False)
     harness.settle()
     client.publish(PublishPacket(topic_name, publish_first_byte(1), payload, packet_id=1, properties=properties))
     client.publish(PublishPacket(b"t", publish_first_byte(1), b"2", packet_id=2))
@@ -63,7 +63,7 @@ def test_a_command_that_is_resent_after_an_upgrade_is_stored_once(tmp_path: Path
         (True, user_property("highway-origin", "second 701 1 0")),
     ):
         peer = Peer(highway="first", is_current=is_current)
-        client = Inbound(harness.broker, "up", section, other, Counters(), peer, lambda _: False)
+        client = new_inbound(harness, "up", section, other, Counters(), peer, lambda _: False)
         client.publish(PublishPacket(b"t", publish_first_byte(1), b"", packet_id=1, properties=origin))
         harness.settle()
         ends.append(harness.storage.logs["other"].log_end_offset)
@@ -75,7 +75,7 @@ def test_the_acknowledgement_of_an_unwanted_message_overtakes_no_other(tmp_path:
     written: list[bytes] = []
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section = BridgeSection(addresses=["central:1883"], topics=["t in 1"])
-    client = Inbound(harness.broker, "up", section, other, Counters(), Peer(), lambda _: False)
+    client = new_inbound(harness, "up", section, other, Counters(), Peer(), lambda _: False)
     for packet_id, topic_name in enumerate([b"t", b"unwanted", b"t"], 1):
         client.publish(PublishPacket(topic_name, publish_first_byte(1), b"", packet_id=packet_id))
     assert written == []
@@ -90,7 +90,7 @@ def test_a_message_is_acknowledged_once_it_is_stored_and_resent_after_the_disk_w
     aborted: list[str] = []
     other: Any = SimpleNamespace(version=V5, write=written.append, abort=aborted.append)
     section = BridgeSection(addresses=["central:1883"], topics=["t in 1"])
-    client = Inbound(harness.broker, "up", section, other, Counters(), Peer(), lambda _: False)
+    client = new_inbound(harness, "up", section, other, Counters(), Peer(), lambda _: False)
     harness.settle()
     client.publish(PublishPacket(b"t", publish_first_byte(1), b"1", packet_id=1))
     assert written == []
@@ -105,7 +105,7 @@ def test_a_message_is_acknowledged_once_it_is_stored_and_resent_after_the_disk_w
     harness.advance(section.ack_timeout / 2000)
     assert aborted == ["this broker can't store messages now"]
     assert len(written) == 1
-    harness.broker.sessions.clients[client.peer].end(ReasonCode.QUOTA_EXCEEDED)
+    harness.broker.sessions.clients[client.client.peer].end(ReasonCode.QUOTA_EXCEEDED)
     client.end()
     assert aborted[1:] == ["this broker can't take messages now"]
 
@@ -117,7 +117,7 @@ def test_a_command_is_stored_once_if_a_lost_suback_also_brings_its_retained_copy
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section = BridgeSection(addresses=["central:1883"], topics=["t both 1"])
     peer = Peer(highway="first", is_current=True)
-    client = Inbound(harness.broker, "up", section, other, Counters(), peer, lambda _: True, lambda _: is_overtaken)
+    client = new_inbound(harness, "up", section, other, Counters(), peer, lambda _: True, lambda _: is_overtaken)
     for packet_id, origin in enumerate([user_property("highway-origin", "first 700 1 0"), b""], 1):
         first_byte = publish_first_byte(1, retain=True)
         client.publish(PublishPacket(b"t", first_byte, b"open", packet_id=packet_id, properties=origin))

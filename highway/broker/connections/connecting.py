@@ -14,6 +14,7 @@ from typing import Any
 from highway.broker.access.authentication import Answer, Login, owns
 from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
 from highway.broker.delivery.groups.registry import groups_held
+from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bridging import VERSION, BridgeKind, bridge_kind
 from highway.broker.message import check_properties
 from highway.broker.scheduling import Steps
@@ -27,6 +28,7 @@ from highway.storage import BALANCED, FAST
 
 from .attaching import attach
 from .registry import Client, ReceiveWindow
+from .resuming import is_foreign, note_visit
 
 logger = logging.getLogger("highway.broker")
 
@@ -221,17 +223,21 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
     Returns its recipient, the CONNACK or b"" if that is too large for the client, and whether it must wait for the disk.
     """
     registry, core, client_id = client.registry, client.core, client.client_id
+    clean_start = packet.clean_start
+    if packet.is_bridge or packet.properties:
+        client.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
+        clean_start = clean_start or is_foreign(registry.get(client_id), packet.properties)
     if client_id in registry.clients:
-        registry.take_over(client, clean_start=packet.clean_start)
-    session, present, puts = registry.session_for(client, clean_start=packet.clean_start)
+        registry.take_over(client, clean_start=clean_start)
+    session, present, puts = registry.session_for(client, clean_start=clean_start)
+    if session.visit or client.bridge is BridgeKind.BOOKMARKING:
+        note_visit(session, packet.properties)
     will = packet.will
     if will is not None and packet.properties.session_expiry_interval == 0:
         # The session ends with its connection, and the will delay can't be longer.
         will = replace(will, delay_interval=0)
     client.has_will = will is not None
     puts += registry.wills.set_puts(client_id, will, client.identity)
-    if packet.is_bridge or packet.properties:
-        client.bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
     client.client_id = session.client_id  # equal, but the session has it anyway
     session.owner, session.user = client.identity.owner, client.identity.user
     expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
@@ -289,6 +295,8 @@ def _granted(client: Client, packet: ConnectPacket, expiry_s: int) -> Properties
     if packet.properties.first_user_property("bridge") is not None:
         # The bridge of another Highway may rely on sequences, and identifies the logs of this broker by the name.
         granted.add_user_property("highway", client.core.generation)
-    if client.bridge is BridgeKind.HIGHWAY_2:
+    if client.bridge >= BridgeKind.HIGHWAY_2:
         granted.add_user_property("bridge", VERSION)
+    if client.bridge is BridgeKind.BOOKMARKING:
+        granted.add_user_property(CLOCK, str(clock_ms(client.core)))
     return granted

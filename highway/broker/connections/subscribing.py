@@ -24,7 +24,7 @@ from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.outlet import send_message
 from highway.broker.delivery.pausing import settle_rights
-from highway.broker.extensions.bridging import as_meant_by
+from highway.broker.extensions.bridging import BridgeKind, as_meant_by
 from highway.broker.extensions.plain_replays import reply_qos
 from highway.broker.extensions.replay_requests import (
     NO_OPTIONS,
@@ -65,6 +65,7 @@ from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
 from .attaching import attach_reader
 from .registry import Client
 from .repeating import changes_nothing, grant_again, may_have_retained
+from .resuming import Resumption
 from .unsubscribing import drop_unneeded, on_unsubscribe as on_unsubscribe  # noqa: PLC0414  0.1.0 has it here
 
 logger = logging.getLogger("highway.broker")
@@ -160,6 +161,7 @@ class SubscribeOperation:
         self._due = Durability.BALANCED if session.persistent else Durability.FAST
         self._refused: list[tuple[str, str]] = []  # (filter, reason) that are not logged yet
         self._reason = ""  # of the first filter that was refused
+        self._resumption = Resumption(recipient, packet) if client.bridge is BridgeKind.BOOKMARKING else None
 
     def run(self) -> None:
         """Start the operation. If no data from the log is needed, the SUBACK follows in this turn of the event loop."""
@@ -240,6 +242,8 @@ class SubscribeOperation:
         if shared is not None:
             yield from self._share(request, shared, special)
         elif special is None:
+            if self._resumption is not None:
+                yield from self._resumption.look_up(name)
             self._ordinary(request)
         else:
             yield from self._replay(request, special)
@@ -270,6 +274,8 @@ class SubscribeOperation:
         starts = {feed: self._begin(feed) for feed in feeds}
         if before is reader:
             self._replace(reader, subscription)
+        elif before is None and self._resumption is not None:
+            self._note_changed(self._resumption.begin(subscription, starts))
         elif before is None:
             self._note_changed(positions.begin(reader, subscription, starts))
         else:
@@ -560,6 +566,8 @@ class SubscribeOperation:
         suback = SubackPacket(self._packet.packet_id, codes)
         if self._reason and client.wants_reasons and recipient.version == V5:  # 5.0 [MQTT-3.1.2-29]
             suback.properties.reason_string = self._reason
+        if self._resumption is not None:
+            self._resumption.answer(suback)
         client.send_suback(self._packet, suback)
         for message in replies:
             # A client that asks for one message gets it even if it has expired.

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import repeat
 from typing import NamedTuple
 
+from highway.broker.extensions.ages import age
 from highway.broker.extensions.bridging import origin
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
@@ -49,6 +50,7 @@ def encode_packet(
         if recipient.bridge and recipient.bridge.is_highway:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
+            raw += age(recipient.bridge, recipient.core, stored_ms)
         elif plan.with_offset:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += user_property("offset", str(offset)) + user_property("timestamp", str(timestamp_ms))

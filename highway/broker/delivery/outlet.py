@@ -8,6 +8,7 @@ of a replay, the receive window and the maximum packet size.
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 
+from highway.broker.extensions.ages import age
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
@@ -217,6 +218,8 @@ class Outlet:
         packet_id = recipient.inflight.take_message(kept, qos) if qos else 0
         if qos and not packet_id:
             return False
+        if recipient.bridge:
+            added += age(recipient.bridge, recipient.core, message.stored_ms)
         packet = kept._replace(properties=plan.identifiers + left + added).encode(recipient.version, qos, packet_id)
         if len(packet) > recipient.max_packet_bytes:  # 5.0 [MQTT-3.1.2-24]
             recipient.inflight.remove([packet_id])

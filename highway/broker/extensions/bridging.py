@@ -9,6 +9,8 @@ All of it is in user properties. Those of a PUBLISH follow the publisher's, whic
               producer, sequence      from a bridge, at the very end: its identity, which the broker doesn't store
               highway-origin          to a bridge: <generation> <sequence> <time in ms> <1 if the trail is a copy, or 0>
 
+A bridge that fetches messages also uses `bookmarks` and `ages`.
+
 Subscribers get the trail. If one of them copies it into a message of its own, that is a new message, which has crossed
 no bridge: its record gets FLAG_COPIED_TRAIL. But another broker's bridge, which brings a message back in a loop, looks
 like any publisher. So the trail goes to other brokers in reverse order, and in that order it always counts.
@@ -32,6 +34,7 @@ from highway.mqtt import (
     publish_properties,
 )
 
+from .bookmarks import BOOKMARK, VISIT
 from .generations import Generations
 from .replay_requests import user_property
 
@@ -57,6 +60,7 @@ class BridgeKind(enum.IntEnum):
     LOCAL = 2  # of this broker; it publishes what it has fetched
     HIGHWAY_1 = 3
     HIGHWAY_2 = 4
+    BOOKMARKING = 5  # version 2, with `bookmarks`
 
     @property
     def is_highway(self) -> bool:
@@ -71,6 +75,8 @@ def bridge_kind(packet: ConnectPacket, *, is_internal: bool) -> BridgeKind:
     version = packet.properties.first_user_property("bridge")
     if version is not None and is_internal:
         return BridgeKind.LOCAL
+    if version == VERSION and packet.properties.first_user_property(VISIT):
+        return BridgeKind.BOOKMARKING
     return {"1": BridgeKind.HIGHWAY_1, VERSION: BridgeKind.HIGHWAY_2}.get(version or "", BridgeKind.NONE)
 
 
@@ -85,7 +91,11 @@ def as_meant_by(kind: BridgeKind, packet: SubscribePacket) -> SubscribePacket:
         return replace(packet, subscriptions=subscriptions)
     if kind.is_highway:
         # It asks for offsets and gets `origin`. It would take the `timestamp` of a retained message for the publisher's.
-        return replace(packet, properties=Properties())
+        properties = Properties()
+        for name, value in packet.properties.user_properties:
+            if name in (VISIT, BOOKMARK):
+                properties.add_user_property(name, value)
+        return replace(packet, properties=properties)
     return packet
 
 

@@ -52,6 +52,11 @@ class Generations:
         end_ms = self._begins_ms[following] if following < len(self.names) else _NEVER_MS
         return range(self._begins_ms[following - 1], end_ms)
 
+    def last_ms_of(self, names: list[str]) -> int:
+        """Return the last commit time of the newest known one of some generations. Without one, there is no limit."""
+        following = max((number + 1 for number, name in enumerate(self.names) if name in names), default=0)
+        return self._begins_ms[following] - 1 if 0 < following < len(self.names) else _NEVER_MS
+
     def begin(self) -> None:
         """Begin a generation, before the broker accepts messages."""
         storage = self._storage

@@ -28,7 +28,9 @@
     n/                                       u64: end of the logs that were removed; new logs begin above it
     b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.queues`
     R/                                       retained topics of a bridge: see `highway.bridge.remote_values`
+    C/                                       what bridges fetch: see `highway.bridge.bookmarks` and `bridge.set_aside`
     G/                                       see `generations`
+    T/                                       see `extensions.bookmarks`
     m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;
                                              with QoS bit 7, client id length u16 and client id of the publisher;
@@ -189,6 +191,8 @@ _NAMES = {
     b"h/": "history of {} in log {}",
     b"a/": "first offset of log {}",
     b"G/": "generation of the logs",
+    b"T/": "secret of bookmarks",
+    b"C/": "bookmarks or refused message of bridge {}",
     b"x/": "ban of {} {}",
     b"k/": "kept message of log {}",
     b"K/": "note of harmless deletions in log {}",

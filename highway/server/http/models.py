@@ -362,6 +362,14 @@ class BridgePosition(TypedDict):
 WaitingTopic = TypedDict("WaitingTopic", {"log": str, "topic": str, "from": int, "reason": str})
 
 
+class RefusedMessage(TypedDict):
+    """A message of another broker that a bridge has set aside."""
+
+    topic: str
+    bytes: int
+    reason: str
+
+
 class Bridge(TypedDict):
     """A bridge or a sink."""
 
@@ -388,6 +396,8 @@ class Bridge(TypedDict):
     set_aside: int
     waiting_topics: list[WaitingTopic]
     set_aside_offsets: list[Gap]
+    set_aside_incoming: NotRequired[list[RefusedMessage]]
+    sessions_lost: NotRequired[int]
 
 
 class Retried(TypedDict):

@@ -1,0 +1,103 @@
+"""The position of a bridge in the logs of other Highways. `highway.broker.extensions.bookmarks` describes the exchange.
+
+    C/<bridge>      JSON: `_Stored`
+
+Owner: the event loop.
+"""
+
+import json
+import secrets
+from dataclasses import asdict, dataclass, field
+
+from highway.broker.core import Core
+from highway.broker.extensions.bookmarks import VISIT, VISITED
+from highway.mqtt import Properties
+from highway.storage import Durability
+
+MAX_BROKERS = 8  # whose bookmarks are kept
+RECENT_VISITS = 3  # a broker may have accepted these, although its answer was lost
+
+
+@dataclass(slots=True)
+class _Stored:
+    bookmarks: dict[str, dict[str, str]] = field(default_factory=dict)  # by broker, the last used one last, and filter
+    accepted: dict[str, str] = field(default_factory=dict)  # by broker: the last visit that it has answered
+    recent: list[str] = field(default_factory=list)  # visits
+    sessions_lost: int = 0  # without a bookmark to continue at
+    sessions_noticed: int = 0  # by the operator
+
+
+class Bookmarks:
+    """What one bridge remembers of the brokers whose messages it fetches. `broker` is always the name of a Highway."""
+
+    def __init__(self, core: Core, bridge: str) -> None:
+        self._core = core
+        self._key = b"C/" + bridge.encode()
+        self._stored = _Stored(**json.loads(core.storage.meta.get(self._key) or b"{}"))
+        self._visit = ""  # no broker has answered it yet. It is never loaded, because a copy must have its own
+
+    def _store(self) -> None:
+        # After a crash, an older state only makes the other broker repeat messages, which aren't stored again.
+        self._core.store([(self._key, json.dumps(asdict(self._stored)).encode())], Durability.FAST)
+
+    def of(self, broker: str) -> dict[str, str]:
+        """Return the bookmarks by filter."""
+        return dict(self._stored.bookmarks.get(broker, {}))
+
+    def set(self, broker: str, topic_filter: str, bookmark: str) -> None:
+        """Store a bookmark. All messages that came before it must be stored."""
+        stored = self._stored
+        stored.bookmarks[broker] = {**stored.bookmarks.pop(broker, {}), topic_filter: bookmark}
+        for forgotten in list(stored.bookmarks)[:-MAX_BROKERS]:
+            del stored.bookmarks[forgotten]
+        self._store()
+
+    def remove(self, broker: str, topic_filter: str) -> None:
+        if self._stored.bookmarks.get(broker, {}).pop(topic_filter, None) is not None:
+            self._store()
+
+    # Visits.
+
+    def next_visit(self) -> str:
+        """Return the name for the next use of a session; the same one until a broker has answered it."""
+        if not self._visit:
+            self._visit = secrets.token_hex(6)
+            self._stored.recent = [*self._stored.recent, self._visit][-RECENT_VISITS:]
+            self._store()
+        return self._visit
+
+    def introduce(self, connect: Properties) -> None:
+        """Add the properties by which a Highway knows whether its session is as this bridge has left it."""
+        connect.add_user_property(VISIT, self.next_visit())
+        for broker, bookmarks in self._stored.bookmarks.items():
+            if bookmarks:
+                names = dict.fromkeys([self._stored.accepted.get(broker, self._visit), *self._stored.recent])
+                connect.add_user_property(VISITED, " ".join([broker, *names]))
+
+    def visited(self, broker: str) -> None:
+        """Record that a broker has answered `next_visit`."""
+        if self._visit:
+            stored = self._stored
+            stored.accepted = {name: visit for name, visit in stored.accepted.items() if name in stored.bookmarks}
+            stored.accepted[broker], self._visit = self._visit, ""
+            self._store()
+
+    # Messages that may be missing, and that nobody can count.
+
+    @property
+    def sessions_lost(self) -> int:
+        return self._stored.sessions_lost
+
+    @property
+    def has_unnoticed_loss(self) -> bool:
+        return self._stored.sessions_lost > self._stored.sessions_noticed
+
+    def count_lost_session(self) -> None:
+        self._stored.sessions_lost += 1
+        self._store()
+
+    def notice_losses(self) -> None:
+        """Record that the operator knows of the lost sessions."""
+        if self.has_unnoticed_loss:
+            self._stored.sessions_noticed = self._stored.sessions_lost
+            self._store()

@@ -1,0 +1,144 @@
+"""The client within this process through which a bridge publishes the messages of the other broker.
+
+Owner: the event loop.
+"""
+
+import secrets
+from collections import deque
+from collections.abc import Callable
+from itertools import cycle
+from typing import Any, NamedTuple, Protocol
+
+from highway.broker import Broker
+from highway.broker.access.authentication import Identity
+from highway.broker.connections.receiving import receive
+from highway.broker.extensions.bridging import VERSION
+from highway.broker.message import mark_publisher
+from highway.errors import ProtocolError
+from highway.mqtt import V5, ConnectPacket, PubackPacket, ReasonCode, check_stored_properties, encode_publish
+from highway.mqtt.client import ClientProtocol
+
+MAX_HEADER_BYTES = 13  # of a PUBLISH: fixed header, packet id, and the lengths of topic name and properties
+CANNOT_STORE = ReasonCode.QUOTA_EXCEEDED  # the answer that has nothing to do with the message
+FORGOTTEN = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR  # the sequence is older than those that this broker remembers
+
+
+def client_prefix(bridge: str) -> str:
+    """Return how the client id begins under which a bridge publishes here."""
+    return f"bridge {bridge} "
+
+
+class Command(NamedTuple):
+    """A message of the other broker, in the form in which it is published here."""
+
+    remote_name: bytes  # its topic on the other broker
+    topic_name: bytes
+    properties: bytes
+    identity: bytes  # further properties; b"" if it has none
+    payload: bytes
+    qos: int
+    retain: bool
+    age_ms: int  # at its arrival; 0 if that is unknown
+
+
+class Source(Protocol):
+    """Where the messages come from."""
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def abort(self, why: str) -> None: ...
+
+
+class LocalClient:
+    """To this broker it is the `Link` of a client. It needs no password and has all rights."""
+
+    congested = False
+    ssl_object: Any = None
+
+    def __init__(self, broker: Broker, bridge: str, source: Source | None = None) -> None:
+        self.is_open = True
+        self._broker = broker
+        self._source = source
+        self._unanswered: deque[Callable[[int], None]] = deque()  # in the order of the answers: [MQTT-4.6.0-2]
+        self._packet_ids = cycle(range(1, 65_536))
+        self._protocol = ClientProtocol(V5)
+        self._max_packet_bytes = broker.core.settings.max_packet_bytes  # the client keeps this limit after a reload
+        # No other client can know this client id, and take the session over.
+        self.peer = client_prefix(bridge) + secrets.token_hex(8)
+        self._client = broker.connect(self, Identity(is_internal=True))
+        packet = ConnectPacket(V5, self.peer)
+        packet.properties.add_user_property("bridge", VERSION)
+        self._send(packet.encode())
+        self._client.window = None  # with MQTT 3.1.1, the other broker knows no receive maximum
+
+    def publish(self, command: Command, answered: Callable[[int], None]) -> None:
+        """Publish a message. Unless it has QoS 0, `answered` gets the reason code once it is synced or refused.
+
+        Raises ProtocolError for a message because of which this broker would close the connection.
+        """
+        topic_name, properties, payload = command.topic_name, command.properties + command.identity, command.payload
+        if not topic_name:
+            raise ProtocolError("the topic name is empty without its prefix")
+        if exceeded := self._broker.router.exceeded_by(topic_name):
+            raise ProtocolError(f"the topic name exceeds limits.{exceeded}")
+        check_stored_properties(properties)
+        mark_publisher(self.peer, properties)  # checks the length as it is stored
+        if len(topic_name) + len(properties) + len(payload) + MAX_HEADER_BYTES > self._max_packet_bytes:
+            raise ProtocolError("the message exceeds limits.max_packet")
+        if command.qos:
+            self._unanswered.append(answered)
+        qos, retain, packet_id = command.qos, command.retain, next(self._packet_ids)
+        self._send(
+            encode_publish(V5, topic_name, payload, qos=qos, retain=retain, packet_id=packet_id, properties=properties)
+        )
+
+    def _send(self, data: bytes) -> None:
+        if not self.is_open:
+            self._answer(len(self._unanswered), CANNOT_STORE)
+            return
+        receive(self._client, data)
+        self._broker.pause_publishers([self._client])
+        if self._client.has_more:
+            self._broker.core.scheduler.call_soon(self.go_on)
+
+    def _answer(self, count: int, reason_code: int) -> None:
+        for _ in range(count):
+            if self._unanswered:  # an earlier answer may have ended the connection
+                self._unanswered.popleft()(reason_code)
+
+    def end(self) -> None:
+        """End the connection to this broker. No more answers come."""
+        self._unanswered.clear()
+        if self.is_open:
+            self.is_open = False
+            self._client.connection_lost()
+            del self._client  # it refers to this object
+
+    # Called by the broker.
+
+    def established(self, keep_alive_s: int) -> None: ...
+
+    def write(self, data: bytes) -> None:
+        for packet in self._protocol.receive_data(data):
+            if isinstance(packet, PubackPacket):
+                self._answer(len(packet.packet_ids), packet.reason_code)
+
+    def close(self, last: bytes = b"") -> None:  # noqa: ARG002  the reason is in the log
+        if self.is_open:
+            self.is_open = False
+            self._answer(len(self._unanswered), CANNOT_STORE)
+            if self._source is not None:
+                self._source.abort("this broker can't take messages now")  # the other broker resends them later
+
+    def pause_reading(self) -> None:
+        if self._source is not None:
+            self._source.pause_reading()
+
+    def resume_reading(self) -> None:
+        if self._source is not None:
+            self._source.resume_reading()
+
+    def go_on(self) -> None:
+        self._send(b"")

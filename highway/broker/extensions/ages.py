@@ -1,0 +1,28 @@
+"""Tell a bridge with `bookmarks` how old its messages are. No wall clock is involved, so the two may differ.
+
+    CONNACK, SUBACK   highway-clock: <ms>             a monotonic clock of this broker
+    PUBLISH           highway-age: <age> <clock>      in ms, when it is sent; after the origin
+
+The bridge follows that clock with its own, and so adds the time that a message was on its way.
+"""
+
+from highway.broker.core import Core
+
+from .bridging import BridgeKind
+from .replay_requests import user_property
+
+AGE = "highway-age"
+CLOCK = "highway-clock"
+
+
+def clock_ms(core: Core) -> int:
+    """Return the value of `highway-clock`."""
+    return int(core.clock.monotonic() * 1000)
+
+
+def age(kind: BridgeKind, core: Core, commit_ms: int) -> bytes:
+    """Return the user property for a message that is sent now; b"" for a client that knows none."""
+    if kind is not BridgeKind.BOOKMARKING:
+        return b""
+    age_ms = core.time.age_ms(commit_ms) if commit_ms else 0
+    return user_property(AGE, f"{age_ms} {clock_ms(core)}")

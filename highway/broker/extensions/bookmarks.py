@@ -1,0 +1,72 @@
+"""Bookmarks let the bridge of a gateway own its position in the logs of this broker.
+
+The session of the bridge is only a cache of that position: it may end, or a copy of the gateway may use it. So each SUBACK
+has a bookmark, which the gateway stores, and with which a new subscription continues. All is in user properties:
+
+    CONNECT     bridge-visit: <name>                    a random name for this use of the session
+                bridge-visited: <broker> <name> ...     once for each broker that the gateway has bookmarks of: the names
+                                                        under which it may have used the session last
+    SUBSCRIBE   bridge-visit: <name>                    a new name, so that a backup of the gateway doesn't know it
+                bridge-bookmark: <bookmark>             any number, also of other filters that overlap this one
+    SUBACK      bridge-bookmark: <bookmark>             every message of the filter below it was sent before this packet
+                bridge-bookmark-refused: 1              one of those in the SUBSCRIBE is not from this broker
+
+A session whose last visit the gateway doesn't know is replaced by a new one. A bookmark is signed, because it reaches into
+the past without the right to replay. Like a session, it gives only what its holder had subscribed to, and only while the
+holder has the right to subscribe. The key `T/` has the secret.
+"""
+
+import hmac
+import json
+from typing import NamedTuple
+
+from highway.mqtt import Properties
+
+VISIT = "bridge-visit"
+VISITED = "bridge-visited"
+BOOKMARK = "bridge-bookmark"
+REFUSED = "bridge-bookmark-refused"
+
+SECRET_KEY = b"T/"
+MAX_VISIT_CHARS = 32
+MAX_BOOKMARK_CHARS = 60_000  # it is one user property; that is about 2,500 logs
+_SIGNATURE_CHARS = 32
+_LOG_CHARS = 12
+
+
+class Bookmark(NamedTuple):
+    """The position of one subscription."""
+
+    topic_filter: str
+    time_ms: int  # the commit time at which it was made
+    generations: list[str]  # the last ones at that time, the oldest first
+    offsets: dict[str, int]  # by `Signer.alias` of the log. Other logs have had no message of the filter
+
+
+def values_of(properties: Properties, name: str) -> list[str]:
+    """Return the values of all user properties with a name."""
+    return [value for other, value in properties.user_properties if other == name]
+
+
+class Signer:
+    """Turns bookmarks into text that only this broker can have written, and back."""
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+
+    def _digest(self, purpose: bytes, text: str) -> str:
+        return hmac.digest(self._secret, purpose + text.encode(), "sha256").hex()
+
+    def alias(self, log: str) -> str:
+        """Return what stands for a log. Its name may have a topic that the client is denied."""
+        return self._digest(b"log ", log)[:_LOG_CHARS]
+
+    def write(self, bookmark: Bookmark) -> str:
+        content = json.dumps(bookmark, separators=(",", ":"))
+        return self._digest(b"bookmark ", content)[:_SIGNATURE_CHARS] + content
+
+    def read(self, text: str) -> Bookmark | None:
+        """Return the bookmark that `write` has written; None for any other text."""
+        signature, content = text[:_SIGNATURE_CHARS], text[_SIGNATURE_CHARS:]
+        expected = self._digest(b"bookmark ", content)[:_SIGNATURE_CHARS]
+        return Bookmark(*json.loads(content)) if hmac.compare_digest(signature.encode(), expected.encode()) else None

@@ -1,0 +1,304 @@
+"""Commands have the policy of readings: the gateway owns its position, and what it doesn't store is counted."""
+
+import asyncio
+import functools
+import math
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from highway.bridge import set_aside
+from highway.broker.extensions.bookmarks import BOOKMARK
+from highway.config import Source
+from highway.storage import Durability
+from tests.bridge.in_process import Fetching, fetch, new_bridge, publish, settled
+from tests.bridge.test_records import delete_everything
+from tests.broker.harness import BrokerHarness
+
+ALL, PRESS = "commands/# in 1", "commands/press/# in 1"
+FRESH = {"direction": "in", "from": "commands/#", "max_age": "10s"}
+LAYOUTS = {
+    "one log": {},
+    "two logs": {"entries": ((b"commands/press/#", "press", Durability.SAFE), (b"#", "other", Durability.FAST))},
+    "per topic": {"entries": ((b"#", "each", Durability.BALANCED),), "per_topic": {"each": 100}},
+}
+
+
+def in_loop(test):
+    return functools.wraps(test)(lambda *args, **kwargs: asyncio.run(test(*args, **kwargs)))
+
+
+@pytest.fixture
+def gateway(tmp_path_factory):
+    return BrokerHarness(tmp_path_factory.mktemp("gateway"))
+
+
+@pytest.fixture
+def centre(tmp_path_factory, request):
+    return BrokerHarness(tmp_path_factory.mktemp("centre"), **LAYOUTS[getattr(request, "param", "one log")])
+
+
+def command(centre, topic, *payloads, **settings):
+    for payload in payloads:
+        publish(centre, f"commands/{topic}", payload, qos=1, packet_id=1, **settings)
+        centre.advance(0.01)
+
+
+def stored(harness):
+    reader = harness.connect5("reader")
+    reader.subscribe(("$replay/earliest/#", 0))
+    return reader.payloads()
+
+
+def end_session(centre):
+    centre.connect5("up-data").drop()
+
+
+def copy_of(harness, directory):
+    harness.restart()
+    clock = type(harness.clock)()
+    clock.advance(harness.clock.monotonic() - clock.monotonic() + 1)
+    return BrokerHarness(shutil.copytree(harness.directory, directory / "copy"), clock=clock)
+
+
+def losses(bridge):
+    status = bridge.status()
+    return {key: status[key] for key in ("lost", "skipped", "set_aside", "expired", "sessions_lost") if status[key]}
+
+
+@pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
+@pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
+@pytest.mark.parametrize(
+    ("before", "after", "waiting"),
+    [(ALL, ALL, 3), (PRESS, ALL, 2), (ALL, PRESS, 2), (PRESS, "commands/+/set in 1", 2)],
+    ids=["same", "wider", "narrower", "overlapping"],
+)
+@in_loop
+async def test_waiting_commands_outlast_the_session_and_the_filter(gateway, centre, has_ended, before, after, waiting):
+    command(centre, "press/set", b"too early")
+    await fetch(gateway, centre, before)
+    command(centre, "press/set", b"taken")
+    await fetch(gateway, centre, before)
+    command(centre, "press/set", b"1", b"2")
+    command(centre, "door/set", b"3")
+    if has_ended:
+        end_session(centre)
+    centre.restart()
+    gateway.restart()
+    await fetch(gateway, centre, after)
+    command(centre, "press/set", b"4")
+    end_session(centre)
+    bridge = await fetch(gateway, centre, after)
+    assert stored(gateway) == [b"taken", *[b"1", b"2", b"3"][:waiting], b"4"]
+    assert losses(bridge).keys() <= {"skipped"}
+    assert list(bridge._bookmarks.of(centre.broker.core.generation)) == [after.split()[0]]
+
+
+@pytest.mark.parametrize("filter_of_copy", [ALL, "site8/# in 1"])
+@in_loop
+async def test_a_copy_takes_no_command_from_the_original(gateway, centre, tmp_path, filter_of_copy):
+    await fetch(gateway, centre, ALL)
+    copy = copy_of(gateway, tmp_path)
+    for payload in (b"1", b"2"):
+        command(centre, "a", payload)
+        await fetch(copy, centre, filter_of_copy)
+    command(centre, "a", b"3")
+    assert losses(await fetch(gateway, centre, ALL)) == {}
+    await fetch(copy, centre, filter_of_copy)
+    assert stored(gateway) == [b"1", b"2", b"3"]
+    assert stored(copy) == (stored(gateway) if filter_of_copy == ALL else [])
+
+
+@in_loop
+async def test_the_own_session_is_kept(gateway, centre):
+    await fetch(gateway, centre, ALL)
+    for _ in range(5):  # starts without a link
+        gateway.kill()
+        (await new_bridge(gateway, topics=[ALL]))._connect_packet()
+        gateway.advance(2)
+    assert Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre).peer.has_session
+
+
+@in_loop
+async def test_a_restored_centre_gives_new_commands_old_offsets_and_none_is_skipped(gateway, centre, tmp_path):
+    await fetch(gateway, centre, ALL)
+    command(centre, "a", b"in the backup")
+    restored = copy_of(centre, tmp_path)
+    restored.broker.core.generations.begin()  # as a server does at each start
+    centre.advance(3600)  # so the clock of the restored one is behind
+    command(centre, "a", b"1", b"2", b"3")
+    await fetch(gateway, centre, ALL)
+    command(restored, "a", b"4", b"5")
+    await fetch(gateway, restored, ALL)
+    assert stored(gateway) == [b"in the backup", b"1", b"2", b"3", b"4", b"5"]
+
+
+@in_loop
+async def test_commands_that_are_deleted_without_a_session_are_counted_once(gateway, centre):
+    await fetch(gateway, centre, ALL, PRESS)
+    end_session(centre)
+    command(centre, "press/a", b"1", b"2", b"3")
+    delete_everything(centre)
+    for _ in range(2):
+        assert losses(await fetch(gateway, centre, ALL, PRESS)) == {"lost": 3}
+        end_session(centre)
+
+
+@in_loop
+async def test_a_bookmark_is_stored_only_after_the_commands_before_it(gateway, centre):
+    bridge = await new_bridge(gateway, topics=[ALL])
+    connection = Fetching(gateway, bridge, centre)
+    await connection.begin()
+    connection.inbound.client.publish = lambda *_: None  # the disk never answers
+    command(centre, "a", b"1")
+    await connection.flow()
+    connection.end()
+    end_session(centre)
+    await fetch(gateway, centre, ALL)
+    assert stored(gateway) == [b"1"]
+
+
+@in_loop
+async def test_a_changed_bookmark_gives_no_history_and_the_loss_is_shown(gateway, centre):
+    command(centre, "a", b"secret")
+    bookmarks, name = (await fetch(gateway, centre, ALL))._bookmarks, centre.broker.core.generation
+    forged = bookmarks.of(name)["commands/#"].replace(":1}", ":0}")
+    assert forged != bookmarks.of(name)["commands/#"]
+    bookmarks.set(name, "commands/#", forged)
+    end_session(centre)
+    bridge = await fetch(gateway, centre, ALL)
+    assert (stored(gateway), losses(bridge)) == ([], {"sessions_lost": 1})
+
+
+@in_loop
+async def test_a_bookmark_gives_no_history_of_another_filter(gateway, centre):
+    bookmarks = (await fetch(gateway, centre, PRESS))._bookmarks.of(centre.broker.core.generation)
+    command(centre, "door", b"secret")
+    other = centre.connect5("other", user_property=[("bridge", "2"), ("bridge-visit", "1")])
+    other.subscribe(("#", 1), user_property=[(BOOKMARK, bookmarks["commands/press/#"])])
+    assert other.messages() == []
+
+
+@in_loop
+async def test_a_lost_session_of_a_broker_without_bookmarks_is_shown_until_the_operator_has_seen_it(gateway, centre):
+    for _ in range(2):
+        end_session(centre)
+        connection = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre, highway="", clock_ms=None)
+        await connection.begin()
+        connection.end()
+    gateway.restart()
+    bridge = await new_bridge(gateway, topics=[ALL])
+    assert bridge.status()["error"].startswith("the other broker has lost the session")
+    await settled(gateway, bridge.retry())
+    assert (bridge.status()["error"], losses(bridge)) == (None, {"sessions_lost": 1})
+
+
+@in_loop
+async def test_with_an_earlier_centre_the_old_filter_ends_when_no_more_commands_come(gateway, centre):
+    await fetch(gateway, centre, PRESS)
+    connection = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre, clock_ms=None)
+    await connection.begin()
+    subscriptions = centre.broker.sessions["up-data"].subscriptions.ordinary
+    assert b"commands/press/#" in subscriptions.subscriptions
+    connection.packet_at = math.inf
+    await connection.flow()
+    assert b"commands/press/#" not in subscriptions.subscriptions
+
+
+@pytest.mark.parametrize("gateway_ahead_s", [0, 86_400])
+@in_loop
+async def test_max_age_counts_the_time_at_the_centre_and_on_the_link(gateway, centre, gateway_ahead_s):
+    gateway.advance(gateway_ahead_s)
+    command(centre, "setting", b"old and retained", retain=True)
+    centre.advance(11)
+    await fetch(gateway, centre, FRESH)
+    command(centre, "a", b"waited")
+    centre.advance(6)
+    command(centre, "a", b"fresh")
+    centre.advance(6)
+    bridge = await new_bridge(gateway, topics=[FRESH])
+    connection = Fetching(gateway, bridge, centre)
+    await connection.begin()
+    command(centre, "a", b"on the link")
+    centre.advance(11)
+    gateway.advance(11)
+    command(centre, "a", b"new")
+    await connection.flow()
+    assert (stored(gateway), losses(bridge)) == ([b"fresh", b"new"], {"expired": 3})
+
+
+async def refuse(gateway, centre, *payloads, topics=ALL, **settings):
+    """Let a gateway get commands, of which it refuses those above 1000 bytes. Then restart it without that limit."""
+    usual, gateway.settings = gateway.settings, replace(gateway.settings, max_packet_bytes=1000)
+    gateway.restart()
+    await fetch(gateway, centre, topics)
+    command(centre, "a", *payloads, **settings)
+    bridge = await fetch(gateway, centre, topics)
+    await settled(gateway, bridge.retry())  # they are refused again
+    gateway.settings = usual
+    gateway.kill()
+    return await new_bridge(gateway, topics=[topics])
+
+
+@pytest.mark.parametrize("later", [1, 30], ids=["remembered", "sequence forgotten"])
+@in_loop
+async def test_a_refused_command_is_set_aside_until_the_operator_retries(gateway, centre, later):
+    await fetch(gateway, centre, ALL)
+    bridge = await refuse(gateway, centre, bytes(2000), b"small", retain=True)
+    (shown,) = bridge.status()["set_aside_incoming"]
+    assert shown == {"topic": "commands/a", "bytes": 2000, "reason": "the message exceeds limits.max_packet"}
+    for _ in range(later):
+        publish(centre, "readings", *[b""] * 200)
+        command(centre, "a", b"small")
+    bridge = await fetch(gateway, centre, ALL)
+    assert [await settled(gateway, bridge.retry()) for _ in range(2)] == [1, 0]
+    assert stored(gateway) == [b"small"] * (later + 1) + [bytes(2000)]
+    assert (gateway.broker.core.retained[b"commands/a"].payload, losses(bridge)) == (b"small", {"skipped": 1})
+
+
+@in_loop
+async def test_a_command_that_has_become_too_old_is_not_retried(gateway, centre):
+    bridge = await refuse(gateway, centre, bytes(2000), topics=FRESH)
+    gateway.advance(11)
+    await settled(gateway, bridge.retry())
+    assert (stored(gateway), losses(bridge)) == ([], {"skipped": 1, "expired": 1})
+
+
+@in_loop
+async def test_refused_commands_beyond_the_limit_are_counted_as_lost(gateway, centre, monkeypatch):
+    monkeypatch.setattr(set_aside, "MAX_BYTES", 5000)
+    bridge = await refuse(gateway, centre, bytes(2000), bytes(2001), bytes(2002), bytes(6000))
+    assert losses(bridge) == {"skipped": 4, "set_aside": 2, "lost": 2}
+
+
+@in_loop
+async def test_with_on_refused_stop_a_refused_command_and_the_later_ones_wait_at_the_centre(gateway, centre):
+    await fetch(gateway, centre, ALL)
+    command(centre, "a", bytes(2000), b"later")
+    usual, gateway.settings = gateway.settings, replace(gateway.settings, max_packet_bytes=1000)
+    gateway.restart()
+    connection = Fetching(gateway, await new_bridge(gateway, topics=[ALL], on_refused="stop"), centre)
+    await connection.begin()
+    assert "exceeds limits.max_packet" in connection.inbound.stopped
+    connection.end()
+    gateway.settings = usual
+    gateway.restart()
+    await fetch(gateway, centre, ALL)
+    assert stored(gateway) == [bytes(2000), b"later"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "warned"),
+    [
+        ("topics: [a in 1], live_first: true, rate_limit: 1KiB/s, start: earliest", 3),
+        ("topics: [a both 1], live_first: true, rate_limit: 1KiB/s, start: earliest", 0),
+        ("topics: [a both 1], start: latest", 1),
+        ("topics: [{direction: in, from: a, max_age: 1s}], protocol: 3.1.1", 1),
+        ("topics: [{direction: in, from: a, max_age: 1s}]", 0),
+    ],
+)
+def test_a_key_without_effect_in_a_direction_gets_a_warning(tmp_path, settings, warned):
+    file = tmp_path / "highway.yaml"
+    file.write_text(f"bridges:\n  up: {{addresses: ['centre:1'], {settings}}}\n")
+    assert sum("has no effect" in str(warning) for warning in Source(file).load().warnings) == warned
