@@ -2,8 +2,9 @@
 
 Devices publish to a gateway, whose bridge forwards everything to a central Highway through a proxy. Meanwhile the link is
 cut, closed, stalled, left half-open or slowed down, and either broker is killed and started again. In the end, the central
-broker must have each reading exactly once, and those of each device in order. With the further argument `mosquitto`, the
-central broker is mosquitto, which must have delivered each reading at least once.
+broker must have each reading exactly once, and those of each device in order. The same holds for the commands that go
+the other way, one for every 20 readings, although the gateway's session is ended at random. With the further argument
+`mosquitto`, the central broker is mosquitto, which must have delivered each reading at least once.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pathlib import Path
 
 from tests.bridge.conftest import QUICK, Bridged
 from tests.harness import packets5
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.fork_server import ForkServer
 from tests.harness.log_reader import read_log
@@ -29,6 +30,9 @@ from tests.harness.raw_client5 import RawClient5
 CHUNK = 100  # readings of a publisher on their way at a time
 PUBLISHERS = 20
 READINGS_S = 1300.0  # so that a million readings take 20 minutes and meet hundreds of faults
+READINGS_PER_COMMAND = 20
+COMMAND_TOPICS = 7
+CLIENT_ID = "site7"
 SLOW_BYTES_S = 2048.0
 
 
@@ -40,6 +44,7 @@ class Campaign:
 
     def __init__(self, directory: Path, readings: int, devices: int, seed: int, *, mosquitto: bool = False) -> None:
         self.readings = readings
+        self.commands = 0 if mosquitto else readings // READINGS_PER_COMMAND
         self.devices = devices
         self.random = random.Random(seed)
         self.faults: dict[str, int] = {}
@@ -60,7 +65,8 @@ class Campaign:
             self._central.start()
             stack.callback(self._central.kill)
             proxy = stack.enter_context(FaultProxy(self._central.port))
-            gateway = Bridged(self._gateway, proxy.port, **QUICK)
+            topics = [{"from": "plant/#", "to": "site7/%t"}, *["commands/# in 1"] * bool(self.commands)]
+            gateway = Bridged(self._gateway, proxy.port, topics=topics, client_id=CLIENT_ID, **QUICK)
             gateway.process.start()
             stack.callback(gateway.process.kill)
             load = (gateway.process.port, self.readings, self.devices)
@@ -70,6 +76,8 @@ class Campaign:
                 )
                 for part in range(PUBLISHERS)
             ]
+            if self.commands:
+                publishers.append(self._commander(gateway.process, seconds))
             for publisher in publishers:
                 publisher.start()
             while any(publisher.is_alive() for publisher in publishers):
@@ -79,7 +87,34 @@ class Campaign:
                 proxy.flow()
                 time.sleep(self.random.uniform(0, 2 * pause_s))
             status = gateway.wait_until_sent(timeout=60 + self.readings / 1000)
+            self._check_commands(gateway.process)
             return {**self.faults, "resent": status["resent"], "repeated": self._check()}
+
+    def _commander(self, gateway: BrokerProcess, seconds: float) -> threading.Thread:
+        """Return the thread that publishes the commands, once the gateway has a bookmark."""
+        port = self._central.port
+        with RawClient5.connected(port, "office") as office, RawClient5.connected(gateway.port, "machine") as machine:
+            machine.subscribe(("commands/ready", 0))
+            office.publish("commands/ready", b"0", retain=True)
+            machine.message()  # it follows the SUBACK, or the message that follows that
+        settings = {"seconds": seconds, "prefix": "commands"}
+        return threading.Thread(
+            target=publish_readings, args=(port, self.commands, COMMAND_TOPICS), kwargs=settings, daemon=True
+        )
+
+    def _check_commands(self, gateway: BrokerProcess) -> None:
+        def stored() -> list[tuple[str, int]]:
+            records = read_log(gateway.port, "commands/#")
+            return [(record.topic, int(record.payload)) for record in records if record.topic != "commands/ready"]
+
+        if self.commands:
+            wait_until(lambda: len(stored()) >= self.commands, timeout=60, every=0.2, what="the last command")
+            expected = [(f"commands/{number % COMMAND_TOPICS}", number) for number in range(self.commands)]
+            assert stored() == expected, "commands are missing, repeated, or out of order"
+
+    def _end_session(self, proxy: FaultProxy) -> None:
+        proxy.refuse()
+        RawClient5.connected(self._central.port, CLIENT_ID).close()
 
     def _fail(self, gateway: BrokerProcess, proxy: FaultProxy) -> None:
         faults: dict[str, Callable[[], object]] = {
@@ -92,6 +127,8 @@ class Campaign:
             "kill the gateway": gateway.restart,
             "kill the central broker": lambda: self._restart_central(proxy),
         }
+        if self.commands:
+            faults["end the session"] = lambda: self._end_session(proxy)
         name = self.random.choice(list(faults))
         self.faults[name] = self.faults.get(name, 0) + 1
         faults[name]()
@@ -128,7 +165,14 @@ class Campaign:
 
 
 def publish_readings(
-    port: int, readings: int, devices: int, form: bytes = b"%d", *, part: int | None = None, seconds: float = 0.0
+    port: int,
+    readings: int,
+    devices: int,
+    form: bytes = b"%d",
+    *,
+    part: int | None = None,
+    seconds: float = 0.0,
+    prefix: str = "plant",
 ) -> None:
     """Publish numbers in `form`, and publish again what was not acknowledged when the broker was killed.
 
@@ -141,7 +185,7 @@ def publish_readings(
 
     def packet(index: int) -> bytes:
         identity = [("producer", name), ("sequence", str(index))]
-        topic, payload = f"plant/{numbers[index] % devices}", form % numbers[index]
+        topic, payload = f"{prefix}/{numbers[index] % devices}", form % numbers[index]
         return packets5.publish(topic, payload, qos=1, packet_id=index % CHUNK + 1, user_property=identity)
 
     done = 0

@@ -1,4 +1,4 @@
-"""A TCP proxy between two programs, with the faults of a bad link: cut, stall, half-open, refuse, slow."""
+"""A TCP proxy between two programs, with the faults of a bad link: cut, stall, half-open, refuse, slow, distant."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 import socket
 import struct
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from types import TracebackType
 from typing import Self
 
@@ -39,6 +39,7 @@ class FaultProxy:
         self._server: asyncio.Server | None = None
         self._is_refusing = False
         self._rate: float | None = None  # bytes per second in each direction
+        self._delay_s = 0.0  # in each direction
         self._flowing = asyncio.Event()
         self._flowing.set()
         self._never = asyncio.Event()  # the event loop keeps only tasks that something else refers to
@@ -108,6 +109,37 @@ class FaultProxy:
                     self._flushing.append(one.transport)
 
     async def _pump(self, link: _Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward one direction. Delayed data overlaps with what follows it, as on a long cable."""
+        last: asyncio.Task[None] | None = None
+        try:
+            async for data in self._carried(link, reader):
+                if self._delay_s or (last is not None and not last.done()):
+                    last = asyncio.ensure_future(self._deliver_later(writer, data, last))
+                else:
+                    await self._deliver(writer, data)
+            if last is not None:
+                await last
+        finally:
+            if last is not None:
+                last.cancel()
+
+    async def _deliver_later(
+        self, writer: asyncio.StreamWriter, data: bytes, before: asyncio.Task[None] | None
+    ) -> None:
+        await asyncio.sleep(self._delay_s)
+        if before is not None:
+            await before
+        with contextlib.suppress(OSError):  # the other direction notices it
+            await self._deliver(writer, data)
+
+    async def _deliver(self, writer: asyncio.StreamWriter, data: bytes) -> None:
+        if writer.is_closing():
+            raise ConnectionResetError
+        writer.write(data)
+        await writer.drain()
+        self.bytes_forwarded += len(data)
+
+    async def _carried(self, link: _Link, reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
         carried = 0
         while data := await reader.read(65_536 if self._rate is None else max(1, int(self._rate / 10))):
             carried += len(data)
@@ -118,9 +150,7 @@ class FaultProxy:
                 await self._never.wait()
             if self._rate is not None:
                 await asyncio.sleep(len(data) / self._rate)
-            writer.write(data)
-            await writer.drain()
-            self.bytes_forwarded += len(data)
+            yield data
 
     def _call(self, function: Callable[[], object]) -> None:
         done = threading.Event()
@@ -165,3 +195,7 @@ class FaultProxy:
     def slow_down(self, rate: float | None) -> None:
         """Forward at most `rate` bytes per second in each direction; None for no limit."""
         self._rate = rate
+
+    def delay(self, round_trip_s: float) -> None:
+        """Let all data arrive half a round trip later; 0 for no delay."""
+        self._delay_s = round_trip_s / 2
