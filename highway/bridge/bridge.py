@@ -42,6 +42,7 @@ from .inbound import Inbound
 from .local_client import client_prefix
 from .messages import Encoder, Identities
 from .outbound import Outbound
+from .pace import Pace
 from .progress import Watchdog
 from .queues import LeftOver, OwnValues, RetainedQueue
 from .remote_values import RemoteValues
@@ -80,6 +81,7 @@ class Bridge(Forwarder):
         self._handshake = Handshake(section)
         self._trial = Trial(section.connect_timeout / 2000)
         self._watchdog = Watchdog(section.ack_timeout / 1000)
+        self._pace = Pace(section.max_inflight, section.ack_timeout / 1000)
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
         self._bookmarks = Bookmarks(broker.core, name)
         self._aside = SetAside(broker, name, self.positions, self.counters)
@@ -162,14 +164,11 @@ class Bridge(Forwarder):
 
     async def _serve(self) -> None:
         """Connect, and forward until the bridge is no longer wanted. Raises an error if the connection fails."""
-        core, section, positions = self._broker.core, self.section, self.positions
+        section, positions = self.section, self.positions
         await positions.look_for_logs()
         connection, peer = await self._handshake.connect(self.address, self._connect_packet())
         self._has_packet_limit = peer.max_packet_bytes < MAX_PACKET_BYTES
-        encoder = Encoder(core, section, peer, client_prefix(self.name))
-        outbound = Outbound(
-            core.storage, section, positions, self.counters, connection, peer, encoder, self._identities, self._values
-        )
+        outbound = self._new_outbound(connection, peer)
         inbound = None
         if self._subscriptions.wanted:
             inbound = Inbound(
@@ -211,6 +210,12 @@ class Bridge(Forwarder):
             connection.close(ends_session=not self._needs_session())
             self._trim_queues()
             positions.store()
+
+    def _new_outbound(self, connection: Connection, peer: Peer) -> Outbound:
+        core, section = self._broker.core, self.section
+        encoder = Encoder(core, section, peer, client_prefix(self.name))
+        lasting = self._identities, self._values, self._pace
+        return Outbound(core.storage, section, self.positions, self.counters, connection, peer, encoder, *lasting)
 
     def _needs_session(self) -> bool:
         """Return whether the other broker must keep a session: for subscriptions, or to show that it has its state."""
@@ -337,6 +342,7 @@ class Bridge(Forwarder):
             self._takeovers += 1
         if error.by_peer:
             self._subscriptions.closed()
+        outbound.slow_down(error)
         self._is_reachable = self._trial.judge(error, outbound, gives_reasons=bool(peer.highway))
         if outbound.stopped is not None:
             raise StoppedError(outbound.stopped)

@@ -1,7 +1,7 @@
 """Forward messages to the other broker, and move the positions when it answers.
 
 The log is the queue: nothing is copied, and a new connection continues at the stored positions. Messages of one log are
-sent in order, up to `max_inflight` of all logs at a time.
+sent in order, up to `max_inflight` of all logs at a time. `pace` allows fewer after a failure.
 
 Another Highway gets small messages in bundles, see `highway.broker.extensions.bundle`. That takes a fraction of the
 bytes and of the time.
@@ -29,10 +29,11 @@ from highway.forwarding.sources import LogSource
 from highway.mqtt import PubackPacket, ReasonCode
 from highway.storage import FLAG_RETAIN, Engine, Record
 
-from .connection import Connection, words
+from .connection import Connection, ConnectionFailedError, words
 from .handshake import Peer
 from .messages import Encoder, Identities, Outgoing, Producer, Route
 from .order import Order
+from .pace import Pace
 from .remote_values import RemoteValues
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
@@ -43,6 +44,9 @@ MAX_PACKET_ID = 60_000  # the ids above are for subscriptions
 # Offsets of one log behind the oldest unacknowledged message. So a lost acknowledgement is noticed, and the messages on
 # their way are within the recent blocks of another Highway.
 MAX_SPAN = 3 * WINDOW
+# Another make of broker may discard what exceeds its rate. So the first windows of a connection are answered whole before
+# the next one is sent, and no message overtakes a discarded one.
+WHOLE_WINDOWS = 10
 
 
 class Flight(NamedTuple):
@@ -69,12 +73,13 @@ class Outbound:
         encoder: Encoder,
         identities: Identities,
         values: RemoteValues,
+        pace: Pace,
     ) -> None:
         self.inflight: dict[int, Flight] = {}  # by packet id, the oldest first
         self.packets_sent = 0
         self.has_refusals = False
         self.stopped: str | None = None  # why the bridge must stop, because of `on_refused: stop`
-        self.progress_at = self._now()  # when a message was last answered, or sent while none was on its way
+        self.progress_at = self._now()  # when the oldest message was last answered, or sent while none was on its way
         self._time = storage.time
         self._section = section
         self._positions = positions
@@ -86,13 +91,18 @@ class Outbound:
         self._identities = identities
         self._values = values
         values.on_their_way.clear()
+        self._pace = pace
+        self._probe = (-1.0, 0)  # `progress_at` when a ping has followed unanswered messages, and its number
         self._max_inflight = min(section.max_inflight, peer.receive_maximum, MAX_PACKET_ID)
         self._has_bundles = bool(peer.highway) and peer.max_packet_bytes > 2 * MAX_BUNDLE_BYTES
         self._last_id = 0
         self._on_their_way = 0  # messages
+        self._answered = 0  # messages since `progress_at`
+        self._whole_windows = 0 if peer.highway else WHOLE_WINDOWS  # that are still to come
+        self._awaits_all = False
         # Messages that may be on their way. It doubles with each answer. So a message that closes the connection is
         # soon sent alone, and a slow link can deliver a bundle before `ack_timeout`.
-        self._window = 1 if peer.max_qos else self._max_inflight
+        self._opening = 1 if peer.max_qos else self._max_inflight
         rate = section.rate_limit
         self._bucket = None if rate is None else TokenBucket(rate, self._now())
         self._chunk_bytes = CHUNK_BYTES if rate is None else min(CHUNK_BYTES, rate.amount // rate.seconds // 4)
@@ -101,33 +111,56 @@ class Outbound:
     def _now() -> float:
         return asyncio.get_running_loop().time()
 
-    @property
-    def _has_room(self) -> bool:
-        """Whether more messages may be sent now. A bundle waits until it can be large, because small ones are slow."""
-        room = self._window - self._on_their_way
-        return room >= (min(MIN_ROOM, self._window) if self._has_bundles else 1)
+    def _room(self) -> int:
+        """Return how many messages may be sent now. A bundle waits until it can be large, because small ones are slow."""
+        window = min(self._opening, self._pace.window.size)
+        room = window - self._on_their_way
+        if self._awaits_all or room < (min(MIN_ROOM, window) if self._has_bundles else 1):
+            return 0
+        return int(min(room, CHUNK_RECORDS, self._pace.room(self._now(), is_answered=not self.inflight)))
 
     # Sending.
 
     async def run(self, first: Reader | None = None) -> None:
         """Send until the bridge must stop, beginning with the reader `first`."""
-        ready, wake = self._positions.ready, self._positions.wake
+        ready = self._positions.ready
         while self.stopped is None:
             if not ready:
                 self._order.resume_all()
-            if not ready or not self._has_room:
-                wake.clear()
-                await wake.wait()
+            room = self._room() if ready else 0
+            if room <= 0:
+                await self._wait()
                 continue
             reader = first if first is not None and first in ready else self._next_reader()
             first = None
-            records = await self._order.read(reader, min(CHUNK_RECORDS, self._window - self._on_their_way))
+            records = await self._order.read(reader, room)
             if records:
                 self._send(reader, records)
                 # Otherwise the next acknowledgement continues.
                 if reader.next_offset < reader.position + MAX_SPAN:
                     self._positions.notify(reader)
-                await self._pace()
+                await self._pause()
+
+    async def _wait(self) -> None:
+        """Wait for messages, for answers, or for the next round."""
+        loop, wake = asyncio.get_running_loop(), self._positions.wake
+        timer = None
+        if self.inflight and not self._peer.highway and self._probe[0] != self.progress_at:
+            timer = loop.call_at(self.progress_at + self._section.ack_timeout / 2000, self._ping)
+        elif not self.inflight and self._positions.ready:
+            timer = loop.call_at(self._pace.round_ends_at, wake.set)
+        wake.clear()
+        try:
+            await wake.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def _ping(self) -> None:
+        """Ask whether the link works. If so, the messages that stay unanswered were discarded."""
+        connection = self._connection
+        self._probe = self.progress_at, connection.answered_pings + connection.unanswered_pings + 1
+        connection.ping()
 
     def _next_reader(self) -> Reader:
         """Return the reader whose turn it is. With `live_first`, the newest ranges of the logs come first."""
@@ -139,7 +172,7 @@ class Outbound:
             return live or max(ready, key=lambda reader: reader.end)
         return next(iter(ready))
 
-    async def _pace(self) -> None:
+    async def _pause(self) -> None:
         """Let other tasks run, and wait until the write buffer has room and the rate limit allows more."""
         await asyncio.sleep(0 if self._bucket is None else self._bucket.take(0, self._now()))
         await self._connection.drain()
@@ -256,6 +289,8 @@ class Outbound:
         if route.qos:
             self._begin(packet_id, Flight(reader, (offset,), (route,), producer, len(packet)))
         else:
+            self._pace.sent(1)
+            self._pace.answered(1, self._now())
             self._counters.acknowledged += 1
             reader.track.refusals.done(offset, route.local_name)
             self._values.accepted(route.local_name, reader.track, offset)
@@ -280,11 +315,15 @@ class Outbound:
         self._last_id = packet_id
         self.inflight[packet_id] = flight
         self._on_their_way += len(flight.offsets)
+        self._pace.sent(len(flight.offsets))
+        if self._whole_windows and self._on_their_way >= min(self._opening, self._pace.window.size):
+            self._whole_windows -= not self._awaits_all
+            self._awaits_all = True
         flight.reader.hold(packet_id, flight.offsets[0])
         self._counters.resent += bisect_left(flight.offsets, flight.reader.highest)
 
     def _widen(self) -> None:
-        self._window = min(2 * self._window, self._max_inflight)
+        self._opening = min(2 * self._opening, self._max_inflight)
 
     # Answers.
 
@@ -297,10 +336,11 @@ class Outbound:
         if failure is not None and action_after(failure) is Action.RECONNECT:
             self._connection.abort(f"the other broker can't take messages now: {words(code)}")
             return
-        self.progress_at = self._now()
+        oldest = next(iter(self.inflight), None)
         for packet_id in run.packet_ids:
             if packet_id not in self.inflight:
                 continue
+            self._answered += len(self.inflight[packet_id].offsets)
             if is_old and self._may_be_skipped(self.inflight[packet_id].producer):
                 self.refuse_packet(
                     packet_id, Failure.UNFIT, "the other broker has forgotten whether it has the message"
@@ -309,6 +349,22 @@ class Outbound:
                 self._accept(packet_id)
             else:
                 self.refuse_packet(packet_id, failure, words(code), run.properties.first_user_property("refused"))
+        if oldest is not None and oldest not in self.inflight:  # answers to later messages must not hide a missing one
+            self.progress_at = self._now()
+            self._pace.answered(self._answered, self.progress_at)
+            self._answered = 0
+
+    def slow_down(self, error: ConnectionFailedError) -> None:
+        """Let the next connection send less, if this one has ended by a time-out or by throttling."""
+        has_timed_out = bool(self.inflight) and not error.by_peer
+        probed_at, ping = self._probe
+        is_link_up = probed_at == self.progress_at and self._connection.answered_pings >= ping
+        has_discarded = has_timed_out and is_link_up and len(self.inflight) > 1
+        if has_discarded or error.reason_code == ReasonCode.MESSAGE_RATE_TOO_HIGH:
+            self._pace.throttled(self._now())
+        elif has_timed_out:
+            window = min(self._pace.window.size, self._max_inflight)
+            self._pace.window.shrink(max(self._on_their_way, window // 2))  # a window with room was hardly the cause
 
     def _accept(self, packet_id: int) -> None:
         flight = self._finish(packet_id)
@@ -350,6 +406,7 @@ class Outbound:
         """Record that a packet is answered."""
         flight = self.inflight.pop(packet_id)
         self._on_their_way -= len(flight.offsets)
+        self._awaits_all &= bool(self.inflight)
         self._widen()
         flight.reader.release(packet_id)
         self._positions.notify(flight.reader)

@@ -12,8 +12,6 @@ from typing import Any
 from highway.bridge.bridge import Bridge
 from highway.bridge.handshake import Peer, _peer_of
 from highway.bridge.inbound import Inbound
-from highway.bridge.messages import Encoder
-from highway.bridge.outbound import Outbound
 from highway.bridge.set_aside import SetAside
 from highway.config.bridges import BridgeSection
 from highway.forwarding.forwarder import Counters
@@ -72,19 +70,7 @@ async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: 
     """Connect, send all that can be sent, and disconnect."""
     link = centre.connect5(bridge.client_id, user_property=[("bridge", "2")])
     connection: Any = SimpleNamespace(version=V5, write=link.send, drain=lambda: asyncio.sleep(0))
-    core, positions = gateway.broker.core, bridge.positions
-    encoder = Encoder(core, bridge.section, peer, "bridge up ")
-    outbound = Outbound(
-        core.storage,
-        bridge.section,
-        positions,
-        bridge.counters,
-        connection,
-        peer,
-        encoder,
-        bridge._identities,
-        bridge._values,
-    )
+    outbound, positions = bridge._new_outbound(connection, peer), bridge.positions
     await settled(gateway, bridge._begin(connection, peer))
     sending = asyncio.ensure_future(outbound.run())
     for _ in range(3):

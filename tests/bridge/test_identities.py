@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities
 from highway.bridge.outbound import Outbound
+from highway.bridge.pace import Pace
 from highway.bridge.remote_values import RemoteValues
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.replay_requests import user_property
@@ -57,6 +58,7 @@ async def forward(gateway, positions, link):
         encoder,
         identities,
         RemoteValues(gateway.broker.core, "up"),
+        Pace(2000, 30),
     )
     await asyncio.wait_for(outbound.run(), 20)
 

@@ -186,7 +186,9 @@ def test_never_more_messages_are_on_their_way_than_the_other_broker_allows(new_g
     """The first acknowledgements raise the number from one message to the limit."""
     with FakeBroker(lambda payload: 0 if int(payload) < 10 else None, receive_maximum=5) as other:
         gateway = new_gateway(other.port, ack_timeout="10s")
-        publish(gateway, *numbers(20))
+        publish(gateway, *numbers(10))
+        gateway.wait_until_sent()
+        publish(gateway, *numbers(10, first=10))
         wait_until(lambda: len(other.received) == 15)
         time.sleep(0.3)
         assert other.received == numbers(15)

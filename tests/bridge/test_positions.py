@@ -14,6 +14,7 @@ from highway.bridge.bridge import Bridge
 from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities, Producer
 from highway.bridge.outbound import Outbound
+from highway.bridge.pace import Pace
 from highway.bridge.remote_values import RemoteValues
 from highway.broker.extensions.generations import Generations
 from highway.config.bridges import BridgeSection
@@ -144,6 +145,7 @@ async def new_outbound(harness: BrokerHarness, connection: Any) -> Outbound:
         encoder,
         identities,
         RemoteValues(harness.broker.core, "up"),
+        Pace(2000, 30),
     )
 
 

@@ -1,0 +1,65 @@
+"""How fast a bridge sends, as it learns from its failed connections. Owner: the event loop.
+
+Some brokers take only so many messages in a second, and discard further ones without an answer, or disconnect. The
+bridge then sends in rounds: fewer messages than that broker has taken, and the next ones after a second, when all are
+answered. So if a round is too large, only its last messages are missing, and the order holds.
+"""
+
+import math
+from collections import deque
+
+from highway.forwarding.window import Window
+
+ROUND_S = 1.0
+FIRST_SHARE = 0.75  # of the rate at which the other broker has throttled
+MAX_CAUTION = 16  # times the first period of caution
+MAX_DOUBLINGS = 20  # of the rate, after which there is no limit any more
+
+
+class Pace:
+    """The window and the rate of one bridge, over several connections. Times are those of the event loop."""
+
+    def __init__(self, max_inflight: int, timeout_s: float) -> None:
+        self.window = Window(max_inflight)
+        self._timeout_s = timeout_s
+        self._answers: deque[tuple[float, int]] = deque()  # time and number, in the last round with any
+        self._ceiling = 0  # messages in a round at which the other broker has throttled; 0 if there is no limit
+        self._throttled_at = 0.0
+        self._caution_s = 0.0  # the rate takes this long to get back to the ceiling, and then doubles in each round
+        self.round_ends_at = 0.0
+        self._left = 0  # in this round
+
+    def room(self, now: float, *, is_answered: bool) -> float:
+        """Return how many messages the rate allows now. `is_answered` says that none is on its way."""
+        if self._ceiling and is_answered and now >= self.round_ends_at:
+            self._begin_round(now)
+        return self._left if self._ceiling else math.inf
+
+    def _begin_round(self, now: float) -> None:
+        elapsed_s = now - self._throttled_at
+        doublings = (elapsed_s - self._caution_s) / ROUND_S
+        if doublings > MAX_DOUBLINGS:
+            self._ceiling, self._caution_s = 0, 0.0
+            return
+        share = 2**doublings if doublings > 0 else FIRST_SHARE + (1 - FIRST_SHARE) * elapsed_s / self._caution_s
+        self._left = max(1, int(self._ceiling * share))
+        self.round_ends_at = now + ROUND_S
+        self._answers.clear()
+
+    def sent(self, count: int) -> None:
+        self._left -= count
+
+    def answered(self, count: int, now: float) -> None:
+        self.window.grow(count)
+        self._answers.append((now, count))
+        while self._answers[0][0] < now - ROUND_S:
+            self._answers.popleft()
+
+    def throttled(self, now: float) -> None:
+        """Lower the rate. Finding the limit costs a time-out, so each repetition postpones the next search."""
+        taken = sum(count for _, count in self._answers)
+        self._answers.clear()
+        self._ceiling = max(1, taken, self._ceiling // 8)  # a round may fail early for another reason
+        self._throttled_at, self._left = now, 0
+        self.round_ends_at = now + ROUND_S  # the other broker needs a pause
+        self._caution_s = min(2 * max(self._caution_s, self._timeout_s), MAX_CAUTION * self._timeout_s)
