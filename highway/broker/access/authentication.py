@@ -28,7 +28,7 @@ class Login:
     keep_alive: int = 0  # seconds
     is_abandoned: bool = False
     listener: str = ""  # its name
-    is_queued: bool = False  # the password waits for its check, which is not the client's fault
+    is_queued: bool = False  # it waits for the check of its password or for the disk, through no fault of its own
 
 
 class ClientObserver(Protocol):

@@ -71,7 +71,12 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
         return
     recipient, connack, is_changed = _attach(client, packet, rights)
     if is_changed:
+        login = client.login  # the broker's own clients have none
+        if login is not None:
+            login.is_queued = True  # a time-out would publish the will of every client that connects to a frozen disk
         error: StorageError | None = yield partial(client.core.after, BALANCED, client)
+        if login is not None:
+            login.is_queued = False
         if error is not None:
             # Clients may connect while the disk is full or fails. Those that only read lose nothing.
             logger.warning("session could not be stored: %s", error, extra=_about(client, packet))
