@@ -34,7 +34,7 @@ from highway.storage.journal.commit import Committer
 from highway.storage.journal.files import JournalFiles
 from highway.storage.journal.format import encode_log, encode_skip
 from highway.storage.journal.journal import Journal
-from highway.storage.journal.loop_writer import CallSoon, LoopWriter
+from highway.storage.journal.turn_writer import CallSoon, TurnWriter
 from highway.storage.log.cache import BatchCache
 from highway.storage.log.commit_time import RUNS_KEY, CommitTime
 from highway.storage.log.deletions import BeforeRetention, Deletions
@@ -154,7 +154,7 @@ class Storage:
 
         On a full disk it serves readers, and accepts appends as soon as there is space. On a read-only file system it
         only serves readers. Damage is reported in `report`. With the `call_soon` of its event loop, the loop thread
-        writes small frames of the journal itself.
+        has each turn written as one frame of the journal, and waits briefly for small ones.
 
         Raises DataDirectoryError if the directory is in use, has a newer format, isn't writable, is on a network file
         system, or has no readable checkpoint; and CorruptionError if there is damage and a log has
@@ -191,8 +191,7 @@ class Storage:
                 raise DataDirectoryError(f"can't open {directory}: {error}", hint_for(error)) from error
             storage._resources = resources.pop_all()
         if call_soon is not None:
-            committer = storage._committer
-            committer.writer = LoopWriter(committer.journal, call_soon, clock.monotonic, committer.on_commit)
+            storage._write_by_turns(call_soon, clock)
         storage.report.seconds = clock.monotonic() - started
         if not storage.report.new:
             level = logging.ERROR if storage.report.damaged else logging.INFO
@@ -203,6 +202,16 @@ class Storage:
             if log.fault is not None:
                 _logger.error("%s", log.fault)
         return storage
+
+    def _write_by_turns(self, call_soon: CallSoon, clock: Clock) -> None:
+        committer, journal = self._committer, self._journal
+
+        def write_here(_seconds: float) -> bool:
+            journal.run_once()
+            return True
+
+        wait = partial(self._mailbox.ask, journal.wake) if self._threads else write_here
+        committer.writer = TurnWriter(journal, call_soon, clock.monotonic, lambda: committer.backlog_bytes, wait)
 
     def _start_read_only(self) -> None:
         """Serve only readers, and start no task that would change files. The journal stays closed."""

@@ -132,8 +132,17 @@ class Mailbox:
             self._schedule()  # run the remaining calls later; the event loop reports the exception
             raise
 
+    def ask(self, wake: Callable[[], None], seconds: float) -> bool:
+        """Wake a thread, wait up to `seconds` for a call, and run all waiting ones; return False if none came."""
+        self._is_scheduled = True  # so that the thread doesn't wake the event loop as well
+        try:
+            wake()
+            return self.wait(seconds)
+        finally:
+            self.deliver()
+
     def wait(self, seconds: float) -> bool:
-        """Wait up to `seconds` for the next call and run it; return False if there was none. Used during a close."""
+        """Wait up to `seconds` for the next call and run it; return False if there was none."""
         try:
             function, args = self._calls.get(timeout=seconds)
         except Empty:

@@ -24,7 +24,7 @@ from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettin
 
 from .format import FIRST_FRAME, encode_put, make_position
 from .journal import Commit, Journal
-from .loop_writer import LoopWriter
+from .turn_writer import TurnWriter
 
 BATCH_BYTES = 300  # memory that a batch in a tail takes in addition to its records (measured)
 _NEVER = 1 << 62  # ms: no timer is armed
@@ -51,7 +51,7 @@ class Committer:
 
     def __init__(self, scheduler: Scheduler, clock: Clock, recovered: Recovery, settings: StorageSettings) -> None:
         self.journal: Journal  # set before the first entry
-        self.writer: Journal | LoopWriter  # likewise; it gets the requests to write
+        self.writer: Journal | TurnWriter  # likewise; it gets the requests to write
         self.meta = recovered.meta
         self.flush_bytes = LogSettings("").flush_bytes  # the smallest setting of all logs
         self.entry = recovered.start.next_entry - 1  # number of the last entry passed to the journal
@@ -223,7 +223,7 @@ class Committer:
 
     def on_commit(self, commit: Commit) -> None:
         """Handle a Commit of the journal."""
-        self.commits = self.journal.commits_handled = self.commits + 1
+        self.commits += 1
         now = self._clock.monotonic()
         if commit.written > self.written:
             self._frame_entries.append(commit.written)

@@ -9,8 +9,7 @@ Entries are numbered from 1 over the life of the data directory; "written 7" mea
 
 Threads: the loop thread appends to `queue` and the journal thread removes from it; both operations are atomic. The loop
 thread sets `wanted_written`, `wanted_synced`, `verify` and `sync_bytes`, and the journal thread reads them. The journal
-thread holds `_round` while it changes the two histograms, which any thread may read, and the other attributes. The loop
-thread takes this lock for `write_small`, and never waits for it.
+thread changes the other attributes, which any thread may read.
 """
 
 import threading
@@ -32,7 +31,6 @@ from .files import JournalFile, JournalFiles, journal_path
 from .format import (
     FIRST_FRAME,
     FRAME_HEADER_BYTES,
-    RECORDS_HEAD,
     checksum,
     encode_frame_header,
     encode_records_head,
@@ -98,9 +96,6 @@ class Journal:
         self._post = post
         self._request_spare = request_spare
         self._wake: SimpleQueue[bool] = SimpleQueue()
-        self._round = threading.Lock()
-        self._commits_made = 0
-        self.commits_handled = 0  # set by the loop thread
         self._sleeping = False
         self._stopping = False
         self._thread: threading.Thread | None = None
@@ -149,34 +144,11 @@ class Journal:
             self._sleeping = False
             self._wake.put(True)
 
-    def write_small(self, max_bytes: int) -> Commit | None:
-        """Write the queue in this thread, and return the Commit; None if that is left to the journal thread."""
-        if not self._round.acquire(blocking=False):
-            return None
-        try:
-            # This Commit must not overtake one that is on its way to the loop thread.
-            if self.commits_handled != self._commits_made or self._failed or self._stalled or self._file.fd < 0:
-                return None
-            # It must neither need the next file nor make a sync due.
-            room = min(max_bytes, self._files.file_bytes - self._offset, self.sync_bytes - self._unsynced_bytes - 1)
-            return self._make_commit() if self._queue_fits(room) and self._write_queue() else None
-        except Exception as error:  # noqa: BLE001 - otherwise all publishers would wait for ever
-            self._fail(
-                error if isinstance(error, DiskFailedError) else DiskFailedError(f"the journal failed: {error!r}")
-            )
-            return None
-        finally:
-            self._round.release()
-
-    def _queue_fits(self, room: int) -> bool:
-        """Return whether a frame with all queued items has at most `room` bytes."""
-        room -= FRAME_HEADER_BYTES
-        for _, batch, extra in self.queue:
-            if batch is not None:
-                room -= RECORDS_HEAD.size + len(batch.data)
-            if extra:
-                room -= sum(map(len, extra))
-        return room >= 0
+    @property
+    def would_only_write(self) -> bool:
+        """Whether the journal thread is free, and has entries to write that nobody wants synced yet."""
+        is_free = self._sleeping or self._thread is None
+        return is_free and self.wanted_synced <= self._synced and not self.idle
 
     def start(self) -> None:
         """Start the journal thread."""
@@ -220,11 +192,10 @@ class Journal:
                 self._wake.get()
             self._sleeping = False
             self.pulse += 1
-            with self._round:
-                try:
-                    self.run_once()
-                except BaseException as error:  # noqa: BLE001 - otherwise all publishers would wait for ever
-                    self._fail(DiskFailedError(f"the journal thread failed: {error!r}"))
+            try:
+                self.run_once()
+            except BaseException as error:  # noqa: BLE001 - otherwise all publishers would wait for ever
+                self._fail(DiskFailedError(f"the journal thread failed: {error!r}"))
 
     def run_once(self) -> None:
         """Do one round: write the queued items as one frame, and sync if that is wanted or due.
@@ -247,11 +218,8 @@ class Journal:
         except DiskFailedError as error:
             self._fail(error)
 
-    def _write_queue(self) -> bool:
-        """Write the queued items as one frame, and return whether there is one.
-
-        After an error that may pass, put them back and report it.
-        """
+    def _write_queue(self) -> None:
+        """Write the queued items as one frame. After an error that may pass, put them back and report it."""
         items = self._drain()
         try:
             if items:
@@ -263,8 +231,6 @@ class Journal:
             self.queue.extendleft(reversed(items))
             self._stalled = True
             self._report(fault)
-            return False
-        return bool(items)
 
     def _drain(self) -> list[Item]:
         items: list[Item] = []
@@ -370,12 +336,8 @@ class Journal:
         self._report(error)
 
     def _report(self, error: DiskFullError | OutOfResourcesError | DiskFailedError | None = None) -> None:
-        self._post(self._make_commit(error))
-
-    def _make_commit(self, error: DiskFullError | OutOfResourcesError | DiskFailedError | None = None) -> Commit:
-        self._commits_made += 1
         position, record_bytes = self._last_frame
-        return Commit(
+        commit = Commit(
             self._written,
             self._synced,
             position,
@@ -385,3 +347,4 @@ class Journal:
             self._unsynced_bytes,
             error,
         )
+        self._post(commit)

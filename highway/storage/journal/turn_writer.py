@@ -1,0 +1,55 @@
+"""Have the entries of each turn of the event loop written as one frame, and wait briefly for that.
+
+Only the journal thread writes, because even a write to the page cache blocks while the disk is overloaded or the file
+system is frozen. Usually it takes microseconds. If the event loop went on meanwhile, both threads would take the
+interpreter from each other at every system call, and the acknowledgements would need a turn of their own.
+
+Only the loop thread uses this module.
+"""
+
+from collections.abc import Callable
+
+from .journal import Journal
+
+SMALL_FRAME_BYTES = 256 * 1024  # the event loop has better things to do during a larger write
+LONGEST_WAIT_S = 0.005
+PAUSE_S = 0.5  # without waiting, after a wait in vain. So a disk that hangs takes 1% of the event loop's time at most
+
+CallSoon = Callable[[Callable[[], None]], object]
+
+
+class TurnWriter:
+    """Wakes the journal thread at the end of a turn."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        call_soon: CallSoon,
+        monotonic: Callable[[], float],
+        backlog_bytes: Callable[[], int],
+        wait_for_write: Callable[[float], bool],
+    ) -> None:
+        """`wait_for_write(seconds)` wakes the thread and handles its answer; it returns False if none came in time."""
+        self._journal = journal
+        self._call_soon = call_soon
+        self._monotonic = monotonic
+        self._backlog_bytes = backlog_bytes
+        self._wait_for_write = wait_for_write
+        self._is_due = False
+        self._paused_until = 0.0
+
+    def want_written(self, entry: int) -> None:
+        """Have everything up to `entry` written after this turn, as one frame."""
+        self._journal.wanted_written = entry  # the thread, if it is awake anyway, reports the write before it syncs
+        if not self._is_due:
+            self._is_due = True
+            self._call_soon(self._write)
+
+    def _write(self) -> None:
+        self._is_due = False
+        now = self._monotonic()
+        is_quick = self._journal.would_only_write and self._backlog_bytes() <= SMALL_FRAME_BYTES
+        if not is_quick or now < self._paused_until:
+            self._journal.wake()
+        elif not self._wait_for_write(LONGEST_WAIT_S):
+            self._paused_until = now + PAUSE_S
