@@ -2,11 +2,16 @@
 
 import time
 from functools import partial
+from pathlib import Path
 from typing import Protocol
 
 
 class Clock(Protocol):
-    """The interface through which all other modules get the time."""
+    """The interface through which all other modules get the time.
+
+    A clock may have an attribute `boot`: a text that stays the same for as long as `monotonic` counts on, also in other
+    processes.
+    """
 
     def now_ms(self) -> int:
         """Return the Unix time in milliseconds, to show to people. It may be wrong, and it may jump."""
@@ -19,8 +24,20 @@ class Clock(Protocol):
 _ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
+def boot_id() -> str:
+    """Return a text that changes with each start of the machine; "" if there is none."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return ""
+
+
 class SystemClock:
     """The clocks of the machine."""
+
+    @property
+    def boot(self) -> str:
+        return boot_id()
 
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -37,7 +37,7 @@ from highway.storage.checking.directory_view import is_data_directory
 from highway.storage.disk.filesystem import read_only
 from highway.storage.disk.layout import Layout
 from highway.storage.disk.locking import locked
-from highway.storage.log.commit_time import RUNS_KEY
+from highway.storage.log.runs import TIME_KEYS
 from highway.storage.segment.format import FRAME_RECORDS
 from highway.storage.segment.records import MAX_DELTA_MS, encode_record
 
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 _BATCH_BYTES = 512 * 1024  # NATS servers accept 1 MiB
 _JOURNAL_BYTES = 8 << 20  # each file of the journal is allocated whole, also for a small copy
 _PUT_BYTES = 256 * 1024
-_OF_ENGINE = (RUNS_KEY, COMPARED, MIGRATION)  # keys that an engine stores for itself
+_OF_ENGINE = (TIME_KEYS, COMPARED, MIGRATION)  # keys that an engine stores for itself
 _OF_NEW_BROKER = (b"e/", GENERATIONS_KEY)  # a broker without messages and sessions has these, too
 
 

@@ -167,6 +167,7 @@ class Bridge(Forwarder):
         section, positions = self.section, self.positions
         await positions.look_for_logs()
         connection, peer = await self._handshake.connect(self.address, self._connect_packet())
+        self._broker.core.time.compare(peer.time_ms)
         self._has_packet_limit = peer.max_packet_bytes < MAX_PACKET_BYTES
         outbound = self._new_outbound(connection, peer)
         inbound = None

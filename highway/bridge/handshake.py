@@ -31,6 +31,7 @@ class Peer:
     max_qos: int = 1  # 5.0 [MQTT-3.2.2-11]
     has_retain: bool = True  # 5.0 [MQTT-3.2.2-14]
     has_wildcards: bool = True
+    time_ms: int = 0  # the Unix time of another Highway; 0 if it has told none
     clock_ms: int | None = None  # of a Highway that tells the ages of messages
 
     @property
@@ -53,6 +54,7 @@ def _peer_of(connack: ConnackPacket) -> Peer:
         has_retain=granted.retain_available != 0,
         has_wildcards=granted.get(PropertyId.WILDCARD_SUBSCRIPTION_AVAILABLE) != 0,
         clock_ms=None if clock is None else number_in(clock),
+        time_ms=number_in(granted.first_user_property("time") or "") if highway else 0,
     )
 
 

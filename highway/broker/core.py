@@ -60,6 +60,7 @@ class Core:
     _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # of bytes, by name of the reader
 
     def __post_init__(self, deliver: Callable[[Any], bool]) -> None:
+        self.clock = self.storage.time.corrected(self.clock)
         self.deliveries = Deliveries(self.scheduler, self.clock, deliver, MAX_TURNS)
         self.generations = self.peers.generations_type(self.storage, self.generation)
         self.lookups = Lookups(self.scheduler, self.clock)

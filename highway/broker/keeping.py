@@ -382,20 +382,19 @@ class Keeper:
             if ranking is not None and offsets:
                 claim(sorted(offsets), _Allowance(self._claims_in_flight(readers), now_ms, times=NO_LIMIT))
         needed |= in_flight
-        too_old_ms = self._too_old_ms(feed)
-        gone = [at for at, copy in kept.copies(feed).items() if at not in needed or copy.record[2] < too_old_ms]
+        gone = [at for at, copy in kept.copies(feed).items() if at not in needed or self._is_too_old(feed, copy)]
         self._delete(feed, gone, lambda name, offset: offset in in_flight or lowest.get(name, NO_LIMIT) <= offset)
 
     def _needed_by_peers(self, feed: Feed) -> set[int]:
         """Return the copies that sessions at other nodes may wait for. `highway migrate` brings copies to a cluster."""
         return set(self._kept.copies(feed)) if self._core.peers.have_sessions() else set()
 
-    def _too_old_ms(self, feed: Feed) -> int:
-        """Return the commit time before which the operator wants the messages of a log deleted."""
-        retention_ms, time = feed.log.settings.retention_ms, self._core.storage.time
-        if retention_ms is None or not time.settled or self._has_built_in_retention(feed):
-            return 0
-        return time.now_ms() - retention_ms
+    def _is_too_old(self, feed: Feed, copy: Copy) -> bool:
+        """Return whether the operator wants a message of this age deleted."""
+        retention_ms = feed.log.settings.retention_ms
+        if retention_ms is None or self._has_built_in_retention(feed):
+            return False
+        return self._core.time.age_ms(copy.record[2]) > retention_ms
 
 
 def _positions(subscribers: Subscribers, feed: Feed) -> set[int]:

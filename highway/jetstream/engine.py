@@ -58,7 +58,7 @@ _logger = logging.getLogger(__name__)
 class WallTime:
     """Commit times are those of the servers. `storage.interface.Times` describes the methods."""
 
-    settled = True
+    doubt = ""
 
     def __init__(self, clock: Clock) -> None:
         self.now_ms = clock.now_ms
@@ -68,6 +68,12 @@ class WallTime:
 
     def wall_ms(self, commit_ms: int) -> int:
         return commit_ms
+
+    def compare(self, wall_ms: int) -> None:
+        """Do nothing, because the servers date the messages."""
+
+    def corrected(self, clock: Clock) -> Clock:
+        return clock
 
     def dated(self, record: Record) -> Record:
         return record

@@ -163,9 +163,11 @@ class ParquetSink(Sink):
         oldest_ms = await reader.track.oldest_ms()
         if oldest_ms is None:
             return False
-        begin_ms = self._broker.core.storage.time.wall_ms(oldest_ms) // self._period_ms * self._period_ms
+        times = self._broker.core.storage.time
+        begin_ms = times.wall_ms(oldest_ms) // self._period_ms * self._period_ms
         end_ms = begin_ms + self._period_ms
-        if reader.lag < MAX_RECORDS and not await self._is_over(feed, end_ms):
+        is_ahead = begin_ms > times.wall_ms(times.now_ms())  # a wrong clock must not hold up the later messages
+        if reader.lag < MAX_RECORDS and not is_ahead and not await self._is_over(feed, end_ms):
             return False
         start, prefix = reader.position, self._prefix(feed)
         reader.hold(self, start)

@@ -36,7 +36,7 @@ from highway.storage.journal.format import encode_log, encode_skip
 from highway.storage.journal.journal import Journal
 from highway.storage.journal.turn_writer import CallSoon, TurnWriter
 from highway.storage.log.cache import BatchCache
-from highway.storage.log.commit_time import RUNS_KEY, CommitTime
+from highway.storage.log.commit_time import CommitTime
 from highway.storage.log.deletions import BeforeRetention, Deletions
 from highway.storage.log.log import Log
 from highway.storage.log.retention import SOON_MS, Deletion, Reaper
@@ -90,6 +90,7 @@ class Storage:
         self.time = CommitTime(clock, recovered.last_ms, recovered.calendar)
         self._resources = ExitStack()  # closes all files
         self._threads = threads
+        self._is_clock_doubted = False  # when it was last looked at for the log
         self._run_mark: RunMark | None = None  # None on a read-only file system
         self._largest: list[Log] = []  # the logs that `_save_memory` has drained last
         self._mailbox = Mailbox(scheduler, inline=not threads)
@@ -193,6 +194,7 @@ class Storage:
         if call_soon is not None:
             storage._write_by_turns(call_soon, clock)
         storage.report.seconds = clock.monotonic() - started
+        storage._warn_of_clock()
         if not storage.report.new:
             level = logging.ERROR if storage.report.damaged else logging.INFO
             _logger.log(level, "recovery: %s", storage.report)
@@ -244,6 +246,7 @@ class Storage:
         if self._threads:
             self._journal.start()
         if full is None:
+            self._save_runs()  # before the first record of this run
             self._space.keep_back()
             self._core.pool.submit(files.prepare)
         else:
@@ -312,14 +315,17 @@ class Storage:
     ) -> None:
         committer = self._committer
         if isinstance(committer.fault, DiskFullError):
-            committer.owed.update(puts)
+            committer.owed.update([*self.time.puts(), *puts] if puts else ())
             return
         if committer.fault is not None:
             raise committer.fault
-        if not puts:
-            return
-        committer.hand_over(committer.put(puts))
-        committer.require(durability, _PUT_FLUSH_MS, sync_ms or _PUT_SYNC_MS)
+        if puts:
+            self._put_with_time(puts, durability, sync_ms or _PUT_SYNC_MS)
+
+    def _put_with_time(self, puts: Sequence[tuple[bytes, bytes | None]], durability: Durability, sync_ms: int) -> None:
+        committer = self._committer
+        committer.hand_over(committer.put([*self.time.take_puts(), *puts]))
+        committer.require(durability, _PUT_FLUSH_MS, sync_ms)
 
     def when_current(self, callback: Callable[[], None]) -> None:
         callback()
@@ -494,16 +500,21 @@ class Storage:
                 log.drain()
 
     def _save_runs(self) -> None:
-        """Store the difference between commit times and the wall clock if it has changed; later runs need it."""
-        self.time.look()
-        if not self.time.is_saved and self.fault is None:
-            self.time.is_saved = True
-            self.put([(RUNS_KEY, self.time.encode())])
+        """Store what is known about the clock if it has changed; later runs need it."""
+        if self.time.needs_saving and self.fault is None:
+            self._put_with_time((), Durability.BALANCED, _PUT_SYNC_MS)
+
+    def _warn_of_clock(self) -> None:
+        doubt = self.time.doubt
+        if doubt and not self._is_clock_doubted:
+            _logger.warning("the clock is doubted: %s", doubt)
+        self._is_clock_doubted = bool(doubt)
 
     def _reap(self) -> None:
         if not self.closed:
             self._core.scheduler.call_later(self.settings.reaper_interval_ms / 1000, self._reap)
             self._save_runs()
+            self._warn_of_clock()
             for log in self.logs.values():
                 log.try_again()
             self._reaper.run()

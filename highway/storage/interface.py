@@ -9,6 +9,7 @@ Only the thread of the event loop may call these methods, unless a docstring say
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
+from highway.clock import Clock
 from highway.errors import StorageError
 from highway.metrics import Histogram
 
@@ -38,14 +39,27 @@ class Times(Protocol):
         """Return the current commit time."""
 
     def age_ms(self, commit_ms: int) -> int:
-        """Return the time that has passed since a commit time."""
+        """Return the time that can be trusted to have passed since a commit time.
+
+        A stop that only a doubted clock tells of doesn't count. Whatever deletes, expires or gives up by age must use
+        this, or `Log.offset_younger_than`: the difference of two commit times is an age only within one run.
+        """
 
     def wall_ms(self, commit_ms: int) -> int:
         """Return the time that a correct wall clock showed at a commit time."""
 
     @property
-    def settled(self) -> bool:
-        """Whether messages may be deleted by age. It is False for some minutes after a large jump of the wall clock."""
+    def doubt(self) -> str:
+        """Why the wall clock is doubted, for people; "" if it isn't."""
+
+    def compare(self, wall_ms: int) -> None:
+        """Take note of the time that another broker has now; 0 if it has told none.
+
+        It may confirm the wall clock, or date the messages of this run.
+        """
+
+    def corrected(self, clock: Clock) -> Clock:
+        """Return a clock that agrees with `wall_ms`, also while `clock` is known to be wrong."""
 
     def dated(self, record: Record) -> Record:
         """Return the record with the time of the wall clock instead of its commit time."""

@@ -60,17 +60,25 @@ class Scenario:
         return [message.payload for message in peer.messages()]
 
 
-@pytest.fixture(
-    params=[
-        *((error, "while it runs") for error in (FAR_AHEAD, 5 * HOUR, -5 * HOUR, SINCE_1970)),
-        # A clock that was hours behind until the stop looks exactly like a long stop, so that case is missing.
-        *((error, "while it is stopped") for error in (FAR_AHEAD, 5 * HOUR, SINCE_1970)),
-        (FAR_AHEAD, "after a kill"),
-    ],
-    ids=lambda param: f"{param[0] / HOUR:+.0f} h, corrected {param[1]}",
-)
+# The clocks whose dates are corrected. A later run doesn't move those of a first run that was merely ahead.
+REDATED = [
+    *((error, "while it runs") for error in (FAR_AHEAD, 5 * HOUR, -5 * HOUR, SINCE_1970)),
+    (SINCE_1970, "while it is stopped"),
+]
+# A clock that was hours behind until the stop looks exactly like a long stop, so that case is missing.
+AHEAD = [(FAR_AHEAD, "while it is stopped"), (5 * HOUR, "while it is stopped"), (FAR_AHEAD, "after a kill")]
+
+
+def _name(param: tuple[float, str]) -> str:
+    return f"{param[0] / HOUR:+.0f} h, corrected {param[1]}"
+
+
+@pytest.fixture(params=REDATED + AHEAD, ids=_name)
 def scenario(request: pytest.FixtureRequest, tmp_path: Path) -> Scenario:
     return Scenario(tmp_path, *request.param)
+
+
+with_corrected_dates = pytest.mark.parametrize("scenario", REDATED, ids=_name, indirect=True)
 
 
 def test_a_delay_uses_elapsed_time(scenario: Scenario) -> None:
@@ -122,6 +130,7 @@ def test_session_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     assert "s" not in harness.broker.sessions
 
 
+@with_corrected_dates
 def test_a_replay_of_the_last_hour_begins_an_hour_ago(scenario: Scenario) -> None:
     harness = scenario.harness
     scenario.publish("t", b"old")
@@ -136,6 +145,7 @@ def test_a_replay_of_the_last_hour_begins_an_hour_ago(scenario: Scenario) -> Non
     assert scenario.read("$replay/1h/t") == [b"recent", b"new"]
 
 
+@with_corrected_dates
 def test_a_replay_from_a_time_starts_where_a_correct_clock_says(scenario: Scenario) -> None:
     harness = scenario.harness
     scenario.publish("t", b"1")
@@ -154,6 +164,7 @@ def test_a_replay_from_a_time_starts_where_a_correct_clock_says(scenario: Scenar
         scenario.restart()
 
 
+@with_corrected_dates
 def test_messages_have_the_timestamp_of_a_correct_clock(scenario: Scenario) -> None:
     harness = scenario.harness
     published_ms = scenario.true_ms()
@@ -180,3 +191,33 @@ def test_a_short_error_of_the_clock_has_no_effect(tmp_path: Path, error: float) 
     harness.advance(10.0)
     assert scenario.read(f"$replay/@{published_ms + 1}/t") == [b"2"]
     assert harness.connect("s", clean=False).payloads() == [b"1", b"2"]
+
+
+def test_commit_times_never_go_below_a_time_that_only_the_stored_state_has(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path)
+    harness.advance(600.0)
+    harness.connect("s", clean=False).send(packets.subscribe(1, ("t", 1)))
+    begun_ms = harness.storage.time.now_ms()
+    harness.clock.step(-HOUR)
+    harness.kill()
+    assert harness.storage.time.now_ms() > begun_ms
+
+
+def test_the_time_for_which_a_broker_was_idle_is_no_stop_after_a_power_cut(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path)
+    harness.advance(3 * DAY)
+    harness.reboot()
+    assert not harness.storage.time.doubt
+
+
+def test_a_run_that_is_killed_at_once_leaves_no_trace_of_its_clock(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path, session_expiry_ms=int(HOUR * 1000))
+    harness.connect("s", clean=False).drop()
+    harness.clock.step(FAR_AHEAD)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(harness, "settle", lambda: None)  # the checkpoint is written, but not the journal
+        harness.kill()
+    harness.clock.step(-FAR_AHEAD)
+    harness.kill()
+    assert not harness.storage.time.doubt
+    assert harness.broker.sessions.find("s") is not None

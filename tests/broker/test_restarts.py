@@ -102,5 +102,5 @@ def test_a_start_after_a_long_stop_expires_sessions_only_later(harness: BrokerHa
     harness.kill()
     harness.advance(60.0)
     assert "s" in harness.broker.sessions
-    harness.advance(700.0)
+    harness.advance(3600.0)
     assert "s" not in harness.broker.sessions

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 
 class ManualClock:
-    """A clock that moves only when they call `advance` or `step`."""
+    """A clock that moves only when they call `advance` or `step`.
 
-    __slots__ = ("_monotonic", "_now_ms")
+    Without a name in `boot`, each start of a broker looks like one after a boot of the machine.
+    """
+
+    __slots__ = ("_monotonic", "_now_ms", "boot")
 
     def __init__(self, now_ms: int = 1_790_000_000_000) -> None:
         self._now_ms = now_ms
         self._monotonic = 0.0
+        self.boot = ""
 
     def now_ms(self) -> int:
         return self._now_ms

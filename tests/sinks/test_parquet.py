@@ -211,3 +211,16 @@ def test_only_a_filter_with_a_dollar_exports_such_topics(harness: BrokerHarness,
     files = tmp_path / "files"
     run(harness, section(files).model_copy(update={"topics": [topic_filter]}), written_up_to(0))
     assert [row[2] for row in rows(files)] == [speed]
+
+
+def test_a_message_that_a_wrong_clock_dated_ahead_holds_up_no_later_one(tmp_path: Path):
+    clock = ManualClock(BEGIN_MS + 400 * 86_400_000)
+    harness = BrokerHarness(tmp_path / "data", ((b"plant/#", "plant", Durability.FAST),), clock=clock)
+    publish(harness, 1)
+    harness.storage.close()
+    clock.step(-400 * 86_400)
+    harness.kill()
+    publish(harness, 2)
+    harness.advance(HOUR_S)
+    run(harness, section(tmp_path / "files"), written_up_to(0))
+    assert sorted(speed for _, _, speed in rows(tmp_path / "files")) == [1.0, 2.0]

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.storage import Durability, LogSettings, RecordBatch, Storage, StorageSettings
+from highway.storage.log.runs import TIME_KEYS
 from highway.storage.settings import MIB
 from highway.storage.versions import COMPARED
 from tests.harness.clock import ManualClock
@@ -249,8 +250,8 @@ class StorageHarness:
         return self.open(**options)
 
     def keys(self):
-        """Return the stored keys with their values, without those of the nodes."""
-        return {key: value for key, value in self.storage.meta.items() if not key.startswith(COMPARED)}
+        """Return the stored keys with their values, without those of the nodes and the clock."""
+        return {key: value for key, value in self.storage.meta.items() if not key.startswith((COMPARED, TIME_KEYS))}
 
 
 def is_storage_error(outcome):

@@ -1,8 +1,11 @@
 from __future__ import annotations
 
+import struct
+
 import pytest
 
-from highway.storage.log.commit_time import Calendar, CommitTime
+from highway.storage.log.commit_time import CommitTime
+from highway.storage.log.runs import RUNS_KEY, Calendar
 from tests.harness.clock import ManualClock
 
 NOW_MS = ManualClock().now_ms()
@@ -15,11 +18,11 @@ class Device:
 
     def __init__(self):
         self.clock = ManualClock(NOW_MS)
-        self.stored = None
+        self.stored = {}
         self.last_ms = 0
 
     def start(self):
-        self.time = CommitTime(self.clock, self.last_ms, Calendar.decode(self.stored))
+        self.time = CommitTime(self.clock, self.last_ms, Calendar.decode(self.stored.get, self.last_ms))
 
     def commit(self):
         """Return a commit time. It is never before an earlier one."""
@@ -30,9 +33,16 @@ class Device:
 
     def stop(self, seconds=0):
         self.time.look()
-        if not self.time.is_saved:
-            self.stored = self.time.encode()
+        self.stored.update(self.time.take_puts())
+        self.commit()
         self.clock.advance(seconds)
+
+    def restart(self, seconds=0, *, step=0, boot=None):
+        """Stop for some time, and start with a clock that has been set forward by `step` seconds."""
+        self.stop(seconds)
+        self.clock.step(step)
+        self.clock.boot = self.clock.boot if boot is None else boot
+        self.start()
 
 
 def first_from(commits, commit_ms):
@@ -53,7 +63,7 @@ def test_a_correct_clock_needs_no_stored_data(device):
         device.clock.advance(60)
         device.stop(3600)
         device.start()
-    assert device.stored is None
+    assert RUNS_KEY not in device.stored
 
 
 def test_a_device_without_a_clock_battery_keeps_all_times_across_many_starts(device):
@@ -119,4 +129,98 @@ def test_a_delay_between_two_readings_does_not_move_the_commit_time():
     before_ms = time.wall_ms(NOW_MS)
     time.look()
     assert time.wall_ms(NOW_MS) == before_ms
-    assert time.is_saved
+    assert not time.needs_saving
+
+
+@pytest.mark.parametrize("error_s", [-3000, 8 * 3600, -200 * 86_400, 3650 * 86_400, 60 - NOW_MS // 1000])
+def test_a_later_run_never_moves_the_dates_of_a_believed_one(device, error_s):
+    first_ms = device.commit()
+    for step in (error_s, 0, -error_s):
+        device.restart(60, step=step)
+        assert device.time.wall_ms(first_ms) == NOW_MS
+    assert device.time.wall_ms(device.commit()) == device.clock.now_ms()
+
+
+def test_a_doubt_survives_restarts_and_ends_after_a_day_of_running(device):
+    first_ms = device.commit()
+    device.restart(30 * 86_400)
+    for hours in (8, 16):
+        device.clock.advance(8 * 3600)
+        device.restart(3600)
+        assert device.time.doubt
+        assert device.time.age_ms(first_ms) == hours * HOUR_MS
+        assert device.time.younger_than(DAY_MS) <= first_ms
+    device.clock.advance(8 * 3600)
+    assert not device.time.doubt
+    assert device.time.age_ms(first_ms) == device.clock.now_ms() - NOW_MS
+    assert device.time.younger_than(30 * DAY_MS) > first_ms
+
+
+@pytest.mark.parametrize("error_s", [0, -3000, 8 * 3600, 3650 * 86_400])
+def test_a_stop_without_a_boot_is_measured(device, error_s):
+    device.restart(boot="first")
+    first_ms = device.commit()
+    device.restart(30 * 86_400, step=error_s)
+    assert device.time.age_ms(first_ms) == 30 * DAY_MS
+    assert bool(device.time.doubt) == bool(error_s)
+
+
+def test_restarts_with_a_correct_clock_do_not_make_the_record_grow(device):
+    for boot in range(20):
+        device.restart(60, boot=f"boot {boot // 2}")
+    assert len(device.time.runs) == 2
+
+
+@pytest.mark.parametrize("error_s", [-200 * 86_400, 3650 * 86_400, 60 - NOW_MS // 1000])
+def test_an_impossible_run_is_dated_by_the_next_one(device, error_s):
+    device.restart(3600, step=error_s, boot="second")
+    wrong_ms = device.commit()
+    device.restart(60, step=-error_s)
+    assert device.time.wall_ms(wrong_ms) == NOW_MS + HOUR_MS
+
+
+@pytest.mark.parametrize("error_s", [0, -3000, -200 * 86_400, 3650 * 86_400, 60 - NOW_MS // 1000])
+@pytest.mark.parametrize("stop_s", [7200, 30 * 86_400])
+def test_another_broker_dates_a_run_and_confirms_the_stop_before_it(device, error_s, stop_s):
+    first_ms = device.commit()
+    device.restart(stop_s, step=error_s)
+    second_ms = device.commit()
+    device.clock.advance(60)
+    true_ms = NOW_MS + stop_s * 1000 + 60_000
+    device.time.compare(true_ms)
+    assert (device.time.wall_ms(first_ms), device.time.wall_ms(second_ms)) == (NOW_MS, true_ms - 60_000)
+    assert device.time.age_ms(first_ms) == true_ms - NOW_MS
+    assert device.time.corrected(device.clock).now_ms() == true_ms
+    assert bool(device.time.doubt) == bool(error_s)
+    device.clock.step(-error_s)
+    assert not device.time.doubt
+
+
+@pytest.mark.parametrize("error_ms", [-NOW_MS, -8 * HOUR_MS, 8 * HOUR_MS, 3650 * DAY_MS, 10**17])
+def test_another_broker_does_not_overrule_a_confirmed_clock(device, error_ms):
+    first_ms = device.commit()
+    device.time.compare(NOW_MS + 4000)
+    device.time.compare(NOW_MS + error_ms)
+    assert device.time.wall_ms(first_ms) == NOW_MS
+
+
+def test_another_broker_that_is_far_ahead_ages_nothing(device):
+    first_ms = device.commit()
+    device.restart(60)
+    for _ in range(2):
+        device.time.compare(NOW_MS + 3650 * DAY_MS)
+        assert device.time.age_ms(first_ms) <= 60_000
+
+
+def test_the_runs_that_release_0_2_0_stored_keep_their_dates():
+    """Its first run was five hours ahead, and its third began in 1970 and was never set."""
+    ahead_ms = NOW_MS + 5 * HOUR_MS
+    rows = [
+        (ahead_ms + 1, ahead_ms, -5 * HOUR_MS),
+        (ahead_ms + 11, ahead_ms + 10, -ahead_ms),
+        (ahead_ms + 21, ahead_ms + 20, 0),
+    ]
+    stored = {RUNS_KEY: b"".join(struct.pack(">qqq", *row) for row in rows)}
+    calendar = Calendar.decode(stored.get, ahead_ms + 30)
+    dates = [calendar.wall_ms(ahead_ms + later_ms) for later_ms in (0, 10, 20, 30)]
+    assert dates == [NOW_MS + 1, NOW_MS + 10, ahead_ms + 21, ahead_ms + 30]

@@ -102,7 +102,7 @@ def make(stop):
     whole = opened(filesystem.kill())
     contents = {name: whole.contents(name) for name in sent}
     assert contents == sent, "records are missing without any damage"
-    return Sample(filesystem, sent, contents, dict(whole.storage.meta.items()), DirectoryMap(filesystem))
+    return Sample(filesystem, sent, contents, whole.keys(), DirectoryMap(filesystem))
 
 
 @pytest.fixture(scope="module")
@@ -155,10 +155,10 @@ def check_start(sample, harness, may_lose, unit, where, report=None):
         count += len(lost)
     lost = (report or harness.storage.report).lost_state
     if unit is None:
-        assert dict(harness.storage.meta.items()) == sample.meta, f"{where}: the broker's keys differ"
+        assert harness.keys() == sample.meta, f"{where}: the broker's keys differ"
         assert not lost, f"{where}: {lost}"
     elif unit.known_durable:
-        now = dict(harness.storage.meta.items())
+        now = harness.keys()
         changed = {key for key in now.keys() | sample.meta.keys() if now.get(key) != sample.meta.get(key)}
         assert lost.unknown or changed <= lost.keys, f"{where}: {changed} are outdated, only {lost.keys} reported"
     return count
@@ -448,7 +448,7 @@ def test_an_unreadable_frame_makes_every_key_doubtful_that_did_not_change_since(
     assert "changes of the broker's state are lost; it is unknown which" in finding.reason
     lost = harness.reopen().report.lost_state
     assert lost.unknown
-    assert lost.keys == {b"r/x", b"r/z"}
+    assert lost.keys == {b"r/x", b"r/z", b"t/last"}
 
 
 def test_offsets_reserved_in_a_damaged_frame_are_not_reused():

@@ -117,14 +117,14 @@ def test_expired_messages_do_not_return_after_a_power_cut(harness, drained):
     assert harness.contents("a") == {1: b"new"}
 
 
-def test_messages_get_their_full_retention_again_after_a_long_stop(harness):
+def test_messages_get_the_rest_of_their_retention_after_a_long_stop(harness):
     """The storage can't distinguish a long stop from a wrong clock."""
     harness.append("a", b"x")
     harness.advance(1)
     harness.close()
     harness.clock.step(400 * 86_400)
     harness.reopen()
-    harness.advance(9.9)
+    harness.advance(8.9)
     assert harness.contents("a") == {0: b"x"}
     harness.advance(0.2)
     assert harness.contents("a") == {}

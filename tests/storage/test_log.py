@@ -10,11 +10,9 @@ from highway.errors import OffsetCorruptError, OffsetGapError
 from highway.storage import Durability, LogSettings
 from highway.storage.log.cache import BatchCache
 from highway.storage.log.ceiling import RESERVATION_BLOCK
-from highway.storage.log.commit_time import CommitTime
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import segment_path
-from tests.harness.clock import ManualClock
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure
 
@@ -446,15 +444,6 @@ def test_commit_times_follow_elapsed_time_and_not_the_wall_clock():
     harness.settle()
     assert [record[2] - start for record in harness.records("a")] == [0, 700_000, 1_400_000, 2_100_000]
     assert harness.offset_at("a", start + 700_000) == 1
-
-
-def test_the_clock_is_in_doubt_after_a_long_stop_but_used():
-    clock = ManualClock()
-    time = CommitTime(clock, clock.now_ms() - 2 * DAY_S * 1000)
-    assert not time.settled
-    assert time.now_ms() == clock.now_ms()
-    clock.advance(601)
-    assert time.settled
 
 
 def test_a_record_too_late_for_the_time_delta_of_its_batch_starts_a_new_one():

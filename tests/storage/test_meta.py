@@ -97,7 +97,8 @@ def test_all_puts_of_one_call_survive_or_none():
     counts = set()
     for state in states:
         after = StorageHarness(state)
-        counts.add(len(after.open(["a"]).meta))
+        after.open(["a"])
+        counts.add(len(after.keys()))
     assert counts <= {0, 30}
 
 
@@ -157,7 +158,7 @@ def test_a_damaged_snapshot_without_an_intact_copy_is_reported_and_the_older_one
     storage = harness.reopen()
     assert any(str(newest) == error.path for error in storage.report.damaged)
     assert storage.report.lost_state.unknown
-    assert len(storage.meta) == 7, "the older snapshot lacks changes that the journal no longer has"
+    assert len(harness.keys()) == 7, "the older snapshot lacks changes that the journal no longer has"
 
 
 def test_a_close_without_new_puts_writes_no_snapshot():

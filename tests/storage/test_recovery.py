@@ -48,7 +48,7 @@ def check_intact(harness, rounds=24):
     """Check that all records exist at their offsets."""
     for name, contents in expected(rounds).items():
         assert harness.contents(name) == contents
-    assert len(harness.storage.meta) == 5
+    assert len(harness.keys()) == 5
 
 
 def files_of(harness, *suffixes):

@@ -214,19 +214,18 @@ def test_without_limits_nothing_is_deleted():
 
 
 @pytest.mark.parametrize("years", [10, -10])
-def test_a_jump_of_the_clock_pauses_retention_by_age(years, caplog):
-    harness = opened()
+def test_a_jump_of_the_clock_deletes_nothing(years, caplog):
+    harness = opened(LogSettings("a", SAFE, retention_ms=5 * MINUTE_MS, **SMALL_LOG))
     fill(harness, seconds=0.1)
     harness.clock.step(years * 365 * DAY_S)
-    reap(harness)
-    reap(harness)
+    harness.advance(2 * harness.storage.settings.reaper_interval_ms / 1000, step=5)
     assert harness.log("a").log_start_offset == 0
-    assert sum("clock has jumped" in message for message in caplog.messages) == 1, "logged more than once"
+    assert sum("clock is doubted" in message for message in caplog.messages) == 1, "logged more than once"
     harness.clock.step(-years * 365 * DAY_S)
     reap(harness)
     assert harness.log("a").log_start_offset == 0
     harness.advance(300, step=5)
-    assert harness.log("a").log_start_offset > 0, "retention must continue once the clock is correct"
+    assert harness.log("a").log_start_offset > 0, "retention must go on by elapsed time"
 
 
 def test_records_from_before_the_clock_was_set_are_kept_for_their_retention():
@@ -245,7 +244,7 @@ def test_records_from_before_the_clock_was_set_are_kept_for_their_retention():
     assert harness.contents("a") == {}
 
 
-def test_nothing_is_deleted_in_the_first_ten_minutes_after_a_long_stop():
+def test_after_a_long_stop_only_the_time_for_which_the_broker_runs_counts():
     harness = opened()
     fill(harness)
     harness.close()
@@ -577,7 +576,7 @@ def test_the_plan_includes_everything_while_the_clock_is_in_doubt():
     harness.clock.advance(3 * DAY_S)
     harness.reopen()
     shorter = replace(harness.log("a").settings, retention_ms=MINUTE_MS)
-    assert not harness.storage.time.settled
+    assert harness.storage.time.doubt
     found = ask(harness.storage.plan_retention, [shorter], harness=harness, only_new=True)["a"]
     harness.storage.change_logs([shorter])
     harness.advance(1500, step=5)

@@ -302,6 +302,8 @@ def _granted(client: Client, packet: ConnectPacket, expiry_s: int) -> Properties
         granted.add_user_property("highway", client.core.generation)
     if client.bridge >= BridgeKind.HIGHWAY_2:
         granted.add_user_property("bridge", VERSION)
+        if not client.core.time.doubt:
+            granted.add_user_property("time", str(client.core.clock.now_ms()))
     if client.bridge is BridgeKind.BOOKMARKING:
         granted.add_user_property(CLOCK, str(clock_ms(client.core)))
     return granted

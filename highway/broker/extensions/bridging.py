@@ -5,6 +5,7 @@ All of it is in user properties. Those of a PUBLISH follow the publisher's, whic
     CONNECT   bridge: 2               a Highway's bridge, and the version of these conventions
     CONNACK   highway: <name>         the answer of a Highway
               bridge: 2               missing with version 1
+              time: <Unix time in ms> its clock, unless it doubts it; missing with version 1
     PUBLISH   hops, original-time     the trail: bridges that the message has crossed, and when it was first stored
               producer, sequence      from a bridge, at the very end: its identity, which the broker doesn't store
               highway-origin          to a bridge: <generation> <sequence> <time in ms> <1 if the trail is a copy, or 0>

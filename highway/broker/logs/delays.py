@@ -46,7 +46,7 @@ class Delays:
             if before.get(_head(name), 0) != self.of(log) and log.last_ms:
                 found.append(Span(log.log_end_offset, before.get(_head(name), 0), log.last_ms))
             longest_ms = max([self.of(log), *(span.delay_ms for span in found)])
-            if found and (not core.time.settled or core.time.age_ms(found[-1].last_ms) < longest_ms):
+            if found and core.time.age_ms(found[-1].last_ms) < longest_ms:
                 self._earlier[name] = found
 
     def of(self, log: Log) -> int:

@@ -181,9 +181,8 @@ class Retained:
 
     def set_sys(self, messages: Sequence[Message]) -> list[Message]:
         """Retain all `$SYS` messages; return those that changed. As this is called regularly, delete expired messages."""
-        storage = self._core.storage
         # In a cluster, a deletion could overtake another node's new message, so only a limit causes one.
-        if storage.time.settled and not self._core.peers.may_publish:
+        if not self._core.peers.may_publish:
             for _ in range(_EXPIRED_AT_ONCE):
                 if not self._delete_expired():
                     break

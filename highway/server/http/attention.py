@@ -35,8 +35,8 @@ def attention(
     `days_left` is the time until the disk is full, None if it isn't filling up. `far_behind` has the positions of
     subscribers that are far behind.
     """
-    items = [*_disk(broker, days_left), *_damage(broker), *_server(broker, reloader), *_readers(broker)]
-    items += _behind(far_behind)
+    items = [*_disk(broker, days_left), *_clock(broker), *_damage(broker), *_server(broker, reloader)]
+    items += [*_readers(broker), *_behind(far_behind)]
     return sorted(items, key=lambda item: item["level"] != ERROR)
 
 
@@ -55,21 +55,26 @@ def _disk(broker: Broker, days_left: float | None) -> Iterator[dict[str, Any]]:
         yield _item(WARNING, "disk", f"At this rate, the disk is full in {days_left:.1f} days")
 
 
+def _clock(broker: Broker) -> Iterator[dict[str, Any]]:
+    if doubt := broker.core.time.doubt:
+        yield _item(WARNING, "clock", f"The clock is doubted: {doubt}")
+
+
 def _damage(broker: Broker) -> Iterator[dict[str, Any]]:
     if lost := warning(broker.core.storage.report.lost_state, shown=3):
         yield _item(ERROR, "damaged", lost)
-    now_ms = broker.core.clock.now_ms()
+    time = broker.core.time
     for feed in broker.logs.feeds.values():
         log = feed.log
         if log.fault is not None:
             yield _item(ERROR, "stopped", f"The {log.fault}", log=log.name)
-        if now_ms - log.read_error_ms < _READ_ERROR_MS:
+        if log.read_error is not None and time.age_ms(log.read_error_ms) < _READ_ERROR_MS:
             yield _item(
                 ERROR,
                 "unreadable",
                 f"Log {log.name} can't be read: {log.read_error}",
                 log=log.name,
-                when_ms=log.read_error_ms,
+                when_ms=time.wall_ms(log.read_error_ms),
             )
         for gap in log.gaps:
             if gap.reason == _LOST:

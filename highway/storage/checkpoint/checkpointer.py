@@ -236,7 +236,7 @@ class Checkpointer:
         }
         encoded += [encode_log_state(LogState(log_id, "", bytes(16))) for log_id in self.removed]
         durable_frame = committer.frame_of(committer.synced + 1)[1]
-        now_ms = self._core.time.now_ms()
+        now_ms = self._core.time.checkpoint_ms()
         checkpoint = Checkpoint(
             0, clean, position, frame, self._snapshot_entry, committer.entry + 1, durable_frame, now_ms
         )

@@ -11,12 +11,11 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from highway.clock import Clock
+from highway.clock import Clock, boot_id
 from highway.errors import CorruptionError, DataDirectoryError, DirectoryInUseError
 
 from .filesystem import FileSystem, hint_for
 from .layout import Layout
-from .mounts import boot_id
 from .small_files import read_file
 
 

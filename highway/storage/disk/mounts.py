@@ -9,17 +9,11 @@ import os
 import struct
 from pathlib import Path
 
+from highway.clock import boot_id
+
 _AT_FDCWD = -100
 _STATX_MNT_ID_UNIQUE = 0x4000  # since Linux 6.8; the older mount id is used again after an unmount
 _STATX = struct.Struct("=I140xQ104x")  # stx_mask and stx_mnt_id, see statx(2)
-
-
-def boot_id() -> str:
-    """Return a text that changes with each start of the machine; "" if there is none."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
 
 
 def mount_identity(path: Path) -> str:

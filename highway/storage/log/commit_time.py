@@ -1,100 +1,34 @@
-"""Commit times, and their conversion to the time of the wall clock and back.
+"""The clock for commit times, and the judgement of the wall clock.
 
 The wall clock can be wrong, and it can be set at any time. Commit times come from a clock of their own, which advances
-by elapsed time. At the start of the broker it is set to the time of the wall clock. If that is before the last commit
-time, it uses the shift of the run before, and if that isn't possible either, it continues at the last commit time. So
-commit times never decrease, and the difference of two commit times in one run is the time between them.
+by elapsed time. While the machine stays up, it also runs on between two runs of the broker. After a boot it is set to
+the time of the wall clock. If that is before the last commit time, it uses the shift of the run before, and if that
+isn't possible either, it continues at the last commit time. So commit times never decrease.
 
-Each run of the broker has a shift: the difference between the wall clock and commit times. When the wall clock is set
-during a run, the shift changes for the whole run, because the messages stored earlier in that run were dated by the
-same wrong clock. The shifts are stored, so that later runs can use them.
+When the wall clock is set during a run, the shift changes for the whole run, because the messages stored earlier in
+that run were dated by the same wrong clock.
 
-There are two limitations. If the clock was hours behind during a whole run, this looks like a stop of some hours before
-the next run. And a virtual machine doesn't count the time for which it was paused, so this looks like a wall clock that
-was wrong until then.
+The wall clock is believed if it fits the last run whose clock was believed: it has advanced by the time that was
+measured since then, and by at most a day more if the machine was off. Otherwise it is doubted, until it is set right,
+another broker confirms it, or the broker has run with it for a day. `age_ms` leaves out what only a doubted clock says.
+
+There are two limitations. After a boot, a clock that is less than a day ahead looks like a longer stop. And a virtual
+machine doesn't count the time for which it was paused, so this looks like a wall clock that was wrong until then.
 """
 
 from __future__ import annotations
 
-import struct
-from bisect import bisect_right
-from collections.abc import Iterable
-from typing import NamedTuple
-
 from highway.clock import Clock
-from highway.storage.segment.records import Record
+from highway.log_lines import rfc3339
 
-RUNS_KEY = b"t/runs"  # key in Meta
+from .runs import FAR_MS, FIRST_MS, NEVER_MS, TOLERANCE_MS, Boot, Calendar, Run
 
-_RUN = struct.Struct(">qqq")
-_MAX_RUNS = 1000
+LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored state is later than
+
+_LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
-_FIRST_MS = 1_735_689_600_000  # 2025: a clock that shows an earlier time is wrong
-_FAR_MS = 24 * 60 * 60 * 1000
-_PROBATION_S = 600.0
-
-
-class Run(NamedTuple):
-    """One run of the broker. All times are commit times."""
-
-    began_ms: int
-    last_ms: int  # the last commit time of the run before
-    shift_ms: int  # to add to a commit time of this run to get the time of the wall clock
-
-
-class Calendar:
-    """The runs of the broker, to convert commit times to the time of the wall clock and back.
-
-    `interface.Times` describes the methods without a docstring.
-    """
-
-    def __init__(self, runs: Iterable[Run] = ()) -> None:
-        self.runs = list(runs)
-        self._fit()
-
-    @classmethod
-    def decode(cls, value: bytes | None) -> Calendar:
-        """Return the calendar that `encode` encoded as `value`; with None, commit times are those of the wall clock."""
-        return cls(map(Run._make, _RUN.iter_unpack(value or b"")))
-
-    def encode(self) -> bytes:
-        """Return the last runs as bytes, to store them."""
-        return b"".join(_RUN.pack(*run) for run in self.runs[-_MAX_RUNS:])
-
-    def _fit(self) -> None:
-        """Compute the shift to use for each run, and correct implausible ones.
-
-        A run must end before the next one begins, and not before 2025. Otherwise the wall clock was wrong during the
-        whole run. Then assume that the run ended when the next one began.
-        """
-        runs = [Run(0, 0, 0), *self.runs]
-        shifts = [runs[-1].shift_ms]
-        for run, following in zip(runs[-2::-1], runs[:0:-1], strict=True):
-            shift = run.shift_ms
-            end_ms, next_ms = following.last_ms + shift, following.began_ms + shifts[-1]
-            if end_ms > next_ms or (end_ms < _FIRST_MS and following.last_ms):
-                shift += next_ms - end_ms
-            shifts.append(shift)
-        self._begins = [run.began_ms for run in runs]
-        self._shifts = shifts[::-1]
-
-    def wall_ms(self, commit_ms: int) -> int:
-        return commit_ms + self._shifts[bisect_right(self._begins, commit_ms) - 1]
-
-    def dated(self, record: Record) -> Record:
-        if not any(self._shifts):
-            return record
-        offset, flags, commit_ms, topic, properties, payload = record
-        return offset, flags, self.wall_ms(commit_ms), topic, properties, payload
-
-    def commit_ms(self, wall_ms: int) -> int:
-        """Return the first commit time at or after a time of the wall clock."""
-        found = max(0, wall_ms - self._shifts[0])
-        for began_ms, shift in zip(self._begins[1:], self._shifts[1:], strict=True):
-            if wall_ms <= began_ms + shift:
-                return min(found, began_ms)
-            found = wall_ms - shift
-        return found
+_PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
+_HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
 
 
 class CommitTime(Calendar):
@@ -102,22 +36,34 @@ class CommitTime(Calendar):
 
     def __init__(self, clock: Clock, last_ms: int = 0, calendar: Calendar | None = None) -> None:
         """`last_ms` is the last commit time in the data directory; 0 if the directory is new."""
-        earlier = [] if calendar is None else calendar.runs
-        wall_ms, first_ms = clock.now_ms(), last_ms + 1
-        before = earlier[-1].shift_ms if earlier else 0
-        # Prefer no shift, then the shift of the run before. If both would make commit times decrease, the wall clock
-        # has gone back: continue at the last commit time.
-        shifts = (shift for shift in (0, before) if wall_ms - shift > first_ms - _STEP_MS)
-        shift = next(shifts, wall_ms - first_ms)
-        began_ms = max(wall_ms - shift, first_ms)
-        super().__init__([*earlier, Run(began_ms, last_ms, shift)])
         self._clock = clock
-        self._zero_ms = began_ms - self.monotonic_ms()
-        # If the shift is the same as before, this run needn't be saved: the next start would find the same shift.
-        self.is_saved = not last_ms or (shift == before and last_ms + shift >= _FIRST_MS)
-        # A stop of some days and a wrong clock look the same. Don't delete old records before this is clear.
-        self._settled_shift = before + last_ms - began_ms if last_ms else shift
-        self._doubt_until = clock.monotonic() + _PROBATION_S
+        calendar = calendar or Calendar()
+        before = calendar.runs[-1]
+        boot_name = getattr(clock, "boot", "")
+        wall_ms, monotonic_ms = clock.now_ms(), self.monotonic_ms()
+        continued_ms = calendar.boot.zero_ms + monotonic_ms
+        is_measured = bool(boot_name) and boot_name == calendar.boot.name and continued_ms >= last_ms
+        if is_measured:
+            began_ms = max(continued_ms, last_ms + 1)
+        else:
+            shifts = (shift for shift in (0, before.shift_ms) if wall_ms - shift > last_ms)
+            began_ms = next((wall_ms - shift for shift in shifts), last_ms + 1)
+        shift = wall_ms - began_ms
+        shift = next((usual for usual in (before.shift_ms, 0) if abs(shift - usual) < _STEP_MS), shift)
+        self._zero_ms = began_ms - monotonic_ms
+        self._first_shift = self._own_shift = shift  # by the clock of this machine: at the start, and now
+        self._heard_shift: int | None = None  # by the clock of another broker
+        self._is_set = False  # the clock was set or confirmed during this run
+        self.overrules_clock = False  # this run is not dated by the clock of this machine
+        self._stored_ms = last_ms
+        self._heartbeat_ms = began_ms + _HEARTBEAT_MS
+        earlier = _merged(calendar.runs) if last_ms else []
+        super().__init__([*earlier, Run(began_ms, last_ms, shift, 0, is_measured)], Boot(boot_name, self._zero_ms))
+        self._adopt(shift, self._judge(shift))
+        # A run that only continues the one before needs no record, so a broker that keeps crashing writes nothing.
+        until_ms = self.runs[-1].doubted_until_ms
+        is_alike = (shift, until_ms) == (before.shift_ms, before.doubted_until_ms if last_ms else 0)
+        self._is_saved = is_alike and (is_measured or not (boot_name or calendar.boot.name or until_ms))
 
     def monotonic_ms(self) -> int:
         """Return the monotonic clock in milliseconds, to measure durations."""
@@ -126,44 +72,167 @@ class CommitTime(Calendar):
     def now_ms(self) -> int:
         return self._zero_ms + round(self._clock.monotonic() * 1000)
 
+    # Ages.
+
     def age_ms(self, commit_ms: int) -> int:
         age_ms = self.now_ms() - commit_ms
         if commit_ms < self.runs[-1].began_ms:
             self.look()
-            age_ms += self._shifts[-1] + commit_ms - self.wall_ms(commit_ms)
+            age_ms += self._corrections[self.run_at(commit_ms)]
         return max(0, age_ms)
 
     def younger_than(self, age_ms: int) -> int:
-        """Return the first commit time that is less than `age_ms` ago."""
+        """Return the first commit time whose `age_ms` is less than this one."""
         self.look()
-        return self.commit_ms(self.wall_ms(self.now_ms()) - age_ms + 1)
+        bound_ms = self.now_ms() - age_ms + 1
+        return self.first_from([bound_ms + correction for correction in self._corrections])
+
+    # The wall clock.
 
     def look(self) -> None:
-        """Change the shift of this run if the wall clock was set."""
-        run = self.runs[-1]
-        shift = self._clock.now_ms() - self.now_ms()
-        if abs(shift - run.shift_ms) < _STEP_MS:
+        """Notice that the wall clock was set, or that the doubt about it has ended."""
+        run, now_ms = self.runs[-1], self.now_ms()
+        if 0 < run.doubted_until_ms <= now_ms:
+            self._adopt(run.shift_ms, 0)
+        if abs(self._clock.now_ms() - now_ms - self._own_shift) < _STEP_MS:
             return
-        began = self.monotonic_ms()
-        shift = self._clock.now_ms() - self.now_ms()
-        if self.monotonic_ms() - began >= _STEP_MS:
+        now_ms = self.now_ms()
+        shift = self._clock.now_ms() - now_ms
+        if self.now_ms() - now_ms >= _STEP_MS or abs(shift - self._own_shift) < _STEP_MS:
             return  # the process was interrupted between reading the two clocks: the next call decides
-        self.runs[-1] = run._replace(shift_ms=shift)
-        self._fit()
-        self.is_saved = False
-        if abs(shift - self._settled_shift) > _FAR_MS:
-            self._doubt_until = self._clock.monotonic() + _PROBATION_S
+        self._own_shift = shift
+        self._is_set = now_ms + shift >= FIRST_MS
+        if _agree(shift, run.shift_ms):
+            self._adopt(shift, self.runs[-1].doubted_until_ms)
+        elif self._is_set:
+            self._adopt(shift, self._judge(shift))
+        else:
+            self.overrules_clock = True  # the dates of this run stay, because the new time is impossible
+
+    def compare(self, wall_ms: int) -> None:
+        self.look()
+        own, run = self._own_shift, self.runs[-1]
+        heard = self._heard_shift = wall_ms - self.now_ms()
+        is_believed = (_agree(own, run.shift_ms) and not run.doubted_until_ms) or not self._judge(own)
+        if not FIRST_MS <= wall_ms < _LAST_MS:
+            self._heard_shift = None
+        elif _agree(heard, own):
+            self._is_set = True
+            self._adopt(own, 0)
+        elif _agree(heard, run.shift_ms) and not run.doubted_until_ms:
+            pass  # the delay of the link must not move the dates at each connection
+        elif not is_believed:
+            self._adopt(heard, 0)
+        elif heard > own and not self._is_set:
+            # A machine without a battery starts at the date of its firmware, or at the last time that it has saved.
+            self._adopt(heard, self._judge(heard))
+        else:
+            self._adopt(own, 0)
+
+    def corrected(self, clock: Clock) -> Clock:
+        return _CorrectedClock(clock, self)
 
     @property
-    def settled(self) -> bool:
-        """Whether retention may delete by age.
-
-        It is False for ten minutes after the wall clock has jumped by more than a day, also if it jumped while the
-        broker was stopped.
-        """
+    def doubt(self) -> str:
         self.look()
-        shift = self.runs[-1].shift_ms
-        if abs(shift - self._settled_shift) > _FAR_MS and self._clock.monotonic() < self._doubt_until:
-            return False
-        self._settled_shift = shift
-        return True
+        now_ms, heard = self.now_ms(), self._heard_shift
+        if now_ms + self._own_shift < FIRST_MS:
+            return "it is not set"
+        if heard is not None and not _agree(heard, self._own_shift):
+            side = "behind" if heard > self._own_shift else "ahead of"
+            return f"it is {abs(heard - self._own_shift) // 60_000:,} min {side} the clock of a bridge's other broker"
+        if until_ms := self.runs[-1].doubted_until_ms:
+            until = rfc3339(self.wall_ms(min(until_ms, now_ms + _PROBATION_MS)))
+            return f"it has jumped, or the broker was stopped for long; it counts as right from {until} on"
+        return ""
+
+    def _judge(self, shift: int) -> int:
+        """Return until when to doubt a clock with this shift; 0 to believe it."""
+        runs, now_ms = self.runs, self.now_ms()
+        if now_ms + shift < FIRST_MS:
+            return NEVER_MS
+        believed = self.last_believed(len(runs) - 1)
+        possible = [at for at, run in enumerate(runs[:-1]) if run.doubted_until_ms != NEVER_MS]
+        if not possible:
+            was_unset = runs[-1].began_ms + self._first_shift < FIRST_MS
+            return 0 if was_unset or abs(shift - self._first_shift) <= FAR_MS else now_ms + _PROBATION_MS
+        if believed is not None and self._fits(shift, believed):
+            return 0
+        if self._fits(shift, possible[-1]):
+            # The probation of that clock goes on.
+            skipped_ms = sum(run.skipped_ms for run in runs[possible[-1] + 1 :])
+            return runs[possible[-1]].doubted_until_ms + skipped_ms
+        return now_ms + _PROBATION_MS
+
+    def _fits(self, shift: int, at: int) -> bool:
+        """Return whether a clock with this shift may be the same as that of an earlier run."""
+        later = self.runs[at + 1 :]
+        unexplained_ms = shift - self.runs[at].shift_ms + sum(run.skipped_ms for run in later)
+        longest_ms = 0 if all(run.is_measured for run in later) else FAR_MS
+        return -TOLERANCE_MS <= unexplained_ms <= longest_ms + TOLERANCE_MS
+
+    def _adopt(self, shift: int, doubted_until_ms: int) -> None:
+        run = self.runs[-1]._replace(shift_ms=shift, doubted_until_ms=doubted_until_ms)
+        if run != self.runs[-1]:
+            self.runs[-1] = run
+            self._is_saved = False
+        self._fit()
+        self._corrections = self.age_corrections()
+        self.overrules_clock = self._shifts[-1] != self._own_shift
+
+    # What later runs need.
+
+    @property
+    def needs_saving(self) -> bool:
+        """Whether `puts` should be stored even if nothing else is."""
+        self.look()
+        return not self._is_saved or self.now_ms() >= self._heartbeat_ms
+
+    def puts(self) -> list[tuple[bytes, bytes | None]]:
+        """Return what to store with any change of the state, which may contain the current commit time."""
+        runs = [] if self._is_saved else self.encode()
+        return [*runs, (LAST_KEY, self.now_ms().to_bytes(8, "big"))]
+
+    def take_puts(self) -> list[tuple[bytes, bytes | None]]:
+        """Return `puts` unless the journal has them already. The caller must pass them to the journal."""
+        now_ms = self.now_ms()
+        if self._is_saved and now_ms <= self._stored_ms:
+            return []
+        puts = self.puts()
+        self._is_saved, self._stored_ms, self._heartbeat_ms = True, now_ms, now_ms + _HEARTBEAT_MS
+        return puts
+
+    def checkpoint_ms(self) -> int:
+        """Return the time for a checkpoint. Without the record of this run, its times would count as the last one's."""
+        return self.now_ms() if self._is_saved else self._stored_ms
+
+
+class _CorrectedClock:
+    """A clock that shows the time with which a message would be dated now."""
+
+    def __init__(self, clock: Clock, time: CommitTime) -> None:
+        self.monotonic = clock.monotonic
+        self._clock = clock
+        self._time = time
+
+    def now_ms(self) -> int:
+        time = self._time
+        if not time.overrules_clock:
+            return self._clock.now_ms()
+        time.look()
+        return time.wall_ms(time.now_ms())
+
+
+def last_stored_ms(value: bytes | None) -> int:
+    """Return the commit time in the value of LAST_KEY; 0 without one."""
+    return int.from_bytes(value or b"", "big")
+
+
+def _agree(shift: int, other: int) -> bool:
+    return abs(shift - other) <= TOLERANCE_MS
+
+
+def _merged(runs: list[Run]) -> list[Run]:
+    """Return the runs without the last one if it has the same believed clock as the one before."""
+    clocks = {(run.shift_ms, run.doubted_until_ms) for run in runs[-2:]}
+    return runs[:-1] if len(runs) > 1 and clocks == {(runs[-1].shift_ms, 0)} else runs

@@ -813,13 +813,10 @@ class Log:
         time, retention_ms = self._time, self.settings.retention_ms
         if retention_ms is None or retention_ms > _SHORT_MS or self.log_start_offset == self.log_end_offset:
             return
-        newest_ms, began_ms = self.last_ms, time.runs[-1].began_ms
-        if not time.settled and time.now_ms() - began_ms < retention_ms:
-            newest_ms = max(newest_ms, began_ms)  # messages of an earlier run may be younger than they seem
-        elif not self._is_expiring:
+        if not self._is_expiring:
             expired_ms = time.younger_than(retention_ms)
             run(self._expire_before(expired_ms))
-        left_ms = newest_ms + retention_ms - time.now_ms()
+        left_ms = retention_ms - time.age_ms(self.last_ms)
         wait_ms = max(min(roll_age_ms(self.settings), left_ms), _MIN_WAIT_MS)
         self._expiry = self._committer.scheduler.call_later(wait_ms / 1000, self._expire)
 

@@ -1,8 +1,8 @@
 """Retention: deleting whole sealed segments, the oldest first, by age and by size.
 
 The time of a segment is the commit time of its newest record, never the time of the file. It is never later than the
-time of the segments after it, so that a single wrong time can't keep old segments. While the clock is in doubt, nothing
-is deleted by age.
+time of the segments after it, so that a single wrong time can't keep old segments. Its age is the one that
+`CommitTime` trusts.
 
 The time of an unreadable segment is that of the segment after it, and its size is the size of the file. If a file of a
 log can't even be opened, because descriptors have run out, the whole log is skipped until the next round.
@@ -135,7 +135,6 @@ class Reaper:
         self._logs = logs
         self._checkpointer = checkpointer
         self._time = core.time
-        self._warned = False
         self._announcing = 0  # number of deletions that wait for the broker
 
     @property
@@ -155,13 +154,9 @@ class Reaper:
             run(self._run())
 
     async def _run(self) -> None:
-        settled = self._time.settled
-        if not settled and not self._warned:
-            _logger.warning("the clock has jumped by more than a day: retention by age pauses for ten minutes")
-        self._warned = not settled
         self.running = True
         try:
-            plans = await self._plan(seal=settled)
+            plans = await self._plan()
             in_use = self._plan_global(plans)
             for start in range(0, len(in_use), _LOGS_AT_ONCE):
                 await self._seal_for_size(in_use[start : start + _LOGS_AT_ONCE])
@@ -169,12 +164,12 @@ class Reaper:
         finally:
             self.running = False
 
-    async def _plan(self, *, seal: bool) -> list[_Plan]:
+    async def _plan(self) -> list[_Plan]:
         """Return what each log deletes by its own settings."""
         plans = []
         logs = [log for log in self._logs.values() if log.faults.writing is None]
         for start in range(0, len(logs), _LOGS_AT_ONCE):
-            plans += await self._look_at(logs[start : start + _LOGS_AT_ONCE], seal=seal)
+            plans += await self._look_at(logs[start : start + _LOGS_AT_ONCE], seal=True)
         return plans
 
     async def preview(
@@ -184,15 +179,12 @@ class Reaper:
 
         This includes what a shorter retention would delete within the next `soon_ms`.
         """
-        settled = self._time.settled
 
         def count(log: Log, facts: list[SegmentFacts], settings: LogSettings) -> int:
             """Return how many of the oldest segments retention will delete if nothing more is appended."""
             before_ms, retention_ms = log.settings.retention_ms, settings.retention_ms
             is_shorter = retention_ms is not None and (before_ms is None or retention_ms < before_ms)
-            # With `only_new`, the question is about a change of settings, which stays when the clock is in doubt no
-            # longer.
-            expired_ms = self._expired_ms(retention_ms if settled or only_new else None, soon_ms if is_shorter else 0)
+            expired_ms = self._expired_ms(retention_ms, soon_ms if is_shorter else 0)
             # By age it deletes the last segment too, because it seals that first.
             return len(plan([*facts, SegmentFacts(0, 0, 0, 0)], expired_ms, settings.retention_bytes))
 
@@ -234,7 +226,7 @@ class Reaper:
             await wait_for_all([log.roll for log, is_old in are_old if is_old])
         plans = []
         for log, facts in await pool.call(_read_each(logs, lambda log, segments: facts_of(segments, log.last_ms))):
-            expired_ms = self._expired_ms(log.settings.retention_ms if self._time.settled else None)
+            expired_ms = self._expired_ms(log.settings.retention_ms)
             reasons = plan(facts, expired_ms, log.settings.retention_bytes)
             # `Log` has made them unreadable, or an operator's deletion had to wait for a checkpoint.
             below = sum(fact.base_offset <= log.log_start_offset for fact in facts[1:])

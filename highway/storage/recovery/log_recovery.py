@@ -29,7 +29,7 @@ from highway.storage.gaps import (
     join_ranges,
 )
 from highway.storage.journal.format import BlockEntry
-from highway.storage.log.commit_time import Calendar
+from highway.storage.log.runs import Calendar
 from highway.storage.segment.format import FrameHeader
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, Segment, segment_path

@@ -43,8 +43,9 @@ from highway.storage.journal.format import (
 from highway.storage.journal.journal import JournalStart
 from highway.storage.journal.reader import JournalScan, scan_journal
 from highway.storage.journal.sync_mark import NO_MARK, read_sync_mark
-from highway.storage.log.commit_time import RUNS_KEY, Calendar
+from highway.storage.log.commit_time import LAST_KEY, last_stored_ms
 from highway.storage.log.faults import is_local
+from highway.storage.log.runs import Calendar
 from highway.storage.segment.records import RECORD_HEAD_BYTES, RecordBatch
 from highway.storage.settings import Durability, LogSettings, find_settings
 
@@ -367,8 +368,9 @@ class Recovery:
                 log.state.ceiling = max(log.state.ceiling, log.end + RESERVATION_BOUND)
             log.state.ceiling = max(log.state.ceiling, self.floors.all_logs)
             log.finish(clean=report.clean, is_complete=last_run.kept_acknowledged(log.state.name))
-        self.last_ms = max([self._checkpoint.written_ms, *(log.state.last_ms for log in self.logs.values())])
-        self.calendar = Calendar.decode(self.meta.get(RUNS_KEY))
+        times = [self._checkpoint.written_ms, last_stored_ms(self.meta.get(LAST_KEY))]
+        self.last_ms = max(*times, *(log.state.last_ms for log in self.logs.values()))
+        self.calendar = Calendar.decode(self.meta.get, self.last_ms)
         for log in self.logs.values():
             log.calendar = self.calendar
         # Also count logs of which only journal entries are left.

@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 from highway.broker import Broker
+from highway.errors import StorageError
 from highway.server.http.attention import FAR_BEHIND, attention
 from highway.server.http.sampler import Sampler
 from highway.server.reloading import Reloader, ReloadFailure
@@ -134,9 +135,20 @@ def test_a_replay_under_way_is_not_far_behind(harness: BrokerHarness) -> None:
     sampler.close()
 
 
+@pytest.mark.parametrize("error_s", [400 * DAY_S, -3000, -1_790_000_000])
+def test_a_doubted_clock_is_reported_until_it_is_right(harness: BrokerHarness, error_s: float) -> None:
+    harness.storage.close()
+    harness.clock.step(error_s)
+    for _ in range(2):
+        harness.kill()
+        assert kinds(harness.broker) == [("warning", "clock")]
+    harness.clock.step(-error_s)
+    assert kinds(harness.broker) == []
+
+
 def test_an_unreadable_log_is_reported_until_it_can_be_read(harness: BrokerHarness) -> None:
     log = harness.storage.logs["other"]
-    log.read_error_ms = harness.clock.now_ms()
+    log.read_error, log.read_error_ms = StorageError("no descriptors"), harness.storage.time.now_ms()
     assert kinds(harness.broker) == [("error", "unreadable")]
     harness.clock.advance(61)
     assert kinds(harness.broker) == []

@@ -1,0 +1,183 @@
+"""The runs of the broker, and what their clocks say about the date and the age of a commit time.
+
+Each run has a shift: the difference between its wall clock and its commit times. Its clock is believed or doubted;
+`commit_time` decides that. A believed run keeps its dates for good, even if a later run contradicts it: either may be
+the wrong one. So dates can decrease from one run to the next. A doubted run gets other dates only if its own are
+impossible.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from highway.storage.segment.records import Record
+
+# Keys in Meta; FORMAT.md describes the values.
+TIME_KEYS = b"t/"  # the prefix
+RUNS_KEY = b"t/runs"
+TRUST_KEY = b"t/trust"
+
+FIRST_MS = 1_735_689_600_000  # 2025: a clock that shows an earlier time is wrong
+TOLERANCE_MS = 60_000  # clocks that differ by less agree
+FAR_MS = 24 * 60 * 60 * 1000  # the longest stop that is believed at once
+NEVER_MS = 1 << 62
+
+_RUN = struct.Struct(">qqq")
+_MAX_RUNS = 1000
+
+
+class Run(NamedTuple):
+    """One run of the broker. All times are commit times."""
+
+    began_ms: int
+    last_ms: int  # the last commit time of the run before
+    shift_ms: int  # to add to a commit time of this run to get the time of the wall clock
+    doubted_until_ms: int = 0  # 0 if its clock is believed
+    is_measured: bool = False  # the machine stayed up since the run before, so commit times have counted the stop
+
+    @property
+    def skipped_ms(self) -> int:
+        """How far commit times have jumped before this run, without proof that so much time has passed."""
+        return 0 if self.is_measured else self.began_ms - self.last_ms
+
+
+class Boot(NamedTuple):
+    """The boot of the machine in which the last run took place."""
+
+    name: str = ""  # "" if it isn't known
+    zero_ms: int = 0  # the commit time at which its monotonic clock was 0
+
+
+class Calendar:
+    """Converts commit times to the time of the wall clock and back.
+
+    `interface.Times` describes the methods without a docstring.
+    """
+
+    def __init__(self, runs: Iterable[Run] = (), boot: Boot | None = None) -> None:
+        self.runs = list(runs) or [Run(0, 0, 0)]
+        self.boot = boot or Boot()
+        self._fit()
+
+    @classmethod
+    def decode(cls, get: Callable[[bytes], bytes | None], last_ms: int) -> Calendar:
+        """Return the stored calendar. `get` returns the value of a key, and `last_ms` is the last commit time."""
+        runs = [Run(*row) for row in _RUN.iter_unpack(get(RUNS_KEY) or b"")]
+        if not runs or runs[0].last_ms:
+            runs.insert(0, Run(0, 0, 0))
+        trust = json.loads(get(TRUST_KEY) or b'{"runs": []}')
+        judged = {began_ms: rest for began_ms, *rest in trust["runs"]}
+        boot = Boot(*trust["boot"]) if runs[-1].began_ms in judged else None
+        for at in reversed(range(len(runs))):
+            run, later = runs[at], runs[at + 1 : at + 2]
+            if run.began_ms in judged:
+                until_ms, is_measured = judged[run.began_ms]
+                runs[at] = run._replace(doubted_until_ms=until_ms, is_measured=is_measured)
+            else:
+                runs[at] = _without_judgement(run, later[0] if later else None, last_ms)
+        return cls(runs, boot)
+
+    def encode(self) -> list[tuple[bytes, bytes | None]]:
+        """Return the keys and values that store the last runs."""
+        runs = self.runs[-_MAX_RUNS:]
+        runs[0] = runs[0]._replace(last_ms=0)  # the forgotten runs become a part of this one
+        trust = {"boot": self.boot, "runs": [(run.began_ms, run.doubted_until_ms, run.is_measured) for run in runs]}
+        rows = b"".join(_RUN.pack(run.began_ms, run.last_ms, run.shift_ms) for run in runs)
+        return [(RUNS_KEY, rows), (TRUST_KEY, json.dumps(trust, separators=(",", ":")).encode())]
+
+    def _fit(self) -> None:
+        """Compute the shift by which each run is dated. One with impossible dates is moved up to its neighbour."""
+        runs = self.runs
+        shifts = [run.shift_ms for run in runs]
+        dated = [at for at, run in enumerate(runs) if not run.doubted_until_ms or self._is_possible(at)]
+        last_dated, is_dated = max(dated, default=0), set(dated)
+        for at in reversed(range(last_dated)):
+            if at not in is_dated:
+                shifts[at] = shifts[at + 1] + runs[at + 1].skipped_ms
+        for at in range(last_dated + 1, len(runs)):
+            shifts[at] = shifts[at - 1] - runs[at].skipped_ms
+        self._begins = [run.began_ms for run in runs[1:]]  # the first run has all earlier times
+        self._shifts = shifts
+        self._has_shifts = any(shifts)
+
+    def _is_possible(self, at: int) -> bool:
+        """Return whether a doubted run may have had the time that its clock showed.
+
+        It can't if that was before 2025, or if the believed runs around it agree with each other and leave no room.
+        """
+        runs, run = self.runs, self.runs[at]
+        if run.doubted_until_ms == NEVER_MS:
+            return False
+        before = self.last_believed(at)
+        after = next((later for later in runs[at + 1 :] if not later.doubted_until_ms), None)
+        if before is None or after is None:
+            return True
+        from_ms, until_ms = runs[before + 1].last_ms + runs[before].shift_ms, after.began_ms + after.shift_ms
+        if from_ms > until_ms + TOLERANCE_MS:
+            return True
+        following = runs[at + 1]
+        room_ms = TOLERANCE_MS if following.is_measured else FAR_MS
+        began_ms, ended_ms = run.began_ms + run.shift_ms, following.last_ms + run.shift_ms
+        return from_ms - room_ms <= began_ms and ended_ms <= until_ms + room_ms
+
+    def last_believed(self, end: int) -> int | None:
+        """Return the index of the last believed run before the index `end`; None if there is none."""
+        return next((at for at in reversed(range(end)) if not self.runs[at].doubted_until_ms), None)
+
+    def age_corrections(self) -> list[int]:
+        """Return for each run what to add to the difference of commit times to get the age of its records.
+
+        Time counts if the monotonic clock has measured it. A stop that wasn't measured counts only if a believed run
+        has followed it, and then by the dates: a wrong clock between the record and that run has no effect.
+        """
+        runs, shifts = self.runs, self._shifts
+        measured = [0] * len(runs)
+        for at in reversed(range(len(runs) - 1)):
+            measured[at] = measured[at + 1] - runs[at + 1].skipped_ms
+        witness = self.last_believed(len(runs)) or 0
+        corrections = list(measured)
+        for at in range(witness):
+            if measured[at] != measured[witness]:
+                corrections[at] = max(measured[at], measured[witness] + shifts[witness] - shifts[at])
+        return corrections
+
+    def run_at(self, commit_ms: int) -> int:
+        """Return the index of the run that a commit time belongs to."""
+        return bisect_right(self._begins, commit_ms)
+
+    def wall_ms(self, commit_ms: int) -> int:
+        return commit_ms + self._shifts[bisect_right(self._begins, commit_ms)]
+
+    def dated(self, record: Record) -> Record:
+        if not self._has_shifts:
+            return record
+        offset, flags, commit_ms, topic, properties, payload = record
+        return offset, flags, self.wall_ms(commit_ms), topic, properties, payload
+
+    def commit_ms(self, wall_ms: int) -> int:
+        """Return the first commit time at or after a time of the wall clock."""
+        return self.first_from([wall_ms - shift for shift in self._shifts])
+
+    def first_from(self, bounds: Sequence[int]) -> int:
+        """Return the first commit time that has reached the bound of its run; `bounds` has one for each run."""
+        began_ms = 0
+        for bound_ms, following in zip(bounds, self.runs[1:], strict=False):
+            if bound_ms <= following.last_ms:
+                return max(bound_ms, began_ms)
+            began_ms = following.began_ms
+        return max(bounds[-1], began_ms)
+
+
+def _without_judgement(run: Run, following: Run | None, last_ms: int) -> Run:
+    """Return a run that release 0.2.0 has stored, or that needed no record, with the dates that this release shows."""
+    ended_ms = run.shift_ms + (last_ms if following is None else following.last_ms)
+    if ended_ms < FIRST_MS:
+        return run._replace(doubted_until_ms=NEVER_MS)
+    if following is None or following.doubted_until_ms or following.is_measured:
+        return run
+    overlap_ms = ended_ms - (following.began_ms + following.shift_ms)
+    return run._replace(shift_ms=run.shift_ms - max(0, overlap_ms))

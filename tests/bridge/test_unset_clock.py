@@ -1,0 +1,51 @@
+"""A gateway that takes readings before its clock is set."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+
+from highway.bridge.bridge import Bridge
+from highway.config.bridges import BridgeSection
+from tests.broker.harness import BrokerHarness
+from tests.harness import packets
+from tests.harness.broker_process import BrokerProcess
+from tests.harness.clock import ManualClock
+from tests.harness.raw_client5 import RawClient5
+
+HOUR_MS = 3_600_000
+
+
+def test_a_reading_gets_its_true_time_at_the_centre_from_its_age(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path / "gateway", clock=ManualClock(60_000))
+
+    async def forward(port: int) -> None:
+        section = BridgeSection(addresses=[f"127.0.0.1:{port}"], topics=["plant/# out 1"], notifications="local")
+        bridge = Bridge(harness.broker, "up", section, "up-directory")
+        harness.connect("sensor").send(packets.publish("plant/a", b"1", qos=1, packet_id=1))
+        harness.advance(HOUR_MS / 1000)
+        async with asyncio.timeout(30):
+            while not bridge.counters.acknowledged:
+                harness.settle()
+                await asyncio.sleep(0.001)
+        await bridge.close()
+
+    with BrokerProcess(tmp_path) as central:
+        reader = RawClient5.connected(central.port, "reader")
+        reader.subscribe(("plant/#", 1))
+        before_ms = time.time_ns() // 1_000_000
+        asyncio.run(forward(central.port))
+        original_ms = int(dict(reader.message().all("user_property"))["original-time"])
+    assert before_ms <= original_ms + HOUR_MS <= time.time_ns() // 1_000_000
+
+
+@pytest.mark.parametrize("error_s", [0, 400 * 86_400])
+def test_a_centre_tells_its_time_only_if_it_does_not_doubt_it(tmp_path: Path, error_s: int) -> None:
+    harness = BrokerHarness(tmp_path)
+    harness.clock.step(error_s)
+    connack = harness.connect5("up", user_property=[("bridge", "2")]).connack
+    last = connack.properties["user_property"]
+    assert last == (("bridge", "2") if error_s else ("time", str(harness.clock.now_ms())))
