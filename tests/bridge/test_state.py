@@ -68,6 +68,11 @@ def test_a_refused_subscription_stops_no_reading_and_needs_only_the_right_to_sub
     set_rules(pair, *rules, {"allow": "subscribe", "topic": "site7/commands/#"})
     assert subscriber(pair.gateway, "commands/#").message().all("user_property")[:4] == OWN[:4]
     assert (retained(pair.gateway, "commands/#"), pair.status()["error"]) == ([b"60"], None)
+    pair.proxy.refuse()
+    office.publish("site7/commands/a", b"from the bookmark")
+    RawClient5.connected(pair.central.port, pair.status()["client"]).close()  # ends the session
+    pair.proxy.flow()
+    wait_until(lambda: stored(pair.gateway, "commands/a") == [b"from the bookmark"])
 
 
 def test_no_command_is_taken_for_a_repetition_after_a_restore_of_the_centre(new_pair):

@@ -120,3 +120,20 @@ def test_a_running_cluster_is_exported_backed_up_and_restored_on_other_servers(n
     with restored.client("sleeper", clean=False) as client:
         assert [message.payload for message in client.messages(4)] == [b"a", b"b", b"c", b"d"]
     assert not list(tmp_path.rglob("highway-copy-*"))
+
+
+def test_a_gateway_continues_at_its_bookmark_on_another_node(new_node):
+    first, second = new_node().start(), new_node().start()
+    addresses = [f"127.0.0.1:{node.port}" for node in (first, second)]
+    bridge = {"addresses": addresses, "topics": ["commands/# in 1"], "client_id": "site7", "backoff": "20ms..100ms"}
+    first.client("office").publish("commands/a", b"retained", retain=True)
+    gateway = new_node(storage={}, bridges={"up": bridge}).start()
+    with gateway.client("machine", clean=False) as machine:
+        machine.subscribe(("commands/#", 1))
+        assert machine.message().payload == b"retained"
+    gateway.stop()
+    publish_all(first.port, "commands/b", [b"1", b"2"])
+    first.stop()
+    second.client("site7").close()  # ends the session
+    with gateway.start().client("machine", clean=False) as machine:
+        assert [machine.message(timeout=30).payload for _ in range(2)] == [b"1", b"2"]
