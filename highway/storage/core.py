@@ -18,6 +18,7 @@ class Core(NamedTuple):
     filesystem: FileSystem
     layout: Layout
     pool: Pool
+    readers: Pool  # for the reads of clients, which must not wait behind writes to a frozen disk
     scheduler: Scheduler
     time: CommitTime
     cache: BatchCache

@@ -1,7 +1,7 @@
 """The embedded storage engine: it opens a data directory, and connects journal, logs, checkpoints and maintenance.
 
-The loop thread calls every method here and on Log and Meta, and runs every callback. The journal thread and two pool
-threads do the work on the disk, and post their results to the loop thread. With `threads=False`, for tests and
+The loop thread calls every method here and on Log and Meta, and runs every callback. The journal thread and two pools
+of threads do the work on the disk, and post their results to the loop thread. With `threads=False`, for tests and
 commands, nothing runs by itself: `settle()` does all outstanding work in the calling thread, in a fixed order.
 """
 
@@ -95,10 +95,12 @@ class Storage:
         self._largest: list[Log] = []  # the logs that `_save_memory` has drained last
         self._mailbox = Mailbox(scheduler, inline=not threads)
         self._committer = Committer(scheduler, clock, recovered, settings)
+        pool = Pool(self._mailbox, _POOL_THREADS if threads else 0)
         self._core = core = Core(
             filesystem,
             layout,
-            Pool(self._mailbox, _POOL_THREADS if threads else 0),
+            pool,
+            Pool(self._mailbox, _POOL_THREADS) if threads else pool,
             scheduler,
             self.time,
             BatchCache(settings.cache_bytes),
@@ -584,6 +586,7 @@ class Storage:
     def _stop_threads(self) -> None:
         self._journal.stop()
         self._core.pool.close()
+        self._core.readers.close()
         self._checkpointer.close_files()
         for log in self.logs.values():
             log.writer.close()

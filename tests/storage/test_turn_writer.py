@@ -148,3 +148,16 @@ def test_a_close_writes_what_waited_for_the_next_turn() -> None:
     harness.loop.turn()
     harness.open(["a"])
     assert harness.fetch("a", 1)[5] == b"last"
+
+
+def test_segments_are_read_while_all_writes_hang() -> None:
+    harness, thawed, found = TurnHarness(threads=True), threading.Event(), []
+    try:
+        for _ in range(10):
+            harness.storage._core.pool.submit(thawed.wait)
+        harness.log("a").offset_at(0, found.append)
+        harness.loop.run_until(lambda: found)
+        assert found == [0]
+    finally:
+        thawed.set()
+        harness.storage.close()

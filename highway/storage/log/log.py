@@ -596,7 +596,7 @@ class Log:
         while True:
             current = self.writer.segments
             segments = current[max(bisect_right(current, offset, key=_base_offset) - 1, 0) :]
-            outcome: T | Exception = await answer_to(partial(self._pool.submit, partial(read, segments)))
+            outcome: T | Exception = await answer_to(partial(self._core.readers.submit, partial(read, segments)))
             self._check_readable()
             if any(segment.stale for segment in segments):
                 continue  # a file was replaced during the read, so the result is meaningless
@@ -625,12 +625,12 @@ class Log:
     async def _load(self, offset: int, topics: Topics) -> RecordBatch:
         wanted, batch = offset, self.read(offset)
         if batch is not None or offset >= self.segment_end:
-            await self._pool.call(_nothing)
+            await self._core.readers.call(_nothing)
         while batch is None or batch.end_offset <= self.log_start_offset:
             offset, end = self._skip(offset), self.segment_end
             batch = self.read(offset)
             if self.faults.reading is not None:
-                await self._pool.call(_nothing)
+                await self._core.readers.call(_nothing)
                 self._check_readable()
                 continue
             if batch is None and offset >= end:
@@ -725,7 +725,7 @@ class Log:
             read = partial(load_before, offset=offset, end_offset=self.segment_end, topics=topics)
             batch = self._take_loaded(await self._read_segments(read))
         else:
-            await self._pool.call(_nothing)
+            await self._core.readers.call(_nothing)
         if batch is None or batch.end_offset <= self.log_start_offset:
             raise self._not_found(offset - 1)
         return batch
@@ -760,7 +760,7 @@ class Log:
             if record is not None:
                 return record
         else:
-            await self._pool.call(_nothing)
+            await self._core.readers.call(_nothing)
         start, watermark = self.log_start_offset, self.high_watermark
         if not start <= offset < watermark:
             raise self._not_found(offset)
