@@ -228,6 +228,21 @@ def test_the_delayed_messages_of_release_0_2_0_keep_the_delay_of_their_entry(har
     assert received(peer) == [1]
 
 
+def test_the_delayed_messages_of_release_0_2_0_follow_a_shorter_delay_and_newer_ones_do_not(harness):
+    archive(harness, "#")
+    publish(harness, 1, topic="public/a")
+    harness.storage.put([(b"e/delays", None)], Durability.SAFE)
+    harness.restart()
+    publish(harness, 2, topic="public/a")
+    set_delay(harness, 1)
+    harness.restart()
+    peer = archive(harness)
+    wait(harness, 10)
+    assert received(peer) == [1]
+    wait(harness, HOUR_S)
+    assert received(peer) == [2]
+
+
 def test_a_reload_that_cannot_change_a_delay_says_so(harness, caplog):
     publish(harness, 1, topic="public/a")
     set_delay(harness, 0)

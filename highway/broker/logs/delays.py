@@ -3,6 +3,7 @@
     e/delays    JSON: the delay of new messages by log of the entry, and by log the spans that had another one
 
 The delay of a log that exists changes only at a start. A log without an entry keeps its last one.
+Releases up to 0.2.0 have stored no delays: their messages in a delayed log have the delay that the log has now.
 """
 
 import json
@@ -18,6 +19,7 @@ from highway.storage import Log
 logger = logging.getLogger("highway.broker")
 
 KEY = b"e/delays"
+_AS_LOG = -1  # in place of the delay of a span
 
 
 class Span(NamedTuple):
@@ -36,15 +38,15 @@ class Delays:
         self._core = core
         configured = {entry.log: entry.delay_ms for entry in core.settings.entries}
         stored = core.storage.meta.get(KEY)
-        # Release 0.2.0 has stored no delays.
         before, spans = (configured, {}) if stored is None else json.loads(stored)
         heads = {_head(name) for name in core.storage.logs}
         self._of_entry: dict[str, int] = {head: ms for head, ms in before.items() if head in heads} | configured
         self._earlier: dict[str, list[Span]] = {}
         for name, log in core.storage.logs.items():
             found = [Span(*span) for span in spans.get(name, ())]
-            if before.get(_head(name), 0) != self.of(log) and log.last_ms:
-                found.append(Span(log.log_end_offset, before.get(_head(name), 0), log.last_ms))
+            last_delay_ms = _AS_LOG if stored is None and self.of(log) else before.get(_head(name), 0)
+            if last_delay_ms != self.of(log) and log.last_ms:
+                found.append(Span(log.log_end_offset, last_delay_ms, log.last_ms))
             longest_ms = max([self.of(log), *(span.delay_ms for span in found)])
             if found and core.time.age_ms(found[-1].last_ms) < longest_ms:
                 self._earlier[name] = found
@@ -55,7 +57,8 @@ class Delays:
 
     def earlier(self, log: Log) -> Sequence[Span]:
         """Return the spans of a log with other delays, as long as these may make a difference."""
-        return self._earlier.get(log.name, ())
+        spans = self._earlier.get(log.name, ())
+        return [span._replace(delay_ms=self.of(log)) if span.delay_ms == _AS_LOG else span for span in spans]
 
     def configure(self, entries: Iterable[TopicEntry], open_logs: Iterable[str]) -> Puts:
         """Take the delays of entries that have none of the `open_logs`; return the changes to store."""
