@@ -10,15 +10,13 @@ Owner: the event loop.
 """
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Sequence
 
-from highway.broker.logs.feed import Feed, Former
+from highway.broker.logs.feed import Feed, Former, Formers
 from highway.forwarding.policy import Failure
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
 from highway.forwarding.sources import LogSource
-from highway.mqtt.topics import has_wildcard, matches
 from highway.storage import Record
 
 
@@ -42,7 +40,7 @@ class Order:
         records = await self._positions.read(reader, most)
         if not records:
             self._resume(source.feed)
-        elif formers := [former for former in source.feed.read_first if self._is_unfinished(former, reader)]:
+        elif formers := Formers(one for one in source.feed.read_first if self._is_unfinished(one, reader)):
             records = self._without_overtaking(reader, records, formers)
             if not records:
                 await asyncio.sleep(0)
@@ -67,19 +65,13 @@ class Order:
         if by_end:
             self._stopped[feed] = by_end
 
-    def _without_overtaking(self, reader: Reader, records: Sequence[Record], formers: list[Former]) -> list[Record]:
-        by_name = defaultdict(list)  # a `per_topic` entry may have left thousands
-        for one in formers:
-            by_name[one.topic_filter].append(one)
-        wide = [former for former in formers if has_wildcard(former.topic_filter)]
+    def _without_overtaking(self, reader: Reader, records: Sequence[Record], formers: Formers) -> list[Record]:
         is_live = _is_live(reader)
         chosen: list[Record] = []
         for record in records:
             offset, topic_name = record[0], record[3]
-            matching = [*by_name.get(topic_name, ()), *(one for one in wide if matches(one.topic_filter, topic_name))]
-            former = next(
-                (one for one in matching if one.end <= offset and self._may_have(one, topic_name, reader)), None
-            )
+            older = self._positions.broker.logs.narrowed(formers.before(topic_name, offset), topic_name)
+            former = next((one for one in older if self._may_have(one, topic_name, reader)), None)
             if former is None:
                 chosen.append(record)
             elif reader is not reader.track.retry and self._advances(former.feed, former.end, is_live=is_live):

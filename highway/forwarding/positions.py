@@ -71,7 +71,7 @@ class Positions:
         self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the current ones
         self.debts = 0  # calls of `owe_retained`
         self._queues: list[Track] = []
-        self._broker = broker
+        self.broker = broker
         self._storage = storage = broker.core.storage
         self._name = name.encode()
         self._is_closed = False
@@ -120,7 +120,7 @@ class Positions:
 
         Raises StorageError if a log can't be read.
         """
-        broker = self._broker
+        broker = self.broker
         async with self._lock:
             seen = broker.logs.begun, len(broker.logs.feeds)
             if seen == self._seen or self._is_closed:
@@ -271,7 +271,7 @@ class Positions:
     # Storing.
 
     def store_memory(self) -> None:
-        self._broker.core.store(self._memory_puts())
+        self.broker.core.store(self._memory_puts())
 
     def _memory_puts(self) -> Puts:
         self.memory.counts = self.counts()

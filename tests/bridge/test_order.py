@@ -60,6 +60,21 @@ def test_a_moved_topic_waits_behind_its_refused_messages_and_holds_up_no_other(t
     asyncio.run(run())
 
 
+def test_a_topic_that_was_never_in_a_delayed_log_does_not_wait_for_it(tmp_path, centre):
+    logs = ((b"p/alarm", "alarm", Durability.FAST), (b"p/#", "late", Durability.FAST), *LOGS)
+    gateway = BrokerHarness(tmp_path, logs, delays={"late": 60_000})
+
+    async def run():
+        publish(gateway, "p/price", b"delayed")
+        entries = tuple(entry for entry in gateway.settings.entries if entry.log != "late")
+        gateway.broker.reconfigure(replace(gateway.settings, entries=entries))
+        publish(gateway, "p/alarm", b"goes on")
+        await forward(gateway, await new_bridge(gateway), centre)
+        assert centre.office.payloads() == [b"goes on"]
+
+    asyncio.run(run())
+
+
 def test_a_delay_of_the_former_log_holds_up_only_the_moved_topic(tmp_path, centre):
     gateway = BrokerHarness(tmp_path, LOGS, delays={"other": 60_000})
 

@@ -25,7 +25,6 @@ class MovedTopics:
         self._cursor = cursor
         self._stopped = stopped
         self._formers = cursor.feed.read_first
-        self._with_wildcards = list(filter(self._is_unread, self._formers.with_wildcards))
 
     def _is_unread(self, former: Former) -> bool:
         other = self._cursor.reader.cursors.get(former.feed)
@@ -33,15 +32,15 @@ class MovedTopics:
 
     def _awaited(self, topic_name: bytes, offset: int) -> list[Former]:
         """Return the former logs with older messages of a topic than that at an offset, which the reader hasn't got."""
-        formers = (*self._formers.by_name.get(topic_name, ()), *self._with_wildcards)
-        older = self._cursor.reader.logs.narrowed((one for one in formers if one.end <= offset), topic_name)
+        unread = filter(self._is_unread, self._formers.before(topic_name, offset))
+        older = self._cursor.reader.logs.narrowed(unread, topic_name)
         return list(filter(self._is_unread, older))
 
     def may_concern(self, topic_names: Iterable[bytes]) -> bool:
         """Return False if all messages on some topics may be sent without `examine`."""
         if self._cursor.held:
             return True
-        has_formers = bool(self._with_wildcards or self._formers.by_name)
+        has_formers = bool(self._formers.by_name) or any(map(self._is_unread, self._formers.with_wildcards))
         return has_formers and any(self._awaited(topic_name, NO_LIMIT) for topic_name in set(topic_names))
 
     def examine(self, topic_name: bytes, offset: int) -> bytes | None:
