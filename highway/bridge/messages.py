@@ -133,7 +133,7 @@ class Encoder:
         if flags & FLAG_COPIED_TRAIL:
             trail = NO_TRAIL
         unexpired = remaining(properties, commit_ms, time.age_ms)  # 5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]
-        original_ms = trail.original_ms or time.wall_ms(commit_ms)
+        original_ms = trail.original_ms or time.original_ms(commit_ms)
         longer = Trail(trail.hops + 1, original_ms, is_reversed=not self._peer.highway)
         return Head(
             commit_ms,

@@ -69,6 +69,9 @@ class WallTime:
     def wall_ms(self, commit_ms: int) -> int:
         return commit_ms
 
+    def original_ms(self, commit_ms: int) -> int:
+        return self.wall_ms(commit_ms)
+
     def compare(self, wall_ms: int) -> None:
         """Do nothing, because the servers date the messages."""
 

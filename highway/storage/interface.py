@@ -48,6 +48,9 @@ class Times(Protocol):
     def wall_ms(self, commit_ms: int) -> int:
         """Return the time that a correct wall clock showed at a commit time."""
 
+    def original_ms(self, commit_ms: int) -> int:
+        """Return `wall_ms`; or, if the age was measured and another broker has told the time, that time less the age."""
+
     @property
     def doubt(self) -> str:
         """Why the wall clock is doubted, for people; "" if it isn't."""

@@ -181,7 +181,7 @@ def test_an_impossible_run_is_dated_by_the_next_one(device, error_s):
 
 @pytest.mark.parametrize("error_s", [0, -3000, -200 * 86_400, 3650 * 86_400, 60 - NOW_MS // 1000])
 @pytest.mark.parametrize("stop_s", [7200, 30 * 86_400])
-def test_another_broker_dates_a_run_and_confirms_the_stop_before_it(device, error_s, stop_s):
+def test_another_broker_dates_a_run_and_two_clocks_confirm_a_long_stop(device, error_s, stop_s):
     first_ms = device.commit()
     device.restart(stop_s, step=error_s)
     second_ms = device.commit()
@@ -189,11 +189,13 @@ def test_another_broker_dates_a_run_and_confirms_the_stop_before_it(device, erro
     true_ms = NOW_MS + stop_s * 1000 + 60_000
     device.time.compare(true_ms)
     assert (device.time.wall_ms(first_ms), device.time.wall_ms(second_ms)) == (NOW_MS, true_ms - 60_000)
-    assert device.time.age_ms(first_ms) == true_ms - NOW_MS
+    is_unconfirmed = error_s and stop_s * 1000 > DAY_MS
+    assert device.time.age_ms(first_ms) == (60_000 if is_unconfirmed else true_ms - NOW_MS)
     assert device.time.corrected(device.clock).now_ms() == true_ms
     assert bool(device.time.doubt) == bool(error_s)
     device.clock.step(-error_s)
     assert not device.time.doubt
+    assert device.time.age_ms(first_ms) == true_ms - NOW_MS
 
 
 @pytest.mark.parametrize("error_ms", [-NOW_MS, -8 * HOUR_MS, 8 * HOUR_MS, 3650 * DAY_MS, 10**17])
@@ -204,12 +206,60 @@ def test_another_broker_does_not_overrule_a_confirmed_clock(device, error_ms):
     assert device.time.wall_ms(first_ms) == NOW_MS
 
 
-def test_another_broker_that_is_far_ahead_ages_nothing(device):
+@pytest.mark.parametrize("stop_s", [60, 2 * 86_400])
+def test_another_broker_that_is_far_ahead_ages_nothing(device, stop_s):
     first_ms = device.commit()
-    device.restart(60)
+    device.restart(stop_s)
     for _ in range(2):
         device.time.compare(NOW_MS + 3650 * DAY_MS)
         assert device.time.age_ms(first_ms) <= 60_000
+
+
+@pytest.mark.parametrize("error_s", [-200 * 86_400, -3000, 20 * 3600, 200 * 86_400])
+@pytest.mark.parametrize("is_first_run", [True, False])
+def test_setting_a_confirmed_clock_moves_no_date_and_ages_nothing(device, error_s, is_first_run):
+    first_ms = device.commit()
+    if not is_first_run:
+        device.restart(1, boot="second")
+    device.time.compare(device.clock.now_ms())
+    second_ms, true_ms = device.commit(), device.clock.now_ms()
+    device.clock.step(error_s)
+    assert device.time.doubt
+    device.time.compare(true_ms)
+    assert device.time.wall_ms(second_ms) == true_ms
+    assert device.time.age_ms(first_ms) <= 1000
+    device.restart(60, step=-error_s, boot="third")
+    assert (device.time.wall_ms(second_ms), device.time.age_ms(second_ms)) == (true_ms, 60_000)
+
+
+def test_a_first_run_that_ends_with_a_doubted_clock_is_not_aged_by_it(device):
+    first_ms = device.commit()
+    device.clock.step(-200 * 86_400)
+    device.restart(60, step=200 * 86_400, boot="second")
+    device.time.compare(device.clock.now_ms())
+    assert device.time.age_ms(first_ms) <= 60_000
+
+
+def test_a_machine_that_runs_briefly_on_working_days_counts_its_weekends_two_days_later(device):
+    first_ms = device.commit()
+    for week in range(1, 4):
+        for day, stop_days in enumerate([3, 1, 1, 1, 1]):
+            device.restart(stop_days * 86_400 - 600, boot=f"{week} {day}")
+            assert bool(device.time.doubt) == (day == 0)
+            device.clock.advance(600)
+        assert device.time.age_ms(first_ms) == week * 7 * DAY_MS
+
+
+def test_the_time_of_another_broker_dates_all_that_was_stored_since_the_boot(device):
+    device.clock.boot = "first"
+    device.start()
+    before_ms = device.commit()
+    device.restart(20 * 3600 + 1, step=-20 * 3600, boot="second")  # it starts at the last time that it has saved
+    taken_ms, true_ms = device.commit(), NOW_MS + 20 * HOUR_MS + 1000
+    device.restart(60)
+    assert device.time.original_ms(taken_ms) == NOW_MS + 1000
+    device.time.compare(true_ms + 60_000)
+    assert (device.time.original_ms(before_ms), device.time.original_ms(taken_ms)) == (NOW_MS, true_ms)
 
 
 def test_the_runs_that_release_0_2_0_stored_keep_their_dates():

@@ -6,11 +6,11 @@ the time of the wall clock. If that is before the last commit time, it uses the 
 isn't possible either, it continues at the last commit time. So commit times never decrease.
 
 When the wall clock is set during a run, the shift changes for the whole run, because the messages stored earlier in
-that run were dated by the same wrong clock.
+that run were dated by the same wrong clock. But a run keeps a shift that another broker agrees with.
 
 The wall clock is believed if it fits the last run whose clock was believed: it has advanced by the time that was
 measured since then, and by at most a day more if the machine was off. Otherwise it is doubted, until it is set right,
-another broker confirms it, or the broker has run with it for a day. `age_ms` leaves out what only a doubted clock says.
+another broker confirms it, or it has advanced by a day. `age_ms` leaves out what only a doubted clock says.
 
 There are two limitations. After a boot, a clock that is less than a day ahead looks like a longer stop. And a virtual
 machine doesn't count the time for which it was paused, so this looks like a wall clock that was wrong until then.
@@ -58,7 +58,8 @@ class CommitTime(Calendar):
         self._stored_ms = last_ms
         self._heartbeat_ms = began_ms + _HEARTBEAT_MS
         earlier = _merged(calendar.runs) if last_ms else []
-        super().__init__([*earlier, Run(began_ms, last_ms, shift, 0, is_measured)], Boot(boot_name, self._zero_ms))
+        boot = Boot(boot_name, self._zero_ms, calendar.boot.first_ms if is_measured else began_ms)
+        super().__init__([*earlier, Run(began_ms, last_ms, shift, 0, is_measured)], boot)
         self._adopt(shift, self._judge(shift))
         # A run that only continues the one before needs no record, so a broker that keeps crashing writes nothing.
         until_ms = self.runs[-1].doubted_until_ms
@@ -102,12 +103,23 @@ class CommitTime(Calendar):
             return  # the process was interrupted between reading the two clocks: the next call decides
         self._own_shift = shift
         self._is_set = now_ms + shift >= FIRST_MS
-        if _agree(shift, run.shift_ms):
+        if self._was_heard(shift):
+            self._adopt(shift, 0)
+        elif _agree(shift, run.shift_ms):
             self._adopt(shift, self.runs[-1].doubted_until_ms)
-        elif self._is_set:
+        elif self._is_set and not self._was_heard(run.shift_ms):
             self._adopt(shift, self._judge(shift))
         else:
-            self.overrules_clock = True  # the dates of this run stay, because the new time is impossible
+            self.overrules_clock = True  # the dates of this run stay: they are confirmed, or the new time is impossible
+
+    def _was_heard(self, shift: int) -> bool:
+        """Return whether the clock of another broker has this shift."""
+        return self._heard_shift is not None and _agree(self._heard_shift, shift)
+
+    def original_ms(self, commit_ms: int) -> int:
+        shift = self.runs[-1].shift_ms
+        is_exact = commit_ms >= self.boot.first_ms and self._was_heard(shift)
+        return commit_ms + shift if is_exact else self.wall_ms(commit_ms)
 
     def compare(self, wall_ms: int) -> None:
         self.look()
@@ -119,11 +131,9 @@ class CommitTime(Calendar):
         elif _agree(heard, own):
             self._is_set = True
             self._adopt(own, 0)
-        elif _agree(heard, run.shift_ms) and not run.doubted_until_ms:
+        elif _agree(heard, run.shift_ms):
             pass  # the delay of the link must not move the dates at each connection
-        elif not is_believed:
-            self._adopt(heard, 0)
-        elif heard > own and not self._is_set:
+        elif not is_believed or (heard > own and not self._is_set):
             # A machine without a battery starts at the date of its firmware, or at the last time that it has saved.
             self._adopt(heard, self._judge(heard))
         else:
@@ -159,9 +169,9 @@ class CommitTime(Calendar):
         if believed is not None and self._fits(shift, believed):
             return 0
         if self._fits(shift, possible[-1]):
-            # The probation of that clock goes on.
-            skipped_ms = sum(run.skipped_ms for run in runs[possible[-1] + 1 :])
-            return runs[possible[-1]].doubted_until_ms + skipped_ms
+            same = runs[possible[-1]]  # the probation of that clock goes on
+            until_ms = same.doubted_until_ms + same.shift_ms - shift
+            return until_ms if until_ms > now_ms else 0
         return now_ms + _PROBATION_MS
 
     def _fits(self, shift: int, at: int) -> bool:

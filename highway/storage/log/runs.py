@@ -50,6 +50,7 @@ class Boot(NamedTuple):
 
     name: str = ""  # "" if it isn't known
     zero_ms: int = 0  # the commit time at which its monotonic clock was 0
+    first_ms: int = 0  # the commit time from which on that clock has measured all time
 
 
 class Calendar:
@@ -140,9 +141,12 @@ class Calendar:
             measured[at] = measured[at + 1] - runs[at + 1].skipped_ms
         witness = self.last_believed(len(runs)) or 0
         corrections = list(measured)
-        for at in range(witness):
+        first = next((at for at, run in enumerate(runs) if not run.doubted_until_ms), 0)
+        for at in range(first, witness):
             if measured[at] != measured[witness]:
                 corrections[at] = max(measured[at], measured[witness] + shifts[witness] - shifts[at])
+        for at in range(first):  # no believed run before them limits how wrong their dates are
+            corrections[at] += corrections[first] - measured[first]
         return corrections
 
     def run_at(self, commit_ms: int) -> int:
