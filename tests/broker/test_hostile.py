@@ -18,6 +18,7 @@ from highway.broker.operations import administration
 from highway.broker.sessions.session import Session, SessionCursor, SessionReader
 from highway.broker.topic_tables import TopicMap
 from highway.storage import Durability
+from highway.storage.log.runs import TIME_KEYS
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
 
@@ -31,7 +32,7 @@ def harness(tmp_path: Path) -> BrokerHarness:
 
 
 def keys(harness: BrokerHarness, prefix: bytes = b"") -> list[bytes]:
-    return sorted(key for key, _ in harness.storage.meta.items(prefix) if not key.startswith(LAST_ENTRIES))
+    return sorted(key for key, _ in harness.storage.meta.items(prefix) if not key.startswith((LAST_ENTRIES, TIME_KEYS)))
 
 
 # Ended sessions leave no stored state.

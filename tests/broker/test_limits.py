@@ -14,6 +14,7 @@ from highway.broker.logs import routing
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
+from highway.storage.log.runs import TIME_KEYS
 from tests.broker.harness import BrokerHarness, FakeClient5
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
@@ -64,7 +65,7 @@ def test_a_will_topic_above_the_limit_is_refused_and_leaves_no_state(tmp_path: P
     harness.settle()
     assert peer.link.closed
     assert harness.broker.sessions == {}
-    assert [key for key, _ in harness.storage.meta.items(b"") if not key.startswith(LAST_ENTRIES)] == []
+    assert [key for key, _ in harness.storage.meta.items(b"") if not key.startswith((LAST_ENTRIES, TIME_KEYS))] == []
 
 
 def test_topic_limits_can_change_while_the_broker_runs(tmp_path: Path) -> None:
