@@ -17,7 +17,7 @@ from highway.broker.extensions.bridging import VERSION, number_in
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
-from highway.errors import HighwayError
+from highway.errors import HighwayError, StorageError
 from highway.forwarding.forwarder import MAX_SHOWN_TOPICS, STEADY_S, TICK_S, Forwarder, StoppedError
 from highway.log_lines import about
 from highway.mqtt import (
@@ -90,8 +90,9 @@ class Bridge(Forwarder):
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
         queues = [self._left_over.source, self._own_values.source]
-        self._values = RemoteValues(broker.core, name)
+        self._values = RemoteValues(self.positions, name, self._outbound_rules)
         self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues, self._values)
+        self.positions.before_storing = self._values.store
         self._identities = Identities(broker.core.generations, self.client_id, self.positions)
 
     def sends(self, topic_name: bytes) -> bool:
@@ -128,6 +129,9 @@ class Bridge(Forwarder):
     async def tick(self) -> None:
         self._trim_queues()
         await super().tick()
+        with contextlib.suppress(StorageError):  # the next connect reports it
+            await self.positions.look_for_logs()
+            await self._retained.adopt(self.section.addresses)
 
     def _trim_queues(self) -> None:
         self._left_over.trim()
@@ -252,11 +256,12 @@ class Bridge(Forwarder):
         self._subscriptions.begin(connection, peer, is_known=self.address in positions.memory.peers)
         self._check_ages(peer)
         await positions.look_for_logs()
+        await self._retained.adopt(self.section.addresses)
         if self.section.start == "latest":
             positions.skip_to_latest()
         self._own_values.queue_missed()
         if self.section.retain == "keep" and peer.has_retain:
-            await self._retained.fill(self.address, has_lost_state=self._has_lost_state(peer))
+            await self._retained.fill(self.address, peer.highway, has_lost_state=self._has_lost_state(peer))
         if self.section.live_first:
             positions.put_live_first()
         positions.memory.peers[self.address] = peer.highway
@@ -277,10 +282,12 @@ class Bridge(Forwarder):
     def _has_lost_state(self, peer: Peer) -> bool:
         """Return whether the other broker is new to the bridge, or has started without its data."""
         memory = self.positions.memory
+        if peer.highway and peer.highway in memory.peers.values():
+            return False
         if self.address not in memory.peers:
             # An earlier release has left no note of the broker that it has sent its retained messages to.
             return bool(memory.peers) or not memory.upgraded_ms
-        return peer.highway != memory.peers[self.address] if peer.highway else not peer.has_session
+        return bool(peer.highway) or not peer.has_session
 
     async def _send(self, connection: Connection, outbound: Outbound) -> None:
         suspect = await self._trial.check(connection)

@@ -256,8 +256,8 @@ class Outbound:
         offset, route, head, payload = message
         if is_sent and head.retain:
             self._values.sent(route.local_name, reader.track, offset, payload, expires=expires(head.properties))
-        elif head.is_echo and head.retain:
-            self._values.note(route.local_name, payload)
+        elif (head.is_echo or head.is_looped) and head.retain:
+            self._values.note(route.local_name, payload, expires=expires(head.properties))
         elif not (is_sent or head.is_echo or head.is_looped) and reader.track.source.name != RESTORING:
             self._positions.owe_retained()
 

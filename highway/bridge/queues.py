@@ -4,13 +4,13 @@ Owner: the event loop.
 """
 
 import asyncio
-from hashlib import sha256
+from collections.abc import Sequence
 from itertools import takewhile
 from struct import Struct
 
 from highway.broker import Broker
 from highway.broker.extensions.bridging import RESTORING
-from highway.broker.message import FLAG_PUBLISHER, Message, mark_publisher
+from highway.broker.message import FLAG_PUBLISHER, Message, expires, mark_publisher
 from highway.broker.publishing import certificates
 from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
@@ -20,6 +20,7 @@ from highway.storage import FLAG_RETAIN, Record
 
 from .messages import retained_now
 from .remote_values import RemoteValues
+from .unsent_values import UnsentValues, is_unsent
 
 MAX_QUEUED = 10_000  # own values that the other broker hasn't taken; beyond this, the oldest ones are lost
 TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loop
@@ -95,8 +96,9 @@ class LeftOver:
 class RetainedQueue:
     """The retained messages and deletions that the other broker lacks.
 
-    One that is new or has lost its state gets them at once. After messages were left out, it gets them behind the
-    backlog, which may have older values and further losses.
+    It lacks one that it has not got (`RemoteValues`) and won't get from a log (`UnsentValues`). A broker that is new or
+    has lost its state gets them at once. Otherwise they are looked for after a start, a change of the broker, and when
+    messages were left out; always behind the backlog, which may have older values and further losses.
     """
 
     def __init__(
@@ -115,47 +117,56 @@ class RetainedQueue:
         self._values = values
         self._source = QueueSource(RESTORING)
         self._track = positions.add_queue(self._source)
-        self._address = ""  # that the queued messages and `values` are for
-        self._sought_ms = positions.memory.sought_ms
+        self._unsent = UnsentValues(positions)
+        self._address = ""  # of the connection, if that carries retained messages
         self._offsets: dict[bytes, int] = {}  # in the queue, by topic
         self._queued_debts = -1  # the value of `Positions.debts` that the queue makes up for
         self._backlog: tuple[int, dict[Track, int]] | None = None  # a later value, and the ends of the logs then
-        self._compare_rules()
+        if not positions.memory.peers and not positions.memory.upgraded_ms:
+            values.is_kept = True  # nothing was sent so far
 
-    def _compare_rules(self) -> None:
-        """Owe the values of topics that are new to the bridge."""
-        memory = self._positions.memory
-        routes = [(rule.topic_filter, rule.exclude, rule.remove, rule.add) for rule in self._rules]
-        digest = sha256(repr(routes).encode()).hexdigest()[:16]
-        if memory.retained_rules not in ("", digest):
-            self._positions.owe_retained()
-        elif not memory.retained_rules and memory.peers:
-            self._values.doubt(self._matching())  # an earlier release has sent them
-        memory.retained_rules = digest
+    async def adopt(self, addresses: Sequence[str]) -> None:
+        """Record the values that an earlier release has sent, once. The logs must be open."""
+        values, memory = self._values, self._positions.memory
+        if values.is_kept:
+            return
+        messages = [self._current(name) for name in self._matching() if rule_for(self._rules, name) is not None]
+        unsent = await self._unsent.among(messages)
+        if self._values.is_kept:  # by another call, in the meantime
+            return
+        for values.address in memory.peers or addresses:
+            has_all = not self._positions.debts and values.address not in memory.owes_retained
+            for message in messages:
+                if has_all and message.topic_name not in unsent:
+                    values.note(message.topic_name, message.payload, expires=expires(message.properties))
+                else:
+                    values.doubt(message.topic_name)
+        values.is_kept, values.address, memory.owes_retained = True, "", []
 
-    async def fill(self, address: str, *, has_lost_state: bool) -> None:
-        """Begin a connection, and queue the retained messages if that broker has none. Nothing may be on its way."""
-        memory = self._positions.memory
-        lacking = [other for other in memory.peers if other != address]  # they miss what this connection carries
-        memory.owes_retained = list(dict.fromkeys(memory.owes_retained + lacking + [address] * has_lost_state))
-        if (address, memory.sought_ms) == (self._address, self._sought_ms) and not has_lost_state:
+    async def fill(self, address: str, highway: str, *, has_lost_state: bool) -> None:
+        """Begin a connection, and queue the retained messages if that broker has none. Nothing may be on its way.
+
+        `highway` is the name of the other broker, if it has one. It may have been reached at another address before.
+        """
+        peers, self._address = self._positions.memory.peers, address
+        first = next((other for other, name in peers.items() if name and name == highway), address)
+        if first == self._values.address and not has_lost_state:
             return  # continue where the last connection has ended
-        self._address, self._sought_ms = address, memory.sought_ms  # a seek may follow a restore of that broker
-        self._values.doubt(list(self._values))
+        self._values.address = first
         self._track.ranges[0].skip_to(self._source.end)
         self._track.refusals.remove_range(0, self._source.end)
-        self._offsets, self._queued_debts = {}, -1
+        self._offsets, self._queued_debts, self._backlog = {}, -1, None
         if has_lost_state:
+            for topic_name in list(self._values):
+                self._values.note(topic_name, b"")
             await self._queue_differences(self._positions.debts)
 
     async def make_up(self, address: str) -> None:
-        """Queue what the connected broker is owed, when the backlog is sent. Call it about once a second."""
+        """Queue what the connected broker lacks, when the backlog is sent. Call it about once a second."""
         positions = self._positions
-        if address != self._address or address not in positions.memory.owes_retained:
+        if address != self._address or self._queued_debts == positions.debts:
             return
-        if self._queued_debts == positions.debts:
-            return
-        if self._backlog is None or self._backlog[0] <= self._queued_debts:
+        if self._backlog is None:
             self._backlog = positions.debts, {track: track.source.end for track in positions.logs.values()}
         debts, ends = self._backlog
         readers = [reader for track in ends for reader in track.ranges if reader not in positions.unreadable]
@@ -164,24 +175,37 @@ class RetainedQueue:
             await self._queue_differences(debts)
 
     async def _queue_differences(self, debts: int) -> None:
-        core = self._broker.core
         queued = {record[3] for other in self._others for record in other.records.values() if record[1] & FLAG_RETAIN}
+        lacking = []
         for number, topic_name in enumerate(dict.fromkeys([*self._matching(), *self._values]), 1):
             if number % TURN_MESSAGES == 0:
                 await asyncio.sleep(0)
+            message = self._current(topic_name)
             if rule_for(self._rules, topic_name) is None:
-                self._values.note(topic_name, b"")
-                continue
-            message = retained_now(core, topic_name) or Message(topic_name, b"", 1, True, b"")
-            if topic_name in queued or self._values.has(topic_name, message.payload) or self._is_queued(message):
-                continue
-            if not message.payload or not await self._is_pending(message):
-                self._offsets[topic_name] = _append(self._source, message, core.storage.time.now_ms())[0]
+                if not message.payload:
+                    self._values.note(topic_name, b"")
+            elif topic_name not in queued and self._lacks(message):
+                lacking.append(message)
+        unsent = await self._unsent.among(lacking)
+        for number, message in enumerate(lacking, 1):
+            if number % TURN_MESSAGES == 0:
+                await asyncio.sleep(0)
+            topic_name = message.topic_name
+            # It may have been replaced or delivered in the meantime.
+            if topic_name not in unsent and message == self._current(topic_name) and self._lacks(message):
+                self._offsets[topic_name] = _append(self._source, message, self._broker.core.time.now_ms())[0]
         self._queued_debts = debts
+
+    def _current(self, topic_name: bytes) -> Message:
+        """Return the retained message of a topic, or one that deletes it."""
+        return retained_now(self._broker.core, topic_name) or Message(topic_name, b"", 1, True, b"")
+
+    def _lacks(self, message: Message) -> bool:
+        return not self._values.has(message.topic_name, message.payload) and not self._is_queued(message)
 
     def _is_queued(self, message: Message) -> bool:
         offset = self._offsets.get(message.topic_name, -1)
-        return _is_unsent(self._track, offset) and self._source.records[offset][5] == message.payload
+        return is_unsent(self._track, offset) and self._source.records[offset][5] == message.payload
 
     def is_on_its_way(self, message: Message) -> bool:
         """Return whether a retained message is known to be unsent or unacknowledged, in this queue or in its log."""
@@ -195,34 +219,12 @@ class RetainedQueue:
         retained = self._broker.core.retained
         return [name for rule in self._rules for name in retained.find(rule.topic_filter)]
 
-    async def _is_pending(self, message: Message) -> bool:
-        """Return whether the message is still to be sent from its log, so that it would arrive twice."""
-        logs = self._broker.logs
-        for feed in logs.holding([message.topic_name]) & self._positions.logs.keys():
-            track = self._positions.logs[feed]
-            if message.offset >= 0:
-                if message.log == feed.log.name:
-                    return _is_unsent(track, message.offset)
-            elif len(track.ranges) == 1 and not track.refusals.waiting:
-                # After a restart, only its time is known. If in doubt, a repetition is better than a missing value.
-                oldest_ms = await track.oldest_ms()
-                return oldest_ms is not None and message.stored_ms > oldest_ms
-        return False
-
     def trim(self) -> None:
-        """Remove the messages that are done, and note when all are."""
+        """Remove the messages that are done."""
         for offset in _done(self._source, self._track):
             topic_name = self._source.records.pop(offset)[3]
             if self._offsets.get(topic_name) == offset:
                 del self._offsets[topic_name]
-        self._values.store()
-        owed = self._positions.memory.owes_retained
-        if self._address in owed and self._queued_debts == self._positions.debts and not self._track.lag:
-            owed.remove(self._address)
-
-
-def _is_unsent(track: Track, offset: int) -> bool:
-    return offset >= track.source.start and (track.is_pending(offset) or offset in track.refusals.aside)
 
 
 def _append(queue: QueueSource, message: Message, now_ms: int) -> Record:

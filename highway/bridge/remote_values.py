@@ -1,18 +1,29 @@
-"""Know which retained values of this broker the other one has. Owner: the event loop.
+"""Know which retained values of this broker the other ones have got. Owner: the event loop.
 
-    R/<bridge> NUL <topic>      the other broker may retain a value from here, which a deletion must remove
+    R/<bridge>                              the bridge keeps these records; earlier releases had none
+    R/<bridge> NUL <address> NUL <topic>    what that broker has got last: a digest of its name for the topic and of the
+                                            payload, and `e` if the value expires; or `?` for any value
 
-The values are known only in memory, so that a changing value causes no further writes.
+They are stored together with the positions, so they also agree after a crash or a restore.
 """
 
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from hashlib import blake2b
 from typing import NamedTuple
 
-from highway.broker.core import Core, Puts
+from highway.broker.core import Puts
+from highway.config.bridges import TopicRule, rule_for
+from highway.errors import StorageError
+from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
 from highway.storage import Durability
 
-_UNKNOWN = -1  # in place of the hash of a payload; no hash has this value
+_UNKNOWN = b"?"
+_EXPIRES = b"e"
+_DIGEST_BYTES = 8
+MIN_SWEEP = 1000  # records; with fewer, those of expired values stay
 
 
 class _Sent(NamedTuple):
@@ -23,33 +34,54 @@ class _Sent(NamedTuple):
 
 
 class RemoteValues:
-    """The topics on which a bridge has sent a retained value, and the values that were acknowledged."""
+    """The last retained value that a bridge has delivered on each topic. All methods are about the broker at `address`."""
 
-    def __init__(self, core: Core, name: str) -> None:
+    def __init__(self, positions: Positions, name: str, rules: Sequence[TopicRule]) -> None:
+        self.address = ""
         self.on_their_way: dict[bytes, _Sent] = {}  # the newest one of each topic, on this connection
-        self._core = core
-        self._prefix = b"R/%b\0" % name.encode()
-        keys = (key for key, _ in core.storage.meta.items(self._prefix))
-        self._hashes = {key.removeprefix(self._prefix): _UNKNOWN for key in keys}
-        self._changed: set[bytes] = set()  # topics that were added or removed
+        self._positions = positions
+        self._core = positions.broker.core
+        self._rules = rules
+        self._key = b"R/" + name.encode()
+        self.is_kept = self._core.storage.meta.get(self._key) is not None
+        self._records: dict[str, dict[bytes, bytes]] = defaultdict(dict)  # by address and topic
+        for key, record in self._core.storage.meta.items(self._key + b"\0"):
+            address, _, topic_name = key[len(self._key) + 1 :].partition(b"\0")
+            self._records[address.decode()][topic_name] = record
+        self._changed: set[tuple[str, bytes]] = set()
+        self._sweep_at = MIN_SWEEP
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._hashes)
+        return iter(self._records[self.address])
+
+    def _digest(self, topic_name: bytes, payload: bytes) -> bytes:
+        rule = rule_for(self._rules, topic_name)
+        remote_name = b"" if rule is None else rule.rename(topic_name)
+        return blake2b(remote_name + b"\0" + payload, digest_size=_DIGEST_BYTES).digest()
+
+    def _set(self, topic_name: bytes, record: bytes | None) -> None:
+        self._changed.add((self.address, topic_name))
+        if record is None:
+            self._records[self.address].pop(topic_name, None)
+        else:
+            self._records[self.address][topic_name] = record
 
     def has(self, topic_name: bytes, payload: bytes) -> bool:
-        """Return whether the other broker is known to retain a payload, or none if that is empty."""
-        return self._hashes.get(topic_name, hash(b"")) == hash(payload)
+        """Return whether the other broker has got a payload last. If that is empty: whether it needs no deletion."""
+        record = self._records[self.address].get(topic_name)
+        if record is None:
+            return not payload
+        if not payload:
+            return record[_DIGEST_BYTES:] == _EXPIRES  # the other broker deletes it by itself
+        return record[:_DIGEST_BYTES] == self._digest(topic_name, payload)
 
-    def doubt(self, topic_names: Iterable[bytes]) -> None:
-        """Record that the other broker may retain any value on some topics."""
-        for topic_name in topic_names:
-            if topic_name not in self._hashes:
-                self._changed.add(topic_name)
-            self._hashes[topic_name] = _UNKNOWN
+    def doubt(self, topic_name: bytes) -> None:
+        """Record that the other broker may retain any value on a topic."""
+        self._set(topic_name, _UNKNOWN)
 
     def sent(self, topic_name: bytes, track: Track, offset: int, payload: bytes, *, expires: bool) -> None:
         """Record a message with RETAIN that is about to be sent."""
-        self.doubt([topic_name])
+        self.doubt(topic_name)
         self.on_their_way[topic_name] = _Sent(track, offset, payload, expires)
 
     def accepted(self, topic_name: bytes, track: Track, offset: int) -> None:
@@ -57,23 +89,31 @@ class RemoteValues:
         sent = self.on_their_way.get(topic_name)
         if sent is not None and (sent.track, sent.offset) == (track, offset):
             del self.on_their_way[topic_name]
-            self.note(topic_name, b"" if sent.expires else sent.payload)  # the other broker deletes it by itself
+            self.note(topic_name, sent.payload, expires=sent.expires)
 
-    def note(self, topic_name: bytes, payload: bytes) -> None:
-        """Record what the other broker retains. With an empty payload, the topic is forgotten."""
-        if bool(payload) != (topic_name in self._hashes):
-            self._changed.add(topic_name)
-        if payload:
-            self._hashes[topic_name] = hash(payload)
-        else:
-            self._hashes.pop(topic_name, None)
+    def note(self, topic_name: bytes, payload: bytes, *, expires: bool = False) -> None:
+        """Record a value that the other broker needs no more. With an empty payload, the topic is forgotten."""
+        self._set(topic_name, self._digest(topic_name, payload) + _EXPIRES * expires if payload else None)
+
+    def _sweep(self) -> None:
+        """Forget the values that have expired."""
+        for topic_name in [one for one in self if one not in self._core.retained and self.has(one, b"")]:
+            self._set(topic_name, None)
+        self._sweep_at = max(MIN_SWEEP, 2 * len(self._records[self.address]))
 
     def store(self) -> None:
-        """Store the topics. Call it before the positions behind their messages are stored."""
-        puts: Puts = []
-        for topic_name in self._changed:
-            key, value = self._prefix + topic_name, b"1" if topic_name in self._hashes else None
-            if self._core.storage.meta.get(key) != value:
-                puts.append((key, value))
+        """Store the changes. `Positions` calls it before it stores the positions behind their messages."""
+        if len(self._records[self.address]) > self._sweep_at:
+            self._sweep()
+        storage = self._core.storage
+        wanted: Puts = [(self._key, b"1")] if self.is_kept else []
+        for address, topic_name in self._changed:
+            record = self._records[address].get(topic_name)
+            if record is not None and topic_name.startswith(b"$SYS/"):
+                record = _UNKNOWN  # they keep changing, and an idle gateway must not write
+            wanted.append((b"%b\0%b\0%b" % (self._key, address.encode(), topic_name), record))
         self._changed = set()
-        self._core.store(puts, Durability.FAST)
+        if puts := [(key, record) for key, record in wanted if storage.meta.get(key) != record]:
+            sync_ms = max((feed.log.settings.sync_interval_ms for feed in self._positions.logs), default=None)
+            with suppress(StorageError):  # the disk has failed, and the broker is about to stop
+                storage.put(puts, Durability.FAST, sync_ms=sync_ms)

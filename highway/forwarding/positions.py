@@ -53,8 +53,7 @@ class Memory:
     marked_as: str = ""  # the name of the sink and the broker in the marks of the database
     receipt: tuple[str, int] = ("", 0)  # of the last write to the database, see `highway.sinks.progress`
     peers: dict[str, str] = field(default_factory=dict)  # by address: the name of that Highway, "" for another broker
-    owes_retained: list[str] = field(default_factory=list)  # addresses that may lack retained messages
-    retained_rules: str = ""  # stands for the rules by which they got them
+    owes_retained: list[str] = field(default_factory=list)  # addresses to which release 0.2.0 had yet to send them
 
 
 class Positions:
@@ -69,6 +68,7 @@ class Positions:
         self.unreadable: dict[Reader, str] = {}  # with the error
         self.first: Reader | None = None  # others have their turn only when it has nothing to read
         self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the current ones
+        self.before_storing: Callable[[], None] = lambda: None  # stores what must not be older than the positions
         self.debts = 0  # calls of `owe_retained`
         self._queues: list[Track] = []
         self.broker = broker
@@ -111,7 +111,6 @@ class Positions:
     def owe_retained(self) -> None:
         """Record that messages were left out, so that the other brokers may have outdated retained values."""
         self.debts += 1
-        self.memory.owes_retained = list(dict.fromkeys([*self.memory.owes_retained, *self.memory.peers]))
 
     # Sources.
 
@@ -169,6 +168,7 @@ class Positions:
         track.refusals.late.remove_range(0, NO_END)
         for reader in track.ranges:
             reader.end = 0
+        self.before_storing()
         self._storage.put([*self._puts(track), *self._memory_puts()], Durability.FAST)
         self.ready.pop(track.retry, None)
 
@@ -290,6 +290,7 @@ class Positions:
         await result_of(partial(self._storage.after, Durability.SAFE))
 
     def _store(self, feeds: Iterable[Feed]) -> None:
+        self.before_storing()
         puts: Puts = []
         intervals_ms = []
         for feed in feeds:

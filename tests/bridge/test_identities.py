@@ -57,7 +57,7 @@ async def forward(gateway, positions, link):
         CENTRE,
         encoder,
         identities,
-        RemoteValues(gateway.broker.core, "up"),
+        RemoteValues(positions, "up", []),
         Pace(2000, 30),
     )
     await asyncio.wait_for(outbound.run(), 20)

@@ -144,7 +144,7 @@ async def new_outbound(harness: BrokerHarness, connection: Any) -> Outbound:
         Peer(),
         encoder,
         identities,
-        RemoteValues(harness.broker.core, "up"),
+        RemoteValues(positions, "up", []),
         Pace(2000, 30),
     )
 

@@ -1,10 +1,11 @@
 """The centre ends up with the retained values of the gateway, also if their messages were never sent."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
-from tests.bridge.in_process import Centre, delete_everything, forward, new_bridge, publish
+from tests.bridge.in_process import CENTRE, Centre, delete_everything, forward, new_bridge, publish, settled
 from tests.broker.harness import BrokerHarness
 
 
@@ -57,13 +58,12 @@ def test_new_values_and_deletions_arrive_although_their_messages_do_not(gateway,
         before = bridge.counters.acknowledged
         for _ in range(2):
             await forward(gateway, bridge, centre)
-            assert bridge.counters.acknowledged - before == (3 if restarts or cause == "seek" else 2)
-        assert not bridge.positions.memory.owes_retained
+            assert bridge.counters.acknowledged - before == 2
 
     asyncio.run(run())
     assert retained(centre) == retained(gateway) == {b"p/changed": b"new", b"p/same": b"old"}
     assert sorted(centre.office.payloads()) == [b"", b"new"]
-    assert len(list(gateway.storage.meta.items(b"R/"))) == 2
+    assert len(list(gateway.storage.meta.items(b"R/up\0"))) == 2
 
 
 def test_a_value_that_expires_unsent_takes_its_predecessor_with_it(gateway, centre):
@@ -96,9 +96,67 @@ def test_the_first_address_gets_the_values_that_went_to_the_second(gateway, cent
         bridge = await new_bridge(gateway, addresses=["first:1", "second:1"])
         for bridge.address, other, payload in (("first:1", centre, b"1"), ("second:1", Centre(tmp_path), b"2")):
             publish(gateway, "p/a", payload, retain=True)
-            await forward(gateway, bridge, other)
+            await forward(gateway, bridge, other, replace(CENTRE, highway=bridge.address))
         bridge.address = "first:1"
-        await forward(gateway, bridge, centre)
+        await forward(gateway, bridge, centre, replace(CENTRE, highway=bridge.address))
 
     asyncio.run(run())
     assert retained(centre) == {b"p/a": b"2"}
+
+
+@pytest.mark.parametrize("expiry", [{}, {"message_expiry_interval": 9000}], ids=["lasting", "expiring"])
+@pytest.mark.parametrize("cause", [*CAUSES, "filter", "address", "upgrade"])
+def test_a_value_that_has_arrived_never_replaces_a_newer_one_of_the_centre(gateway, centre, cause, expiry):
+    settings, lose = CAUSES.get(cause, CAUSES["retention"])
+    changes = {"filter": {"topics": ["p/# out 1", "q out 1"]}, "address": {"addresses": ["other:1"]}}
+
+    async def run():
+        bridge = await new_bridge(gateway, **settings)
+        publish(gateway, "p/a", b"old", retain=True, **expiry)
+        await forward(gateway, bridge, centre)
+        publish(centre, "p/a", b"new", retain=True)
+        await bridge.close()
+        if cause == "upgrade":
+            gateway.broker.core.store([(key, None) for key, _ in gateway.storage.meta.items(b"R/")])
+        gateway.restart()
+        bridge = await new_bridge(gateway, **settings, **changes.get(cause, {}))
+        publish(gateway, "p/b", b"left out", retain=True)
+        lose(gateway, bridge)
+        await forward(gateway, bridge, centre)
+
+    asyncio.run(run())
+    assert retained(centre) == {b"p/a": b"new", b"p/b": b"left out"}
+
+
+@pytest.mark.parametrize("last", [b"3", b""], ids=["value", "deletion"])
+def test_a_value_that_is_set_aside_comes_only_from_its_log(gateway, centre, last):
+    async def run():
+        bridge = await new_bridge(gateway)
+        publish(gateway, "p/a", b"1", retain=True)
+        await forward(gateway, bridge, centre)
+        publish(gateway, "p/a", b"2", last, retain=True)
+        (track,) = bridge.positions.logs.values()
+        seek_to_latest(gateway, bridge)
+        for offset in (1, 2):
+            track.refusals.aside.add(offset, "refused")
+        await bridge.close()
+        gateway.restart()
+        bridge = await new_bridge(gateway, topics=["p/# out 1"])
+        await forward(gateway, bridge, centre)
+        assert centre.office.payloads() == [b"1"]
+        await settled(gateway, bridge.retry())
+        await forward(gateway, bridge, centre)
+
+    asyncio.run(run())
+    assert centre.office.payloads() == [b"2", last]
+
+
+def test_a_new_name_brings_the_values_again(gateway, centre):
+    async def run():
+        publish(gateway, "a", b"1", retain=True)
+        for name in ("p/old/%t", "p/new/%t"):
+            await forward(gateway, bridge := await new_bridge(gateway, topics=[{"from": "a", "to": name}]), centre)
+            await bridge.close()
+
+    asyncio.run(run())
+    assert retained(centre) == {b"p/old/a": b"1", b"p/new/a": b"1"}
