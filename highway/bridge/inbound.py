@@ -151,8 +151,8 @@ class Inbound:
 
     def publish(self, packet: PublishPacket) -> None:
         """Publish a message of the other broker here."""
-        if self.stopped is not None or (self._awaits_resending and packet.qos):
-            return
+        if packet.qos and (self.stopped is not None or self._awaits_resending):
+            return  # it is resent
         due = _Due(partial(self._acknowledge, packet.packet_id))
         if packet.qos:
             self._due.append(due)
@@ -273,10 +273,10 @@ class Inbound:
 
     def _answered(self, command: Command, due: _Due, code: int) -> None:
         """Pass the answer of this broker on."""
-        if self._awaits_resending:
+        if self._awaits_resending and command.qos:
             return
         if code == CANNOT_STORE:
-            self._await_resending()
+            self._not_stored(command)
         elif code in MQTT_ACCEPTED:
             self._aside.discard(command.identity)  # it was resent after the cause was corrected
             self._finish(due)
@@ -291,11 +291,12 @@ class Inbound:
             self.stopped = (
                 self.stopped or f"a message of the other broker on {command.remote_name.decode()!r}: {reason}"
             )
-            return  # `due` holds back all later acknowledgements
+            if command.qos:  # otherwise it can't wait at the other broker
+                return  # `due` holds back all later acknowledgements
         try:
             self._aside.add(command, reason)
         except StorageError:
-            self._await_resending()
+            self._not_stored(command)
         else:
             self._broker.core.storage.after(Durability.SAFE, partial(self._was_set_aside, due))
 
@@ -304,6 +305,12 @@ class Inbound:
             self._finish(due)
         else:
             self._await_resending()
+
+    def _not_stored(self, command: Command) -> None:
+        if command.qos:
+            self._await_resending()
+        else:
+            self._aside.lose(command.remote_name)
 
     def _await_resending(self) -> None:
         """Only a new connection brings a message again. Until then, this one serves the other direction."""

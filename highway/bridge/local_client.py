@@ -74,9 +74,9 @@ class LocalClient:
         self._client.window = None  # with MQTT 3.1.1, the other broker knows no receive maximum
 
     def publish(self, command: Command, answered: Callable[[int], None]) -> None:
-        """Publish a message. Unless it has QoS 0, `answered` gets the reason code once it is synced or refused.
+        """Publish a message. `answered` gets the reason code once it is synced or refused; with QoS 0, only CANNOT_STORE.
 
-        Raises ProtocolError for a message because of which this broker would close the connection.
+        Raises ProtocolError if this broker would close the connection because of it, or drop it without an answer.
         """
         topic_name, properties, payload = command.topic_name, command.properties + command.identity, command.payload
         if not topic_name:
@@ -89,6 +89,11 @@ class LocalClient:
             raise ProtocolError("the message exceeds limits.max_packet")
         if command.qos:
             self._unanswered.append(answered)
+        elif self._broker.logs.find(topic_name) is None:
+            raise ProtocolError("no topic entry matches")
+        elif not self.is_open or self._broker.core.storage.fault is not None:
+            answered(CANNOT_STORE)
+            return
         qos, retain, packet_id = command.qos, command.retain, next(self._packet_ids)
         self._send(
             encode_publish(V5, topic_name, payload, qos=qos, retain=retain, packet_id=packet_id, properties=properties)

@@ -92,17 +92,18 @@ class SetAside:
         value = _Copy(command, self._core.time.now_ms(), reason).encode()
         cluster = self._core.storage.cluster
         if len(value) > (MAX_BYTES if cluster is None else min(MAX_BYTES, cluster.max_append_bytes // 2)):
-            self._lose(command.remote_name)
+            self.lose(command.remote_name)
         else:
             self._last_number += 1
             self._put(command.identity, self._prefix + self._last_number.to_bytes(8, "big"), value)
         while len(self._keys) > MAX_MESSAGES or self._bytes > MAX_BYTES:
             oldest = next(iter(self._keys))
-            self._lose(self._load(oldest).command.remote_name)
+            self.lose(self._load(oldest).command.remote_name)
             self.discard(oldest)
         self._positions.store_memory()
 
-    def _lose(self, topic_name: bytes) -> None:
+    def lose(self, topic_name: bytes) -> None:
+        """Count a message that is neither stored nor resent."""
         self._positions.add_lost(1)
         logger.warning("message of the other broker lost: no room to set it aside", extra=about(topic=topic_name))
 
