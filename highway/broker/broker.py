@@ -19,6 +19,7 @@ from .delivery.pending import deliver_pending
 from .keeping import Keeper
 from .logs.cursor import cursors_among
 from .logs.feed import Deliver, messages_between
+from .logs.removed_logs import RemovedLogs
 from .logs.routing import Router
 from .logs.topic_logs import Logs
 from .operations.reconfiguring import change_entries, remove_empty_logs
@@ -61,7 +62,7 @@ class Broker:
         parts = parts_for(storage)
         core = self.core = Core(settings, storage, scheduler, clock, deliver_pending, generation, peers=parts.peers)
         if begins_generation:
-            core.generations.begin()  # before any message, and wills may be published at once
+            core.generations.begin(RemovedLogs(core).last_ms)  # before any message; wills may be published at once
         self._started = clock.monotonic()
         if lost := warning(storage.report.lost_state, shown=1000):
             logger.error(lost)

@@ -11,8 +11,9 @@ Owner: the event loop.
 """
 
 import asyncio
+import logging
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
@@ -25,6 +26,8 @@ from highway.storage import Record
 from .progress import Progress, Target
 from .rows import Row
 from .sink import INCOMPLETE, RefusedError, Sink, TargetError
+
+logger = logging.getLogger("highway.bridge")
 
 # A batch ends at the first of these limits. They shrink together.
 MAX_RECORDS = 10_000
@@ -75,17 +78,28 @@ class DatabaseSink(Sink):
         await positions.look_for_logs()
         tracks = {track.source.name: track for track in positions.logs.values()}
         new = {log: track.ranges[0] for log, track in tracks.items() if self._tracks.get(log) is not track}
+        lost = await self._lost_in_removed_logs(progress, tracks) if is_restored else 0
         if new:
             found = await progress.open(new, {feed.log.name: feed.log.last_ms for feed in positions.logs})
             for log, reader in new.items():
                 self._continue_at(reader, found[log], is_restored=is_restored)
         self._tracks = tracks
         if is_restored:
+            positions.add_lost(lost)
             progress.accept_restore()
         if memory.sought_logs or is_restored:
             memory.sought_logs = []
             # Otherwise, a crash would move the database's positions again, or hide the restore.
             await positions.store_durably(positions.logs)
+
+    async def _lost_in_removed_logs(self, progress: Progress, existing: Container[str]) -> int:
+        since_ms = self.positions.memory.created_ms
+        removed = self._broker.logs.removed.since(since_ms)
+        wanted = [one for one in removed if one.last_ms >= since_ms and self.sends(one.topic_name)]
+        lost = await progress.missing_of(wanted, existing) if wanted else 0
+        if lost:
+            logger.warning("sink %s: the database lacks %d messages of logs that were removed", self.name, lost)
+        return lost
 
     @staticmethod
     def _continue_at(reader: RangeReader, offset: int, *, is_restored: bool) -> None:

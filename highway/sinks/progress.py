@@ -14,10 +14,11 @@ below the positions: those that were written late, after a refusal.
 """
 
 from collections import ChainMap
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
 from highway.broker.extensions import generations
+from highway.broker.logs.removed_logs import Removed
 from highway.forwarding.positions import Memory
 from highway.forwarding.readers import RangeReader, Track
 from highway.storage import Record
@@ -90,6 +91,15 @@ class Progress:
         """Record that the positions allow for the restore."""
         sink, _ = self._memory.receipt
         self._memory.receipt = sink, self._receipts.get((sink, _RECEIPT), 0)
+
+    async def missing_of(self, removed: Sequence[Removed], existing: Container[str]) -> int:
+        """Return how many messages of removed logs the database lacks. Call it before `open`."""
+        marks: dict[str, int] = {}
+        for (_, log), offset in (await self._target.marks(self._ranks, {one.log for one in removed})).items():
+            marks[log] = max(offset, marks.get(log, 0))
+        # The reader of a log that was created again counts all from its mark on.
+        unread = (one for one in removed if one.log not in marks or one.log not in existing)
+        return sum(max(0, one.end - max(one.origin, marks.get(one.log, 0))) for one in unread)
 
     async def open(self, readers: Mapping[str, RangeReader], last_ms: Mapping[str, int]) -> dict[str, int]:
         """Return where to continue in some logs. `last_ms` has the commit time of the newest message of each."""

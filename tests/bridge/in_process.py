@@ -47,6 +47,14 @@ def delete_everything(harness: BrokerHarness) -> None:
     assert all(log.log_start_offset == log.log_end_offset for log in logs)
 
 
+def remove_topic_logs(harness: BrokerHarness) -> None:
+    """Let retention delete all messages, and then the logs of single topics."""
+    delete_everything(harness)
+    for _ in range(4):
+        harness.advance(60)
+    assert not list(harness.broker.logs.of_topics())
+
+
 async def new_bridge(gateway: BrokerHarness, **settings: Any) -> Bridge:
     """Return a bridge that doesn't connect by itself."""
     settings = {"addresses": ["centre:1"], "topics": ["# out 1"], "start": "earliest", **settings}

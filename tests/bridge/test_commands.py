@@ -9,12 +9,16 @@ from dataclasses import replace
 import pytest
 
 from highway.bridge import set_aside
-from highway.broker.extensions.bookmarks import BOOKMARK
+from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED
+from highway.broker.logs import removed_logs
 from highway.config import Source
+from highway.mqtt import V5
+from highway.mqtt.client import ClientProtocol
 from highway.storage import Durability
-from tests.bridge.in_process import Fetching, fetch, new_bridge, publish, settled
+from tests.bridge.in_process import Fetching, fetch, new_bridge, publish, remove_topic_logs, settled
 from tests.bridge.test_records import delete_everything
 from tests.broker.harness import BrokerHarness
+from tests.harness import packets, packets5
 
 ALL, PRESS = "commands/# in 1", "commands/press/# in 1"
 FRESH = {"direction": "in", "from": "commands/#", "max_age": "10s"}
@@ -143,6 +147,91 @@ async def test_commands_that_are_deleted_without_a_session_are_counted_once(gate
     for _ in range(2):
         assert losses(await fetch(gateway, centre, ALL, PRESS)) == {"lost": 3}
         end_session(centre)
+
+
+@pytest.mark.parametrize("centre", ["per topic"], indirect=True)
+@pytest.mark.parametrize("waiting", [0, 2])
+@in_loop
+async def test_commands_in_logs_that_are_removed_are_counted(gateway, centre, waiting):
+    await fetch(gateway, centre, ALL)
+    command(centre, "known", b"taken")
+    await fetch(gateway, centre, ALL)
+    end_session(centre)
+    publish(centre, "reading", b"1")
+    for topic in ("known", "new"):
+        command(centre, topic, *[b"1"] * waiting)
+    remove_topic_logs(centre)
+    centre.restart()
+    for _ in range(2):
+        assert losses(await fetch(gateway, centre, ALL)) == ({"lost": 2 * waiting} if waiting else {})
+        end_session(centre)
+
+
+@pytest.mark.parametrize("centre", ["per topic"], indirect=True)
+@in_loop
+async def test_a_bookmark_from_before_the_remembered_removals_shows_a_loss(gateway, centre, monkeypatch):
+    monkeypatch.setattr(removed_logs, "MAX_REMOVED", 1)
+    await fetch(gateway, centre, ALL)
+    end_session(centre)
+    for topic in "ab":
+        command(centre, topic, b"1")
+    remove_topic_logs(centre)
+    centre.restart()
+    assert losses(await fetch(gateway, centre, ALL)) == {"lost": 1, "sessions_lost": 1}
+
+
+@pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
+@pytest.mark.parametrize("after", [PRESS, ALL], ids=["same", "wider"])
+@in_loop
+async def test_retained_commands_come_only_for_new_topics(gateway, centre, after, has_ended):
+    command(centre, "press/set", b"start", retain=True)
+    command(centre, "door/set", b"open", retain=True)
+    await fetch(gateway, centre, PRESS)
+    publish(gateway, "commands/press/set", b"", retain=True)
+    if has_ended:
+        end_session(centre)
+    await fetch(gateway, centre, after)
+    assert stored(gateway) == [b"start", b"", *[b"open"] * (after == ALL)]
+
+
+@in_loop
+async def test_a_bookmark_from_before_the_retained_commands_brings_them(gateway, centre):
+    command(centre, "a", b"1", retain=True)
+    connection = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre)
+    connection.inbound.publish = lambda _: setattr(connection.inbound, "stopped", "the link ends after the SUBACK")
+    await connection.begin()
+    connection.end()
+    end_session(centre)
+    await fetch(gateway, centre, ALL)
+    assert stored(gateway) == [b"1"]
+
+
+@pytest.mark.parametrize("user", ["first", "second"])
+def test_a_bookmark_serves_only_the_owner_of_its_session(centre, user):
+    def subscribe(owner, *properties):
+        client = centre.connect5(f"{owner} {len(properties)}", user_property=[("bridge", "2"), ("bridge-visit", "1")])
+        session = centre.broker.sessions[f"{owner} {len(properties)}"]
+        session.owner = owner
+        client.send(packets5.subscribe(1, ("commands/#", 1), user_property=list(properties)))
+        data = b"".join(packets.packet(*one) for one in client.take())
+        return list(ClientProtocol(V5).receive_data(data))
+
+    bookmark = subscribe("first")[0].properties.first_user_property(BOOKMARK)
+    command(centre, "a", b"1")
+    suback, *messages = subscribe(user, (BOOKMARK, bookmark))
+    assert (len(messages), suback.properties.first_user_property(REFUSED)) == (
+        (1, None) if user == "first" else (0, "1")
+    )
+
+
+@pytest.mark.parametrize("on_refused", ["skip", "stop"])
+@in_loop
+async def test_a_refused_command_with_qos_0_is_set_aside(gateway, centre, on_refused):
+    line = 'commands/# in 0 $SYS/ ""'
+    settings = {"on_refused": "stop"} if on_refused == "stop" else {}
+    await fetch(gateway, centre, line)
+    command(centre, "a", b"1", b"2")
+    assert losses(await fetch(gateway, centre, line, **settings)) == {"skipped": 2, "set_aside": 2}
 
 
 @in_loop

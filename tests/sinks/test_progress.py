@@ -12,7 +12,7 @@ from highway.sinks import database
 from highway.sinks.database import DatabaseSink
 from highway.sinks.patience import MAX_FACTOR, Patience
 from highway.sinks.sink import TargetError
-from tests.bridge.in_process import delete_everything, publish, settled
+from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
 from tests.broker.harness import BrokerHarness
 
 
@@ -48,7 +48,7 @@ class Restarting(BrokerHarness):
     def start(self):
         super().start()
         self.advance(1)
-        self.broker.core.generations.begin()
+        self.broker.core.generations.begin(self.broker.logs.removed.last_ms)
 
 
 @pytest.fixture
@@ -110,6 +110,20 @@ def test_what_a_restored_database_lacks_and_the_log_no_longer_has_is_lost(harnes
     write(harness, table)
     delete_everything(harness)
     assert [write(harness, one)["lost"] for one in (table, backup, backup)] == [0, 2, 2]
+
+
+def test_what_a_restored_database_lacks_of_removed_logs_is_lost(tmp_path):
+    harness = Restarting(tmp_path, ((b"#", "each", 0),), per_topic={"each": 100})
+    publish(harness, "a", b"1")
+    publish(harness, "complete", b"1")
+    write(harness, table := Table())
+    backup = copy.deepcopy(table)
+    publish(harness, "a", b"2", b"3")
+    publish(harness, "new", b"4")
+    write(harness, table)
+    remove_topic_logs(harness)
+    harness.restart()
+    assert [write(harness, one)["lost"] for one in (table, backup, backup)] == [0, 3, 3]
 
 
 def test_what_a_seek_has_skipped_stays_skipped(harness):

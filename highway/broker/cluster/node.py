@@ -53,7 +53,7 @@ class _OneGeneration(Generations):
     def _stored(self) -> None:
         """Ignore the generations of a single broker that was moved here."""
 
-    def begin(self) -> None:
+    def begin(self, removed_ms: int = 0) -> None:
         """Do nothing."""
 
 

@@ -2,9 +2,10 @@
 
 import secrets
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 
+from highway.broker.access.authentication import Identity, owns
 from highway.broker.core import Core
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bookmarks import (
@@ -28,8 +29,8 @@ from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.mqtt import Properties, ReasonCode, SubackPacket, SubscribePacket
-from highway.mqtt.topics import intersection
-from highway.storage import Log, RecordBatch
+from highway.mqtt.topics import intersection, matches
+from highway.storage import RETENTION, Gap, Log, RecordBatch
 
 # A restore to a backup from before so many starts is only recognised by the time.
 NAMED_GENERATIONS = 4
@@ -64,7 +65,8 @@ def _secret(core: Core) -> bytes:
 class Resumption:
     """The bookmarks of one SUBSCRIBE and of its SUBACK."""
 
-    def __init__(self, recipient: Recipient, packet: SubscribePacket) -> None:
+    def __init__(self, recipient: Recipient, packet: SubscribePacket, *, accepts_anonymous: bool) -> None:
+        self._accepts_anonymous = accepts_anonymous
         self._recipient = recipient
         self._session = session = recipient.session
         self._reader = session.subscriptions.ordinary
@@ -72,6 +74,8 @@ class Resumption:
         self._signer = Signer(_secret(session.core))
         # By the filter that is subscribed to: parts of it, each with the offsets at which its topics continue.
         self._owed: dict[bytes, dict[bytes, dict[Feed, int]]] = {}
+        self._known: dict[bytes, list[bytes]] = {}  # likewise: the parts whose retained messages the gateway has got
+        self._removed: dict[bytes, list[tuple[str, Gap]]] = {}  # likewise: what was in logs that are gone, by log
         self._has_refused = False
         if packet.properties.first_user_property(VISIT):
             note_visit(session, packet.properties)
@@ -84,15 +88,35 @@ class Resumption:
         texts = values_of(self._packet.properties, BOOKMARK)
         self._has_refused |= len(texts) > MAX_BOOKMARKS
         for bookmark in map(self._signer.read, texts[:MAX_BOOKMARKS]):
-            if bookmark is None:
+            if bookmark is None or not self._owns(bookmark):
                 self._has_refused = True
                 continue
             marked = bookmark.topic_filter.encode()
             part = intersection(marked, topic_filter)
+            if part is not None and bookmark.has_retained:
+                self._known.setdefault(topic_filter, []).append(part)
             if part is not None and marked not in self._reader.subscriptions:  # otherwise the session knows better
                 offsets = parts.setdefault(part, {})
                 for feed, offset in (yield from self._offsets_of(bookmark, part)).items():
                     offsets[feed] = min(offset, offsets.get(feed, offset))
+                self._removed.setdefault(topic_filter, []).extend(self._removed_since(bookmark, part))
+
+    def _owns(self, bookmark: Bookmark) -> bool:
+        return owns(bookmark.owner, Identity(owner=self._session.owner), anonymous=self._accepts_anonymous)
+
+    def known_parts(self, topic_filter: bytes) -> list[bytes]:
+        """Return the parts of a new subscription that only continue, and need no retained messages."""
+        return self._known.get(topic_filter, [])
+
+    def _removed_since(self, bookmark: Bookmark, topic_filter: bytes) -> Iterator[tuple[str, Gap]]:
+        """Yield what a bookmark has missed in logs that were removed."""
+        removed = self._reader.logs.removed
+        self._has_refused |= removed.forgotten_ms >= bookmark.time_ms
+        for one in removed.since(bookmark.time_ms):
+            if matches(topic_filter, one.topic_name):
+                start = max(one.origin, bookmark.offsets.get(self._signer.alias(one.log), 0))
+                if start < one.end:
+                    yield one.log, Gap(start, one.end, RETENTION, 0)
 
     def _offsets_of(self, bookmark: Bookmark, topic_filter: bytes) -> Steps[dict[Feed, int]]:
         """Return the positions of a bookmark in the logs of a filter, also in those that have begun since."""
@@ -111,6 +135,8 @@ class Resumption:
     def begin(self, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
         """Add a subscription like `positions.begin`; the topics of its bookmarks begin there, and not at `starts`."""
         reader, parts = self._reader, self._owed.get(subscription.name, {})
+        for log, gap in self._removed.get(subscription.name, ()):
+            reader.note_gap(log, gap)
         changed: list[bytes] = []
         # Topics keep their position when another filter takes them over. So each part is a subscription for a moment.
         passing: list[Subscription] = []
@@ -168,7 +194,9 @@ class Resumption:
                 return None  # some of its topics begin later, and their older messages were never owed
             offsets[self._signer.alias(feed.log.name)] = position
         generations = session.core.generations.names[-NAMED_GENERATIONS:]
-        return Bookmark(subscription.name.decode(), session.core.time.now_ms(), generations, offsets)
+        has_retained = subscription.name not in session.subscriptions.snapshots
+        now_ms = session.core.time.now_ms()
+        return Bookmark(subscription.name.decode(), now_ms, generations, offsets, session.owner, has_retained)
 
 
 def _end_of_older(log: Log, offset: int, commit_ms: int) -> Steps[int]:

@@ -13,7 +13,7 @@ filters that don't fit into one turn of the event loop.
 
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -161,7 +161,10 @@ class SubscribeOperation:
         self._due = Durability.BALANCED if session.persistent else Durability.FAST
         self._refused: list[tuple[str, str]] = []  # (filter, reason) that are not logged yet
         self._reason = ""  # of the first filter that was refused
-        self._resumption = Resumption(recipient, packet) if client.bridge is BridgeKind.BOOKMARKING else None
+        self._resumption: Resumption | None = None
+        if client.bridge is BridgeKind.BOOKMARKING:
+            accepts_anonymous = client.registry.authenticator.accepts_anonymous
+            self._resumption = Resumption(recipient, packet, accepts_anonymous=accepts_anonymous)
 
     def run(self) -> None:
         """Start the operation. If no data from the log is needed, the SUBACK follows in this turn of the event loop."""
@@ -283,8 +286,12 @@ class SubscribeOperation:
         # 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9], [MQTT-3.3.1-10], [MQTT-3.3.1-11]. They are sent after the SUBACK.
         is_owed = name in subscriptions.snapshots  # the subscription that this one replaces did not get all of them
         wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
-        if is_owed or (wants_retained and may_have_retained(self._core, name, feeds)):
-            subscriptions.send_retained(Snapshot(subscription, feeds, *self._core.order.take(1)))
+        known: Sequence[bytes] = () if self._resumption is None else self._resumption.known_parts(name)
+        if is_owed or (wants_retained and name not in known and may_have_retained(self._core, name, feeds)):
+            if is_owed:
+                known = subscriptions.snapshots[name].known
+            (order,) = self._core.order.take(1)
+            subscriptions.send_retained(Snapshot(subscription, feeds, order, known))
 
     def _note_changed(self, names: list[bytes]) -> None:
         self._changed.update(dict.fromkeys(names))

@@ -9,11 +9,13 @@ has a bookmark, which the gateway stores, and with which a new subscription cont
     SUBSCRIBE   bridge-visit: <name>                    a new name, so that a backup of the gateway doesn't know it
                 bridge-bookmark: <bookmark>             any number, also of other filters that overlap this one
     SUBACK      bridge-bookmark: <bookmark>             every message of the filter below it was sent before this packet
-                bridge-bookmark-refused: 1              one of those in the SUBSCRIBE is not from this broker
+                bridge-bookmark-refused: 1              one of those in the SUBSCRIBE is not from this broker, belongs to another user,
+                                                        or is too old to tell what was deleted since
 
 A session whose last visit the gateway doesn't know is replaced by a new one. A bookmark is signed, because it reaches into
-the past without the right to replay. Like a session, it gives only what its holder had subscribed to, and only while the
-holder has the right to subscribe. The key `T/` has the secret.
+the past without the right to replay. Like a session, it serves only its owner, gives only what that had subscribed to,
+and only with the right to subscribe. Its topics aren't new to the subscription, so their retained messages don't come again.
+The key `T/` has the secret.
 """
 
 import hmac
@@ -41,6 +43,8 @@ class Bookmark(NamedTuple):
     time_ms: int  # the commit time at which it was made
     generations: list[str]  # the last ones at that time, the oldest first
     offsets: dict[str, int]  # by `Signer.alias` of the log. Other logs have had no message of the filter
+    owner: str | None  # of the session
+    has_retained: bool  # the retained messages that the subscription began with were sent before it
 
 
 def values_of(properties: Properties, name: str) -> list[str]:
@@ -63,10 +67,10 @@ class Signer:
 
     def write(self, bookmark: Bookmark) -> str:
         content = json.dumps(bookmark, separators=(",", ":"))
-        return self._digest(b"bookmark ", content)[:_SIGNATURE_CHARS] + content
+        return self._digest(b"position ", content)[:_SIGNATURE_CHARS] + content
 
     def read(self, text: str) -> Bookmark | None:
         """Return the bookmark that `write` has written; None for any other text."""
         signature, content = text[:_SIGNATURE_CHARS], text[_SIGNATURE_CHARS:]
-        expected = self._digest(b"bookmark ", content)[:_SIGNATURE_CHARS]
+        expected = self._digest(b"position ", content)[:_SIGNATURE_CHARS]
         return Bookmark(*json.loads(content)) if hmac.compare_digest(signature.encode(), expected.encode()) else None

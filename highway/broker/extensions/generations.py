@@ -57,10 +57,11 @@ class Generations:
         following = max((number + 1 for number, name in enumerate(self.names) if name in names), default=0)
         return self._begins_ms[following] - 1 if 0 < following < len(self.names) else _NEVER_MS
 
-    def begin(self) -> None:
-        """Begin a generation, before the broker accepts messages."""
+    def begin(self, removed_ms: int = 0) -> None:
+        """Begin a generation, before the broker accepts messages. Removed logs had messages up to `removed_ms`."""
         storage = self._storage
         newest_ms = max((log.last_ms for log in storage.logs.values()), default=0)
+        newest_ms = max(newest_ms, min(removed_ms, storage.time.now_ms()))  # a database has marks for them
         # Generations without messages are dropped, so that a broker that keeps crashing doesn't fill the list.
         first, *later = [row for row in zip(self._begins_ms, self.names, strict=True) if row[0] <= newest_ms]
         rows = [first, *later[-MAX_GENERATIONS:], (storage.time.now_ms(), secrets.token_hex(6))]

@@ -32,6 +32,7 @@ from .feed import NO_FORMERS, NO_LIMIT, Counts, Deliver, Feed, Former, Formers
 from .former_logs import FormerLogs
 from .kept import Kept
 from .layouts import Kind, Layout, Layouts, Step, without_history
+from .removed_logs import RemovedLogs
 from .shapes import Shapes
 from .subscription import Subscription
 
@@ -83,6 +84,7 @@ class Logs:
         self._unknown: list[Feed] = []  # delayed logs that may not have found their visible end yet
         self._configure(self._last_entries())
         self.kept = Kept(core.storage.meta, self.feeds)
+        self.removed = RemovedLogs(core)
         self._former = FormerLogs(core.storage.meta, self.feeds)
         self._forget_holding()
         self._layouts = Layouts(core.storage.meta)
@@ -439,7 +441,7 @@ class Logs:
         """Remove topic logs that are empty and have no readers; return the changes to store."""
         names = [feed.log.name.partition("/") for feed in gone]
         entry_logs = {name for name, _, _ in names}
-        puts: Puts = []
+        puts = self.removed.add(gone)
         for number, entry in enumerate(self.entries):
             if entry.per_topic and entry.log in entry_logs and self._topic_logs[entry.log].is_full:
                 puts += self._give_room(number, entry.topic_filter)

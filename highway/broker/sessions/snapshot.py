@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 
 from highway.broker.logs.feed import NO_LIMIT, Feed, Former
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.topic_tables import TopicMap
+from highway.mqtt.topics import matches
 
 from .reader import SessionReader
 
@@ -24,10 +25,13 @@ class Snapshot:
     broker it starts again.
     """
 
-    __slots__ = ("_postponed", "_starts", "_topic_names", "_unread", "order", "plan", "subscription")
+    __slots__ = ("_postponed", "_starts", "_topic_names", "_unread", "known", "order", "plan", "subscription")
 
-    def __init__(self, subscription: Subscription, feeds: Iterable[Feed], order: int) -> None:
-        """`order` is that of the SUBSCRIBE among the messages."""
+    def __init__(
+        self, subscription: Subscription, feeds: Iterable[Feed], order: int, known: Sequence[bytes] = ()
+    ) -> None:
+        """`order` is that of the SUBSCRIBE among the messages. The topics of the filters `known` are left out."""
+        self.known = known
         self.subscription = subscription
         self.order = order
         self._unread = list(feeds)  # logs of the subscription that may still have older messages for it
@@ -76,6 +80,8 @@ class Snapshot:
         """Return the next message, or None if there is none now. Call `advance` when it was handled."""
         if self._topic_names is None:
             self._topic_names = store.find(self.subscription.topic_filter)[::-1]
+            for part in self.known:
+                self._topic_names = [name for name in self._topic_names if not matches(part, name)]
         while self._topic_names:
             message = store.get(self._topic_names[-1])
             if message is not None and message.offset < self._starts.get(message.log, NO_LIMIT):

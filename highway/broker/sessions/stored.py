@@ -26,6 +26,7 @@
     K/<log>                                  deleted offsets in which subscriptions lost nothing: see `logs.lossless`
     x/<kind> NUL <name>                      a ban (JSON): see `bans`
     n/                                       u64: end of the logs that were removed; new logs begin above it
+    N/                                       the last of these logs: see `logs.removed_logs`
     b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.queues`
     R/                                       retained topics of a bridge: see `highway.bridge.remote_values`
     C/                                       what bridges fetch: see `highway.bridge.bookmarks` and `bridge.set_aside`

@@ -1,0 +1,74 @@
+"""The logs of single topics that were removed, for readers whose position this broker doesn't keep.
+
+A bookmark or the marks of a restored database may be older than the removal. These records tell what they have missed.
+
+    N/<number u64>      JSON: `Removed`
+    N/                  u64: the commit time of the last removal that is forgotten
+"""
+
+import json
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
+from typing import NamedTuple
+
+from highway.broker.core import Core, Puts
+
+from .feed import Feed
+
+MAX_REMOVED = 10_000
+_PREFIX = b"N/"
+
+
+class Removed(NamedTuple):
+    """A log that had the offsets from `origin` to `end`, exclusive."""
+
+    log: str
+    origin: int
+    end: int
+    last_ms: int  # commit time of its last message
+    removed_ms: int
+
+    @property
+    def topic_name(self) -> bytes:
+        return self.log.partition("/")[2].encode()
+
+
+class RemovedLogs:
+    """The last `MAX_REMOVED` removals."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        stored = dict(core.storage.meta.items(_PREFIX))
+        self.forgotten_ms = int.from_bytes(stored.pop(_PREFIX, b""), "big")
+        self._removed = deque(
+            (int.from_bytes(key[len(_PREFIX) :], "big"), Removed(*json.loads(stored[key]))) for key in sorted(stored)
+        )
+
+    def add(self, feeds: Iterable[Feed]) -> Puts:
+        """Record logs that are about to be removed; return the changes to store."""
+        puts: Puts = []
+        now_ms = self._core.time.now_ms()
+        for feed in feeds:
+            log, number = feed.log, self._removed[-1][0] + 1 if self._removed else 0
+            removed = Removed(log.name, feed.origin, log.log_end_offset, log.last_ms or now_ms, now_ms)
+            self._removed.append((number, removed))
+            puts.append((_key(number), json.dumps(removed).encode()))
+        while len(self._removed) > MAX_REMOVED:
+            number, removed = self._removed.popleft()
+            self.forgotten_ms = removed.removed_ms
+            puts += [(_key(number), None), (_PREFIX, self.forgotten_ms.to_bytes(8, "big"))]
+        return list(dict(puts).items())
+
+    @property
+    def last_ms(self) -> int:
+        """The commit time of the newest message that these logs had."""
+        return max((one.last_ms for _, one in self._removed), default=0)
+
+    def since(self, commit_ms: int) -> Iterator[Removed]:
+        """Yield the logs that were removed from a time on, the last one first."""
+        return takewhile(lambda one: one.removed_ms >= commit_ms, (one for _, one in reversed(self._removed)))
+
+
+def _key(number: int) -> bytes:
+    return _PREFIX + number.to_bytes(8, "big")
