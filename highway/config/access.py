@@ -62,6 +62,7 @@ class ListenerAccess:
     has_passwords: bool
     login: str = "password"  # as in `tls: login:`
     revoked: Container[bytes] = ()  # certificates in DER form
+    names_clients: bool = False  # as `use_username_as_clientid`
 
 
 _common_access = cache(ListenerAccess)  # each login asks for it
@@ -117,6 +118,8 @@ def _access_at(listener: ListenerSection, common: ListenerAccess) -> ListenerAcc
     access, own, tls = common, listener.auth, listener.tls
     if own is not None:
         access = ListenerAccess(own.anonymous, common.has_passwords or own.password_file is not None)
+    if listener.use_username_as_clientid:
+        access = replace(access, names_clients=True)
     if tls is not None and tls.cafile is not None:
         access = replace(access, login=tls.login or "either")
     if tls is not None and tls.crlfile is not None:

@@ -50,6 +50,7 @@ _EFFECTS = {
     "listeners.socket": RESTART,
     "listeners.socket_access": RESTART,
     "listeners.proxy": NEW_CONNECTIONS,
+    "listeners.use_username_as_clientid": NEW_CONNECTIONS,
     "listeners.websocket": RESTART,
     "listeners.tls": RESTART,
     "listeners.tls.certfile": NEW_CONNECTIONS,

@@ -136,6 +136,9 @@ class ListenerSection(Section):
     """Serve MQTT over WebSocket, under this path, instead of over plain TCP. `any` accepts every path."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
     """Web sites whose pages may connect over WebSocket. Default: all if clients need a password, otherwise none."""
+    use_username_as_clientid: bool = False
+    """Replace the id of each client with its user name, and refuse clients without one. No user can then take the id of
+    another."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 

@@ -19,7 +19,7 @@ from .authorisation import TopicAuthoriser
 class Login:
     """The data of a CONNECT that authentication needs. `is_abandoned` is set when the result is no longer needed."""
 
-    client_id: str
+    client_id: str  # the authenticator may replace it
     username: str | None = None
     password: bytes | None = None
     peer: str = ""

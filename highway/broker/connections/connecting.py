@@ -53,7 +53,12 @@ def on_connect(client: Client, _: None, packet: ConnectPacket) -> None:
 
 
 def _about(client: Client, packet: ConnectPacket) -> dict[str, Any]:
-    return about(client=packet.client_id or None, peer=client.link.peer)
+    return about(client=_lasting_id(client, packet) or None, peer=client.link.peer)
+
+
+def _lasting_id(client: Client, packet: ConnectPacket) -> str:
+    """Return the id of a client, or "" if the broker has made one up for this connection."""
+    return client.client_id if packet.client_id or client.client_id == client.identity.user else ""
 
 
 def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
@@ -64,7 +69,7 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
         # A refusal ends the connection: 3.1.1 [MQTT-3.2.2-5]; 5.0 [MQTT-3.1.3-8], [MQTT-3.1.4-2], [MQTT-3.2.2-7],
         # [MQTT-4.12.0-4].
         logger.warning("refused: %s", refusal.detail, extra=_about(client, packet))
-        client.core.note_refusal(packet.client_id, client.link.peer, f"connection refused: {refusal.detail}")
+        client.core.note_refusal(_lasting_id(client, packet), client.link.peer, f"connection refused: {refusal.detail}")
         client.core.counters.connects[ReasonCode(refusal.reason_code).name.lower()] += 1
         client.link.write(ConnackPacket(reason_code=refusal.reason_code).encode(client.version))
         client.link.close()
@@ -96,11 +101,10 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
     if packet.properties and packet.properties.authentication_method is not None:  # 5.0 [MQTT-4.12.0-1]
         raise ProtocolError("enhanced authentication is not supported", ReasonCode.BAD_AUTHENTICATION_METHOD)
     if len(packet.client_id.encode()) > MAX_CLIENT_ID_BYTES:  # MQTT requires 23 bytes: [MQTT-3.1.3-5]
-        why = f"the client id is longer than {MAX_CLIENT_ID_BYTES} bytes"
-        raise ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
+        raise _too_long("client id")
     _check_bans(client)  # a banned address gets no password check
     yield from _authenticate(client, packet)
-    if wait_s := registry.reconnect_delay_s(packet.client_id):
+    if wait_s := registry.reconnect_delay_s(_lasting_id(client, packet)):
         logger.info("connect delayed: limits.reconnect_rate is reached", extra=_about(client, packet))
         yield partial(core.scheduler.call_later, wait_s)
     if core.peers.may_take_sessions:
@@ -120,6 +124,11 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
         else:
             _find_room(client, packet)
             return rights
+
+
+def _too_long(what: str) -> ProtocolError:
+    why = f"the {what} is longer than {MAX_CLIENT_ID_BYTES} bytes"
+    return ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
 
 
 def _take_from_peers(client: Client) -> Steps[None]:
@@ -146,12 +155,15 @@ class _Verdict:
 def _authenticate(client: Client, packet: ConnectPacket) -> Steps[None]:
     """Give a client its identity. Raises ProtocolError if it is refused."""
     registry, link = client.registry, client.link
+    username, password = packet.username, packet.password
+    if username == "":  # many clients send the empty fields of a form
+        username, password = None, password or None
     while True:
         authenticator = registry.authenticator
         login = client.login = Login(
             client.client_id,
-            packet.username,
-            packet.password,
+            username,
+            password,
             link.peer,
             link.ssl_object,
             packet.clean_start,
@@ -167,6 +179,10 @@ def _authenticate(client: Client, packet: ConnectPacket) -> Steps[None]:
         raise ProtocolError(answer.detail, answer.reason_code)  # `answer` would form a cycle with its traceback
     listener = client.identity.listener
     client.identity = answer if answer.listener == listener else replace(answer, listener=listener)
+    if login.client_id is not client.client_id:
+        if len(login.client_id.encode()) > MAX_CLIENT_ID_BYTES:
+            raise _too_long("user name, which use_username_as_clientid makes the client id,")
+        client.client_id = login.client_id
     if answer.observer is None:
         login.password = None
 

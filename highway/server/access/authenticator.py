@@ -8,6 +8,8 @@
 At a listener that checks no passwords, a client is anonymous whatever name it sends. It keeps that name only if nothing
 in the whole configuration checks names.
 
+With `use_username_as_clientid`, the name replaces the client id before plugins see it.
+
 Plugins may also refuse clients with a certificate. A client with a wrong password, or refused by a plugin, gets its
 answer one second after its CONNECT at the earliest.
 
@@ -124,6 +126,11 @@ class ConfiguredAuthenticator:
             return self._check_certificate(login, name, claimed=None)
         if name and (login.password is None or not checks_users):
             return self._check_certificate(login, name, claimed=user if checks_users else None)
+        if access.names_clients:
+            if user is None:
+                why = "the client sent no user name, which use_username_as_clientid needs"
+                return ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
+            login.client_id = user
         if user is not None and passwords is not None:
             if passwords.is_correct(login, user):
                 return self._accept(login, Identity(user, user, by_password=True, listener=login.listener))
@@ -166,6 +173,8 @@ class ConfiguredAuthenticator:
     def _check_certificate(self, login: Login, name: str, claimed: str | None) -> Answer | Awaitable[Answer]:
         if claimed not in (None, name):
             return _delayed(_refusal(f"the certificate belongs to {name!r}, but the user name is {claimed!r}"))
+        if self.settings.at(login.listener).names_clients:
+            login.client_id = name
         identity = Identity(name, name, by_certificate=True, listener=login.listener)
         if self._plugins_check_logins:
             return self._ask_plugins(login, identity, must_accept=False)
