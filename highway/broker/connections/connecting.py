@@ -17,6 +17,7 @@ from highway.broker.delivery.groups.registry import groups_held
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bridging import VERSION, BridgeKind, bridge_kind
 from highway.broker.message import check_properties
+from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
@@ -227,10 +228,11 @@ def _allowed_will(client: Client, will: Will, rights: Rights | None) -> Will | N
     """Return the will to store. Raises ProtocolError if the client is refused because of it."""
     allowed = rights is None or rights.may(Right.PUBLISH, will.topic_name)
     if not allowed or is_reserved(will.topic_name):
-        why = f"no right to publish the will on {will.topic_name.decode()!r}"
         if client.core.settings.acl_drops_wills:
-            logger.warning("will dropped: %s", why, extra=about(client=client.client_id, peer=client.link.peer))
+            denial = Denial.UNMATCHED if allowed else Denial.WILL
+            note_denied(client.core, denial, will.topic_name, client.client_id, client.identity.user)
             return None
+        why = f"no right to publish the will on {will.topic_name.decode()!r}"
         raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
     check_properties(will.properties)
     if limit := client.router.exceeded_by(will.topic_name):

@@ -18,6 +18,7 @@ from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridging import RESTORING, split_identity
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, decode_bundle
 from highway.broker.logs.feed import Route
+from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
 from highway.broker.publishing.dispatcher import check_writable
 from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_of
 from highway.broker.scheduling import TURN_S
@@ -391,11 +392,11 @@ def _durability_of(route: Route) -> Durability:
 
 def _on_message_without_log(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
     """Handle a PUBLISH that no log stores: answer a `$fetch` request, and refuse any other."""
-    topic_name, dispatcher = packet.topic_name, client.registry.dispatcher
+    topic_name = packet.topic_name
     if topic_name.startswith(b"$fetch/") and _take_fetch(client, recipient, packet):
         return
-    dispatcher.refuse_unmatched(topic_name, recipient.name)
-    client.note_refusal("publish denied: no topic entry matches", topic_name)
+    note_denied(client.core, Denial.UNMATCHED, topic_name, recipient.name)
+    client.note_refusal(Denial.UNMATCHED, topic_name)
     if packet.qos and client.version != V5 and not is_reserved(topic_name):
         # The message is not stored, so it must not be acknowledged. MQTT 3.1.1 can only refuse it by closing the
         # connection. 3.1.1 [MQTT-3.3.5-2]
@@ -454,6 +455,7 @@ def _on_bundle(client: Client, recipient: Recipient, packet: PublishPacket) -> N
     code = min(correctable, default=next(iter(refused.values()), 0))
     answer = PubackPacket([packet.packet_id], code)
     if refused:
+        note_refused_in_bundle(bundle, refused, recipient)
         sequence, reason_code = next(iter(refused.items()))
         reason = ReasonCode(reason_code).name.lower().replace("_", " ")
         client.note_refusal(f"publish refused: {reason}", bundle.topic_names[bundle.sequences.index(sequence)])
@@ -481,10 +483,8 @@ def _refuse_denied(client: Client, packet: PublishPacket) -> None:
 
     MQTT 3.1.1 has no refusal: the message is acknowledged and dropped, or the connection is closed.
     """
-    client.core.counters.acl_denied += 1
-    subject = about(client=client.client_id, user=client.identity.user, topic=packet.topic_name)
-    logger.warning("publish denied by the access rules", extra=subject)
-    client.note_refusal("publish denied by the access rules", packet.topic_name)
+    note_denied(client.core, Denial.RULES, packet.topic_name, client.client_id, client.identity.user)
+    client.note_refusal(Denial.RULES, packet.topic_name)
     if client.version != V5 and client.core.settings.acl_denied_closes:
         client.end(ReasonCode.NOT_AUTHORIZED)
     elif packet.qos:

@@ -21,6 +21,7 @@ from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import PublishPacket, Will, publish_first_byte
 
+from .denials import Denial, note_denied
 from .dispatcher import Dispatcher
 
 logger = logging.getLogger("highway.broker")
@@ -133,7 +134,7 @@ class Wills:
         subject = about(client=client_id, topic=will.topic_name)
         rights = core.settings.rights_for(identity, client_id)
         if rights is not None and not rights.may(Right.PUBLISH, will.topic_name):
-            logger.warning("will dropped: denied by the access rules", extra=subject)
+            note_denied(core, Denial.WILL, will.topic_name, client_id, identity.user)
             core.store(puts)
             return
         try:

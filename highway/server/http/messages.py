@@ -7,6 +7,7 @@ from functools import partial
 from aiohttp import web
 
 from highway.broker.message import Message, remaining
+from highway.broker.publishing.denials import Denial, note_denied
 from highway.callbacks import result_of
 from highway.errors import StorageError
 from highway.log_lines import about
@@ -72,6 +73,7 @@ async def publish(api: Api, request: web.Request) -> web.Response:
         if len(topic_name) + len(payload) > most:
             raise Problem(413, "too large", f"the message has more than {most:,} bytes (limits.max_packet)")
     if not _is_accepted(api, topic_name):
+        note_denied(api.broker.core, Denial.UNMATCHED, topic_name)
         raise Problem(403, "not accepted", f"{topic_name.decode()!r} is reserved, or no topic entry matches it")
     _publish(api, topic_name, bytes(payload), int(qos), retain=retain == "true")
     api.broker.core.counters.publish_received += 1

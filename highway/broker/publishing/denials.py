@@ -1,0 +1,58 @@
+"""Count and log the messages that the broker denies, whichever way they came in."""
+
+import enum
+import logging
+from collections import Counter
+from collections.abc import Mapping
+
+from highway.broker.access.authorisation import Right
+from highway.broker.core import Core
+from highway.broker.extensions.bundle import Bundle
+from highway.broker.sessions.recipient import Recipient
+from highway.log_lines import about
+from highway.mqtt import ReasonCode
+
+logger = logging.getLogger("highway.broker")
+
+# Topics of one bundle that get a log line, which takes about 30 microseconds. All of its messages are counted.
+MAX_LOGGED_TOPICS = 100
+
+
+class Denial(enum.StrEnum):
+    """Why a message is denied, in the words of the log."""
+
+    RULES = "publish denied by the access rules"
+    WILL = "will dropped: denied by the access rules"
+    UNMATCHED = "publish denied: no topic entry matches"  # or the topic is reserved
+
+
+def note_denied(
+    core: Core, why: Denial, topic_name: bytes, client_id: str | None = None, user: str | None = None
+) -> None:
+    """Count and log one message."""
+    _count(core, why, 1)
+    logger.warning(why.value, extra=about(client=client_id, user=user, topic=topic_name))
+
+
+def note_refused_in_bundle(bundle: Bundle, refused: Mapping[int, int], publisher: Recipient) -> None:
+    """Count and log the messages of a bundle whose sequences have a reason code in `refused`."""
+    session, rights = publisher.session, publisher.rights
+    by_sequence = zip(bundle.sequences, bundle.topic_names, strict=True)
+    counts = Counter((topic_name, refused[sequence]) for sequence, topic_name in by_sequence if sequence in refused)
+    for number, ((topic_name, reason_code), count) in enumerate(counts.items()):
+        if reason_code == ReasonCode.NOT_AUTHORIZED:
+            is_denied = rights is not None and not rights.verdict(Right.PUBLISH, topic_name)
+            why = Denial.RULES if is_denied else Denial.UNMATCHED
+            _count(session.core, why, count)
+            line = why.value
+        else:  # the limit or the log that refused it has counted it
+            line = f"publish refused: {ReasonCode(reason_code).name.lower().replace('_', ' ')}"
+        if number < MAX_LOGGED_TOPICS:
+            logger.warning(line, extra=about(client=session.client_id, user=session.user, topic=topic_name))
+
+
+def _count(core: Core, why: Denial, count: int) -> None:
+    if why is Denial.UNMATCHED:
+        core.counters.dropped_unmatched += count
+    else:
+        core.counters.acl_denied += count
