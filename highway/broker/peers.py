@@ -1,6 +1,6 @@
 """The other nodes of a broker. This is all that its parts know of clusters; the folder `cluster` has the code for those."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from highway.storage import Log
 
@@ -25,10 +25,10 @@ class Peers:
         """Store the parts of a single broker's state that an unused engine doesn't keep as puts; return the others."""
         return state
 
-    def take_client(self, login: Login, check_owner: Callable[[str | None], None]) -> Steps[None]:  # noqa: ARG002
+    def take_client(self, login: Login, claim: Sequence[object]) -> Steps[None]:  # noqa: ARG002
         """Wait until no other node serves a client, and the registry has its session if there is one.
 
-        `check_owner` is called with the owner of its session before anything changes. Raises ProtocolError to refuse it.
+        `claim` is its `ownership.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
         """
         yield from ()
 

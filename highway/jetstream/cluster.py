@@ -3,7 +3,7 @@
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -25,6 +25,8 @@ COPY_S = 3.0
 _RETRY_S = 0.2
 _CLIENTS_AT_ONCE = 200  # closing them must not block the other node for long
 _SETTINGS = "settings"
+
+_Wanted = tuple[str, bool, Sequence[object]]  # the client id, `ends_session` and `claim` of `take_client`
 
 
 def _key_of(task: str) -> str:
@@ -52,7 +54,7 @@ class NatsCluster:
         self._bucket = Bucket(node.link, "HW_cluster")
         self._asking = asyncio.Lock()
         self._awaiting_current: list[Callable[[], None]] = []
-        self._wanted: dict[str, list[tuple[tuple[str, bool], Callable[[], None]]]] = {}  # clients, by their node
+        self._wanted: dict[str, list[tuple[_Wanted, Callable[[str], None]]]] = {}  # clients, by their node
         self._clients = ClientKeys(node)
         self._member: ClusterMember | None = None
         self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
@@ -187,55 +189,66 @@ class NatsCluster:
         if self._member is not None:
             await self._clients.store_refused(self._member)
 
-    def take_client(self, node: str, client_id: str, done: Callable[[], None], *, ends_session: bool) -> None:
+    def take_client(
+        self, node: str, client_id: str, done: Callable[[str], None], *, ends_session: bool, claim: Sequence[object]
+    ) -> None:
         if node not in self._wanted:
             self._wanted[node] = []
             self._node.start(self._take_clients(node))
-        self._wanted[node].append(((client_id, ends_session), done))
+        self._wanted[node].append(((client_id, ends_session, claim), done))
 
     async def _take_clients(self, node: str) -> None:
         """Ask a node for all clients that are wanted from it, many in one request."""
         wanted = self._wanted[node]
         while some := wanted[:_CLIENTS_AT_ONCE]:
             try:
-                await self._take_or_expel(node, [client for client, _ in some])
+                refusals = await self._take_or_expel(node, [client for client, _ in some])
             except StorageError:  # the servers don't work, which isn't the fault of that node
                 await asyncio.sleep(_RETRY_S)
                 continue
             del wanted[: len(some)]
-            for _, done in some:
-                self.when_current(done)
+            for (_, done), why in zip(some, refusals, strict=True):
+                self.when_current(partial(done, why))
         del self._wanted[node]
 
-    async def _take_or_expel(self, node: str, clients: list[tuple[str, bool]]) -> None:
+    async def _take_or_expel(self, node: str, clients: list[_Wanted]) -> list[str]:
+        """Return for each client why the node refuses to give it up, or ""."""
         deadline = time.monotonic() + HAND_OVER_S
         while not self.nodes.is_gone(node):
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 await self.nodes.expel(node, "it doesn't hand over a client")
-                return
+                break
             with suppress(StorageError):
                 try:
-                    number = await self.call(node, "release", clients, min(left_s, HAND_OVER_S / 2))
+                    number, refusals = await self.call(node, "release", clients, min(left_s, HAND_OVER_S / 2))
                 except NoResponderError:
                     deadline = min(deadline, time.monotonic() + ABSENT_S)
                 else:
                     # While the store is full, its last puts wait. They must not replace those of this node later.
                     self._node.number = max(self._node.number, number)
-                    return
+                    return list(refusals)
             await asyncio.sleep(_RETRY_S)
             await self.refresh()
+        return [""] * len(clients)
 
-    async def _release(self, member: ClusterMember, clients: list[tuple[str, bool]]) -> int:
-        """Give up some clients, and store everything that they have sent; return the number of the last append."""
-        for client_id, ends_session in clients:
-            member.release(client_id, ends_session=ends_session)
+    async def _release(self, member: ClusterMember, clients: list[_Wanted]) -> tuple[int, list[str]]:
+        """Give up some clients, and store everything that they have sent.
+
+        Return the number of the last append, and for each client why it stays here, or "".
+        """
+        refusals = []
+        for client_id, ends_session, claim in clients:
+            why = member.refuses(claim) if claim else ""
+            refusals.append(why)
+            if not why:
+                member.release(client_id, ends_session=ends_session)
         with suppress(DiskFullError):  # readers must be able to move while the store is full
             await self._settle()
         if self._has_refused_puts():
             # Only this node knows their packet ids and sequences, so they could be stored twice. It must be fenced.
             raise StorageError("it has messages that the NATS servers refuse")
-        return self._node.number
+        return self._node.number, refusals
 
     # Tasks that one node does for all.
 

@@ -190,6 +190,9 @@ class RevisedValues(KeyValues, Protocol):
 class ClusterMember(Protocol):
     """What a cluster needs of the broker of a node."""
 
+    def refuses(self, claim: Sequence[Any]) -> str:
+        """Return why a client at another node doesn't get its client id from this one, or ""."""
+
     def release(self, client_id: str, *, ends_session: bool) -> None:
         """Close the connection of a client that another node takes, and store nothing more for it afterwards."""
 
@@ -246,10 +249,13 @@ class Cluster(Protocol):
     def search_client(self, client_id: str, done: Callable[[list[str]], None]) -> None:
         """Call `done` with the other nodes that say that they have a client."""
 
-    def take_client(self, node: str, client_id: str, done: Callable[[], None], *, ends_session: bool) -> None:
+    def take_client(
+        self, node: str, client_id: str, done: Callable[[str], None], *, ends_session: bool, claim: Sequence[object]
+    ) -> None:
         """Call `done` when a node can store nothing more from a client, and this one has all that it has stored.
 
-        A node that doesn't answer is expelled from the cluster.
+        `done` gets "", or else why that node `refuses` the `claim`; an empty one is not checked. A node that doesn't answer
+        is expelled from the cluster.
         """
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:

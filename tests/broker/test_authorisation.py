@@ -15,6 +15,7 @@ from highway.broker.access.authorisation import AclRule, Right, RuleIndex, RuleS
 from highway.mqtt.topics import matches
 from tests.broker.harness import BrokerHarness, FakeClient, FakeClient5
 from tests.harness import packets, packets5
+from tests.harness.authenticator import EveryoneAuthenticator
 
 NOT_AUTHORIZED = 0x87
 EVERYTHING = frozenset(Right)
@@ -387,7 +388,7 @@ class _SlowAuthoriser:
     disconnected = connected
 
 
-class _ByName:
+class _ByName(EveryoneAuthenticator):
     """Accepts every user name. Only `evil` has an authoriser."""
 
     accepts_anonymous = False
@@ -397,9 +398,6 @@ class _ByName:
 
     def authenticate(self, login: Login, done: Callable[[Identity], None]) -> None:
         done(Identity(login.username, login.username, self.authoriser if login.username == "evil" else None))
-
-    def still_accepts(self, _: Identity) -> bool:
-        return True
 
 
 def test_a_client_that_waits_for_the_decision_about_its_will_can_not_take_over_another_user_s_session(

@@ -5,6 +5,8 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authentication import Identity
+from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.token_bucket import Rate
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.authenticator import EveryoneAuthenticator
@@ -90,3 +92,20 @@ def test_a_client_that_is_refused_ends_no_session(harness):
     visit(harness, "abcdefgh", "fleet")
     assert connect(harness, "i", "fleet", will=("$SYS/forbidden", b"", 0, False)).link.closed
     assert sessions(harness) == "abcdefgh"
+
+
+def test_an_anonymous_client_ends_no_session_with_more_rights_unless_its_user_is_banned(harness):
+    visit(harness, "abcdefgh", "fleet")
+    rule = AclRule(True, frozenset(Right), b"#", user="fleet")
+    harness.broker.reconfigure(replace(harness.settings, acl=(rule,), checks_names=True))
+    assert visit(harness, "i", None) == {REFUSED}
+    harness.broker.sessions.bans.add("user", "fleet", "", 0)
+    assert visit(harness, "i", None) == {NEW}
+
+
+def test_another_user_does_not_use_up_the_reconnects_of_a_client_id(harness):
+    harness.broker.reconfigure(replace(harness.settings, reconnect_rate=Rate(2, 60)))
+    assert visit(harness, "a", "honest") == {NEW}
+    for _ in range(5):
+        connect(harness, "a", "stolen").drop()
+    assert visit(harness, "a", "honest") == {PRESENT}

@@ -20,6 +20,9 @@ class EveryoneAuthenticator:
     def still_accepts(self, identity: Identity) -> bool:
         return True
 
+    def may_know(self, user: str, *, by_password: bool) -> bool:
+        return True
+
 
 class NobodyAuthenticator(EveryoneAuthenticator):
     """Refuses every client."""

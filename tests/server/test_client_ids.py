@@ -4,6 +4,7 @@ import ssl
 
 import pytest
 
+from highway.config.passwords import change_users
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.raw_client5 import RawClient5
 
@@ -53,3 +54,57 @@ def test_an_empty_user_name_is_no_user_name(tmp_path, users, authority):
         meter = broker.dial("tls", tls=context)
         meter.login("meter", username="", password=b"")
         assert meter.subscribe(("guests", 1), ("meter", 1)) == [0x80, 1]
+
+
+def leave_session(broker, client_id, listener="local", **login):
+    """Make a session that waits for a message on the topic `jobs`."""
+    client = broker.dial(listener)
+    client.login(client_id, clean=False, **login)
+    assert client.subscribe(("jobs", 1)) == [1]
+    client.disconnect()
+
+
+@pytest.mark.parametrize("how", ["ban", "rm"])
+def test_the_session_of_a_user_that_is_locked_out_gives_way_and_passes_nothing_on(tmp_path, users, authority, how):
+    tls = {"certfile": str(authority.server("own").both), "cafile": str(authority.cafile)}
+    context = ssl.create_default_context(cafile=str(authority.cafile))
+    context.load_cert_chain(authority.client("meter").both)
+    with SiteBroker(tmp_path, {"local": {}, "tls": {"tls": tls}}, auth=PASSWORDS) as broker:
+        leave_session(broker, "id", **users["stolen"])
+        assert return_code(broker.dial("tls", tls=context), "meter", clean=False) == 0
+        broker.client("office", **users["office"]).publish("jobs", b"for the stolen one")
+        assert return_code(broker.dial(), "id", **users["sensor"]) == 2
+        if how == "ban":
+            broker.run("ban", "user", "stolen")
+        else:
+            change_users(tmp_path / "passwd", {"stolen": None})
+        broker.restart()
+        assert return_code(broker.dial(), "meter", **users["sensor"]) == 2  # no password file has this user either
+        for is_present in (False, True):
+            sensor = broker.client("id", clean=False, **users["sensor"])
+            broker.client("office", **users["office"]).publish("jobs", b"for nobody")
+            assert (sensor.session_present, sensor.waiting_messages()) == (is_present, [])
+
+
+def test_a_user_gets_the_id_that_its_listener_reserves_for_it(tmp_path, users):
+    with SiteBroker(tmp_path, {"local": {}, "fleet": BY_NAME}, auth={**PASSWORDS, "anonymous": True}) as broker:
+        for name, login in (("sensor", users["stolen"]), ("office", {})):
+            squatter, owner = broker.client(name, clean=False, **login), broker.dial("fleet")
+            assert not owner.login("any", clean=False, **users[name])
+            squatter.expect_closed()
+            assert return_code(broker.dial(), name, **login) == 2
+
+
+def test_an_anonymous_client_gets_no_session_that_was_made_with_more_rights(tmp_path):
+    acl = [{"allow": BOTH, "topic": "jobs", "listener": "local"}, {"allow": BOTH, "topic": "jobs", "user": "admin"}]
+    acl += [{"allow": BOTH, "topic": "guests"}]
+    with SiteBroker(tmp_path, {"local": {}, "guests": {}, "web": {}}, auth={"anonymous": True, "acl": acl}) as broker:
+        leave_session(broker, "worker")
+        leave_session(broker, "named", "guests", username="admin")
+        broker.restart()
+        online = broker.client("online")
+        for client_id in ("worker", "named", "online"):
+            assert [return_code(broker.dial("guests"), client_id, clean=clean) for clean in (True, False)] == [2, 2]
+        online.publish("jobs", b"1")
+        assert broker.client("worker", clean=False).message().payload == b"1"
+        assert [broker.dial(at).login("visitor", clean=False) for at in ("guests", "web", "local")] == [0, 1, 1]

@@ -66,7 +66,7 @@ def test_a_correct_password_is_accepted(broker: BrokerProcess) -> None:
         ("alice", b"", 4),
         ("alice", None, 4),
         ("mallory", b"wonderland", 4),
-        ("", b"", 4),
+        ("", b"", 5),
         (None, None, 5),
     ],
 )

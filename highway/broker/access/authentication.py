@@ -1,8 +1,7 @@
-"""Authentication: the interface that finds out which user a client is, and the ownership of sessions.
+"""Authentication: the interface that finds out which user a client is.
 
 The broker reads no state of a session before the client has an `Identity`, so knowing a client id is not enough to
-change anything. A session belongs to the identity that created it. Clients of other identities are refused under this
-client id, even though this tells them that the id is in use. Otherwise they could end the session of another user.
+change anything. `connections.ownership` says which identities get the session of a client id.
 """
 
 from collections.abc import Callable
@@ -29,6 +28,7 @@ class Login:
     is_abandoned: bool = False
     listener: str = ""  # its name
     is_queued: bool = False  # it waits for the check of its password or for the disk, through no fault of its own
+    is_id_reserved: bool = False  # the authenticator has made the user name the client id
 
 
 class ClientObserver(Protocol):
@@ -92,11 +92,5 @@ class Authenticator(Protocol):
     def still_accepts(self, identity: Identity) -> bool:
         """Return whether a client that was accepted earlier could get the same identity at its listener now."""
 
-
-def owns(owner: str | None, identity: Identity, *, anonymous: bool) -> bool:
-    """Return whether `identity` may use a session that belongs to `owner`.
-
-    Sessions of anonymous clients have no owner. When anonymous clients are no longer allowed, such a session goes to
-    the first user that requests it, because its client could not use it otherwise.
-    """
-    return owner == identity.owner or (owner is None and not anonymous)
+    def may_know(self, user: str, *, by_password: bool) -> bool:
+        """Return False if a user was removed. With `by_password`, it last logged in as a user of a password file."""

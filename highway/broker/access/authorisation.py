@@ -343,6 +343,11 @@ class Rights:
     def deciding_rule(self, right: Right, topic: bytes) -> AclRule | None:
         return None if self._rules is None else self._rules.deciding(right, topic, self._names)
 
+    def filters(self, *, allow: bool) -> list[bytes]:
+        """Return the filters of the rules that allow something, or of those that deny something."""
+        patterns = () if self._rules is None else self._rules.patterns
+        return [template % self._names for rule, template, _ in patterns if rule.allow == allow]
+
     def denies_all(self, right: Right, topic_filter: bytes) -> bool:
         """Return whether the rules deny each topic of a filter, because none that allows one comes before a denial."""
         if self._rules is None:

@@ -1,19 +1,20 @@
 """Move clients between the nodes of a cluster, so that at most one node has the connection, session and will of each.
 
-The new node asks each node that may have something of the client. That one closes the connection, stores what it has,
-and forgets the session. The new node then reads the streams to their ends, so its puts rank above those of the old one.
+The new node asks each node that may have something of the client. Unless the client has no claim to the id, that one
+closes the connection, stores what it has, and forgets the session. The new node then reads the streams to their ends, so
+its puts rank above those of the old one.
 It loads the session only if the servers confirm that no other node has taken the client since it began.
 """
 
-import json
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
 
 from highway.broker.access.authentication import Login
+from highway.broker.connections import ownership
 from highway.broker.connections.loading import load_foreign_session
 from highway.broker.connections.registry import Registry
 from highway.broker.core import serve
@@ -28,7 +29,6 @@ logger = logging.getLogger("highway.broker")
 # A node that was given a session has stored it again within this time, or the login there has failed.
 TAKEN_S = 20.0
 
-CheckOwner = Callable[[str | None], None]
 Done = Callable[[ProtocolError | None], None]
 
 
@@ -64,7 +64,7 @@ class Handover:
 
     # Coming.
 
-    def take(self, login: Login, check_owner: CheckOwner, done: Done) -> None:
+    def take(self, login: Login, claim: Sequence[object], done: Done) -> None:
         """Call `done` when this node has a client, or with the reason to refuse it. See `Peers.take_client`.
 
         Logins with one client id keep their order. Otherwise an attempt that the client gave up could close its next one.
@@ -73,15 +73,15 @@ class Handover:
             self._core.scheduler.call_soon(done, _no_lease())
             return
         waiting = self._logins.setdefault(login.client_id, deque())
-        waiting.append(self._take_in_turn(login, check_owner, done))
+        waiting.append(self._take_in_turn(login, claim, done))
         if len(waiting) == 1:
             _run(waiting[0])
 
-    def _take_in_turn(self, login: Login, check_owner: CheckOwner, done: Done) -> Steps[None]:
+    def _take_in_turn(self, login: Login, claim: Sequence[object], done: Done) -> Steps[None]:
         refusal = None
         rivals: list[str] = []
         try:
-            while not login.is_abandoned and not (yield from self._try_to_take(login, check_owner, rivals)):
+            while not login.is_abandoned and not (yield from self._try_to_take(login, claim, rivals)):
                 pass
         except ProtocolError as error:
             refusal = error
@@ -96,7 +96,7 @@ class Handover:
             del self._logins[login.client_id]
         done(refusal)
 
-    def _try_to_take(self, login: Login, check_owner: CheckOwner, rivals: list[str]) -> Steps[bool]:
+    def _try_to_take(self, login: Login, claim: Sequence[object], rivals: list[str]) -> Steps[bool]:
         """`rivals` are nodes that have the client although nothing stored says so; this sets them for the next attempt."""
         cluster, client_id = self._cluster, login.client_id
         if not cluster.has_lease:
@@ -107,11 +107,11 @@ class Handover:
         while nodes := {last_node, *rivals, *map(cluster.node_of, keys)} - asked:
             if login.is_abandoned:  # the client may have connected to that node since
                 return False
-            if (stored := self._core.storage.meta.get(keys[0])) is not None:
-                check_owner(json.loads(stored).get("owner"))
             node = nodes.pop()
             asked.add(node)
-            yield partial(cluster.take_client, node, client_id, ends_session=login.clean_start)
+            why = yield partial(cluster.take_client, node, client_id, ends_session=login.clean_start, claim=claim)
+            if why:
+                raise ownership.refusal(why)
         self._owning.add(client_id)
         is_owned = yield partial(cluster.own_client, client_id, revision)
         if is_owned is None:  # the store is full, and readers must still be able to connect
@@ -203,7 +203,7 @@ class Handover:
         yield self._core.storage.when_current
         if not self._is_kept(client_id):
             return
-        refusal = yield partial(self.take, Login(client_id, clean_start=False), lambda _: None)
+        refusal = yield partial(self.take, Login(client_id, clean_start=False), ())
         if refusal is None and client_id not in self._registry.clients:  # after a refusal, the next check tries again
             wills, grace_s = self._registry.wills, self._core.settings.will_grace_ms / 1000
             wills.resumed(client_id)

@@ -4,10 +4,11 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
+from highway.broker.connections.ownership import Claim
 from highway.broker.connections.registry import Registry
 from highway.broker.delivery.groups.group import Group
 from highway.broker.extensions.generations import Generations
@@ -16,10 +17,11 @@ from highway.broker.message import Message
 from highway.broker.peers import Peers
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.inflight import decode_entry
+from highway.errors import ProtocolError
 from highway.storage import Cluster, Engine, Log
 
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
-from .handover import CheckOwner, Handover
+from .handover import Handover
 from .shared_feed import SharedFeed
 from .shared_groups import SharedGroup
 
@@ -100,10 +102,17 @@ class ClusterPeers(Peers):
 
     # Clients that come from other nodes, or go there.
 
-    def take_client(self, login: Login, check_owner: CheckOwner) -> Steps[None]:
-        refusal = yield partial(self._handover.take, login, check_owner)
+    def take_client(self, login: Login, claim: Sequence[object]) -> Steps[None]:
+        refusal = yield partial(self._handover.take, login, claim)
         if refusal is not None:
             raise refusal
+
+    def refuses(self, claim: Sequence[Any]) -> str:
+        try:
+            self._registry.check_claim(Claim(*claim))
+        except ProtocolError as refusal:
+            return refusal.detail
+        return ""
 
     def release(self, client_id: str, *, ends_session: bool) -> None:
         self._handover.release(client_id, ends_session=ends_session)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
-from highway.broker.access.authentication import Answer, Login, owns
+from highway.broker.access.authentication import Answer, Login
 from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
 from highway.broker.delivery.groups.registry import groups_held
 from highway.broker.extensions.ages import CLOCK, clock_ms
@@ -28,6 +28,7 @@ from highway.mqtt.wire import MAX_REMAINING_LENGTH
 from highway.storage import BALANCED, FAST
 
 from .attaching import attach
+from .ownership import Claim
 from .registry import Client, ReceiveWindow
 from .resuming import is_foreign, note_visit
 
@@ -105,7 +106,7 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
         raise _too_long("client id")
     _check_bans(client)  # a banned address gets no password check
     yield from _authenticate(client, packet)
-    if wait_s := registry.reconnect_delay_s(_lasting_id(client, packet)):
+    if wait_s := registry.reconnect_delay_s(_lasting_id(client, packet), client.identity):
         logger.info("connect delayed: limits.reconnect_rate is reached", extra=_about(client, packet))
         yield partial(core.scheduler.call_later, wait_s)
     if core.peers.may_take_sessions:
@@ -114,7 +115,7 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
     settings, rights = core.settings, registry.rights_for(client)
     while True:
         _check_bans(client)
-        _check_owner(client)
+        why_it_gives_way = _check_owner(client)
         if settings is not core.settings:
             settings, rights = core.settings, registry.rights_for(client)
         try:
@@ -124,6 +125,8 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
             yield from _take_from_peers(client)
         else:
             _find_room(client, packet)
+            if why_it_gives_way:
+                registry.give_way(client.client_id, why_it_gives_way)
             return rights
 
 
@@ -134,7 +137,7 @@ def _too_long(what: str) -> ProtocolError:
 
 def _take_from_peers(client: Client) -> Steps[None]:
     assert client.login is not None  # it is authenticated
-    return client.core.peers.take_client(client.login, partial(_check_owns, client))
+    return client.core.peers.take_client(client.login, _claim_of(client))
 
 
 class _Verdict:
@@ -180,7 +183,7 @@ def _authenticate(client: Client, packet: ConnectPacket) -> Steps[None]:
         raise ProtocolError(answer.detail, answer.reason_code)  # `answer` would form a cycle with its traceback
     listener = client.identity.listener
     client.identity = answer if answer.listener == listener else replace(answer, listener=listener)
-    if login.client_id is not client.client_id:
+    if login.is_id_reserved:
         if len(login.client_id.encode()) > MAX_CLIENT_ID_BYTES:
             raise _too_long("user name, which use_username_as_clientid makes the client id,")
         client.client_id = login.client_id
@@ -193,22 +196,28 @@ def _check_bans(client: Client) -> None:
         raise ProtocolError(why, ReasonCode.BANNED)
 
 
-def _check_owner(client: Client) -> None:
-    """Raise ProtocolError if the client's login is not valid any more, or if it doesn't own its session."""
+def _claim_of(client: Client) -> Claim:
+    identity, login = client.identity, client.login
+    assert login is not None  # it is authenticated
+    return Claim(client.client_id, identity.user, identity.owner, identity.listener, login.is_id_reserved)
+
+
+def _check_owner(client: Client) -> str:
+    """Return why the session of the client id must end for this client, or "".
+
+    Raises ProtocolError if the client's login is not valid any more, or if it doesn't get the id.
+    """
     registry, identity = client.registry, client.identity
-    authenticator = registry.authenticator
-    if not authenticator.still_accepts(identity):  # the settings may have changed
+    if not registry.authenticator.still_accepts(identity):  # the settings may have changed
         raise ProtocolError(f"the login of user {identity.user!r} is not valid any more", ReasonCode.NOT_AUTHORIZED)
     session = registry.find(client.client_id)
-    if session is not None:
-        _check_owns(client, session.owner)
-
-
-def _check_owns(client: Client, owner: str | None) -> None:
-    identity = client.identity
-    if not owns(owner, identity, anonymous=client.registry.authenticator.accepts_anonymous):
-        why = f"user {identity.user!r}: the session of this client id belongs to another user"
-        raise ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
+    if session is None:
+        return ""
+    # Most sessions are asked for by the client that had them.
+    is_same_user = session.owner == identity.owner
+    if is_same_user and (identity.owner or (session.listener == identity.listener and session.user == identity.user)):
+        return ""
+    return registry.check_claim(_claim_of(client))
 
 
 def _find_room(client: Client, packet: ConnectPacket) -> None:
@@ -219,7 +228,7 @@ def _find_room(client: Client, packet: ConnectPacket) -> None:
         return
     others = len(registry) - (session is not None)
     needs_room = packet.session_expiry_interval and others >= core.settings.max_sessions
-    if needs_room and not registry.make_room(client.identity.owner):
+    if needs_room and not registry.make_room(_claim_of(client)):
         core.counters.limited["max_sessions"] += 1
         raise ProtocolError("limits.max_sessions is reached", ReasonCode.QUOTA_EXCEEDED)
 
@@ -262,7 +271,9 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
     client.has_will = will is not None
     puts += registry.wills.set_puts(client_id, will, client.identity)
     client.client_id = session.client_id  # equal, but the session has it anyway
-    session.owner, session.user = client.identity.owner, client.identity.user
+    identity = client.identity
+    session.owner, session.user = identity.owner, identity.user
+    session.listener, session.by_password = identity.listener, identity.by_password
     expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
     client.session = session
     recipient = client.recipient = Recipient(session, client.link, client.end, packet, rights, client.bridge)

@@ -43,6 +43,7 @@ from highway.mqtt import V5, DisconnectPacket, ReasonCode, ServerProtocol, Subac
 from highway.storage import FAST, Durability
 
 from .attaching import detach
+from .ownership import Claim, Ownership, refusal
 
 logger = logging.getLogger("highway.broker")
 
@@ -334,6 +335,7 @@ class Client:
     def rights_changed(self) -> None:
         if self.recipient is not None:
             change_rights(self.recipient, self.registry.rights_for(self))
+            self.recipient.session.listener = self.identity.listener  # it may have a new name
             self.registry.wills.note_listener(self.client_id, self.identity)
             self.forget_topics()
 
@@ -358,6 +360,7 @@ class Registry(dict[str, Session]):
         self.wills = wills
         self.authenticator = authenticator
         self.bans = Bans(core.storage)
+        self.ownership = Ownership(self.bans, lambda: self.authenticator)
         self.groups = Groups(core, router, group_type)
         self.update(load_sessions(self.groups))
         self.clients: dict[str, Client] = {}
@@ -365,7 +368,7 @@ class Registry(dict[str, Session]):
         # What happened to sessions that have ended, by client id. The client's next session continues it.
         self.histories: Remembered[Events] = Remembered(MAX_HISTORIES)
         self._is_closing = False
-        self._reconnects = TokenBuckets()  # by client id
+        self._reconnects = TokenBuckets()  # by client id and user
         dispatcher.buffer.on_append_failed.append(self._forget_received)
         for session in sorted(self.values(), key=lambda session: session.since_ms):
             self._idle.add(session)
@@ -388,17 +391,19 @@ class Registry(dict[str, Session]):
         message = Message(topic_name, json.dumps(value).encode(), 0, False, b"")
         self.core.scheduler.call_soon(self.dispatcher.send_without_log, message)
 
-    def reconnect_delay_s(self, client_id: str) -> float:
+    def reconnect_delay_s(self, client_id: str, identity: Identity) -> float:
         """Return the seconds that a CONNECT must wait because the client id exceeds the reconnect rate, normally 0.
 
-        Two devices with the same client id would otherwise take over the session from each other without end. Only
-        authenticated clients count, so that others can't delay a client whose id they know.
+        Two devices with the same client id would otherwise take over the session from each other without end. Each user,
+        and the anonymous clients of each listener, count apart, so that others can't delay a client whose id they know.
         """
         if not client_id:
             return 0.0
         core, settings = self.core, self.core.settings
         rate, now = settings.reconnect_rate, core.clock.monotonic()
-        wait_s = self._reconnects.take(client_id, rate, 1, now, settings.connect_timeout_ms / 1000)
+        owner = identity.owner
+        key = client_id if owner == client_id else f"{client_id}\0{owner}\0{identity.listener}"
+        wait_s = self._reconnects.take(key, rate, 1, now, settings.connect_timeout_ms / 1000)
         if wait_s:
             core.counters.limited["reconnect_rate"] += 1
         return wait_s
@@ -428,6 +433,24 @@ class Registry(dict[str, Session]):
                 count += 1
                 serve(client, client.end_because, why, ReasonCode.NOT_AUTHORIZED)  # only a CONNACK can say "banned"
         return count
+
+    def check_claim(self, claim: Claim) -> str:
+        """Return why the session of a client id must end for a client; "" if it may continue it, or there is none.
+
+        Raises ProtocolError if the client doesn't get the id.
+        """
+        session, connected = self.find(claim.client_id), self.clients.get(claim.client_id)
+        if connected is not None and connected.identity.is_internal:
+            raise refusal("this client id belongs to a part of the broker")
+        return "" if session is None else self.ownership.why_it_gives_way(session, claim)
+
+    def give_way(self, client_id: str, why: str) -> None:
+        """End the connection and the session of a client id, so that its next client gets nothing of them."""
+        if (connected := self.clients.get(client_id)) is not None:
+            connected.end(ReasonCode.SESSION_TAKEN_OVER)
+        self.wills.session_ended(client_id)
+        if (session := self.get(client_id)) is not None:
+            self.core.store(self.end_session(session, why))
 
     def take_over(self, client: Client, *, clean_start: bool) -> None:
         """Close an older connection with the same client id, and publish its will.
@@ -514,12 +537,12 @@ class Registry(dict[str, Session]):
         session = self.get(client_id)
         return None if session is None else session.expiry_ms
 
-    def make_room(self, owner: str | None) -> bool:
-        """End an offline session for a new one of `owner`, because `max_sessions` is reached; False if none may end."""
+    def make_room(self, claim: Claim) -> bool:
+        """End an offline session for that of a new client, because `max_sessions` is reached; False if none may end."""
         core = self.core
         limit = core.settings.max_idle_sessions_per_user
-        session = self._idle.giving_way_to(owner, limit)
-        if session is None:
+        session = self._idle.giving_way_to(claim.owner, limit)
+        if session is None or not self.ownership.may_displace(session, claim):
             return False
         core.counters.limited["max_idle_sessions_per_user"] += 1
         logger.warning(

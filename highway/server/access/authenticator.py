@@ -130,7 +130,7 @@ class ConfiguredAuthenticator:
             if user is None:
                 why = "the client sent no user name, which use_username_as_clientid needs"
                 return ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
-            login.client_id = user
+            login.client_id, login.is_id_reserved = user, True
         if user is not None and passwords is not None:
             if passwords.is_correct(login, user):
                 return self._accept(login, Identity(user, user, by_password=True, listener=login.listener))
@@ -166,6 +166,12 @@ class ConfiguredAuthenticator:
             return access.anonymous and not self.checks_names
         return identity.by_password and self.passwords.has_user(identity.owner, identity.listener)
 
+    def may_know(self, user: str, *, by_password: bool) -> bool:
+        """See `Authenticator`. The users of plugins and of certificates are in no list that could lack one."""
+        if self._plugins_check_logins or any(user in file.hashes for file in self.settings.password_files.values()):
+            return True
+        return not by_password and any(access.login != "password" for access in self.settings.listeners.values())
+
     @cached_property
     def _plugins_check_logins(self) -> bool:
         return self.plugins is not None and self.plugins.checks_logins
@@ -174,7 +180,7 @@ class ConfiguredAuthenticator:
         if claimed not in (None, name):
             return _delayed(_refusal(f"the certificate belongs to {name!r}, but the user name is {claimed!r}"))
         if self.settings.at(login.listener).names_clients:
-            login.client_id = name
+            login.client_id, login.is_id_reserved = name, True
         identity = Identity(name, name, by_certificate=True, listener=login.listener)
         if self._plugins_check_logins:
             return self._ask_plugins(login, identity, must_accept=False)

@@ -1,0 +1,30 @@
+"""Compare the rights that the access rules give two clients."""
+
+from highway.mqtt.topics import intersection
+
+from .authorisation import Right, Rights
+
+
+def has_all_rights(own: Rights | None, other: Rights | None) -> bool:
+    """Return whether the rules allow a client all that they allow another one. Plugins are not asked.
+
+    A topic that only the other may use matches one of its allowing rules, and either none of the first client's rules or
+    a denying one. So it is enough to try these filters and their intersections. A filter that only several allowing
+    rules cover together counts as denied, as it does in a SUBSCRIBE.
+    """
+    if own is None or own is other:
+        return True
+    if other is None:
+        return False
+    denied = set(own.filters(allow=False))
+    for allowed in set(other.filters(allow=True)):
+        parts = {allowed, *(intersection(allowed, topic_filter) for topic_filter in denied)}
+        for part in filter(None, parts):
+            if any(_allows(other, right, part) and not _allows(own, right, part) for right in Right):
+                return False
+    return True
+
+
+def _allows(rights: Rights, right: Right, topic_filter: bytes) -> bool:
+    rule = rights.deciding_rule(right, topic_filter)
+    return rule is not None and rule.allow
