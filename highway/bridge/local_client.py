@@ -123,6 +123,9 @@ class LocalClient:
 
     # Called by the broker.
 
+    def certificate_fault(self) -> str:
+        return ""
+
     def established(self, keep_alive_s: int) -> None: ...
 
     def write(self, data: bytes) -> None:

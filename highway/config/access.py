@@ -4,7 +4,7 @@ An error in one of these files is a problem of the configuration, so a reload wi
 """
 
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -61,7 +61,6 @@ class ListenerAccess:
     anonymous: bool
     has_passwords: bool
     login: str = "password"  # as in `tls: login:`
-    revoked: Container[bytes] = ()  # certificates in DER form
     names_clients: bool = False  # as `use_username_as_clientid`
 
 
@@ -105,7 +104,7 @@ class AuthSettings:
 
 
 def with_listeners(auth: AuthSettings, file: ConfigFile) -> AuthSettings:
-    """Return `auth` with what the listeners of `file` say about access. Raises CertificateError."""
+    """Return `auth` with what the listeners of `file` say about access."""
     is_inherited = any(listener.auth is None for listener in file.listeners.values())
     anonymous = file.auth.anonymous and is_inherited
     common = ListenerAccess(anonymous, auth.passwords is not None)
@@ -122,10 +121,6 @@ def _access_at(listener: ListenerSection, common: ListenerAccess) -> ListenerAcc
         access = replace(access, names_clients=True)
     if tls is not None and tls.cafile is not None:
         access = replace(access, login=tls.login or "either")
-    if tls is not None and tls.crlfile is not None:
-        from highway.config.revocation import load_revoked  # noqa: PLC0415  see there
-
-        access = replace(access, revoked=load_revoked(tls.crlfile))
     return access
 
 

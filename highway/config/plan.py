@@ -9,6 +9,7 @@ tells which changes need consent: `Plan.needs_consent`.
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from highway.broker.topic_tables import TopicMap
@@ -55,8 +56,8 @@ _EFFECTS = {
     "listeners.tls": RESTART,
     "listeners.tls.certfile": NEW_CONNECTIONS,
     "listeners.tls.keyfile": NEW_CONNECTIONS,
-    "listeners.tls.cafile": NEW_CONNECTIONS,
-    "listeners.tls.require_certificate": NEW_CONNECTIONS,
+    "listeners.tls.cafile": "",
+    "listeners.tls.require_certificate": "",
     "listeners.tls.crlfile": "",
     "listeners.tls.login": "",
     "topics.topic": " for new messages",
@@ -67,6 +68,11 @@ _EFFECTS = {
     "topics.compression": " for new frames",
     "topics.compression_level": " for new frames",
     "topics.on_corruption": NEXT_START,
+}
+
+_CHANGED_TRUST = {
+    "cafile": "the file has changed; connections end if their certificate is no longer trusted",
+    "crlfile": "the file has changed; connections end if their certificate is revoked",
 }
 
 _REMOVED = {
@@ -306,8 +312,10 @@ def _content_changes(old: Settings, new: Settings) -> Iterator[Change]:
     for name, listener in new.file.listeners.items():
         if listener.tls is not None and not changed.isdisjoint(listener.tls.files):
             yield Change(f"listeners.{name}.tls", "certificates have changed" + NEW_CONNECTIONS)
-        if old.auth.at(name).revoked != new.auth.at(name).revoked:
-            yield Change(f"listeners.{name}.tls.crlfile", "other certificates are revoked; their connections end")
+        for key, text in _CHANGED_TRUST.items():
+            file = getattr(listener.tls, key, None)
+            if file is not None and Path(file) in changed:
+                yield Change(f"listeners.{name}.tls.{key}", text)
     if not changed.isdisjoint(new.auth.plugin_digests):
         yield Change("auth.plugins", "their secrets have changed; they start again")
     for key, will in new.auth.password_files.items():

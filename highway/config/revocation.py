@@ -1,6 +1,6 @@
 """Reads the lists of revoked certificates in the `crlfile` of a listener.
 
-OpenSSL checks them in each handshake. The broker reads them too, to close connections that are already open, and to
+OpenSSL checks them in each handshake. The broker reads them too, to know when its answers may change, and to
 report a list with which OpenSSL would refuse every client.
 
 Import this module only when a listener has such a file: its library takes several megabytes.
@@ -8,7 +8,6 @@ Import this module only when a listener has such a file: its library takes sever
 
 import datetime as dt
 import re
-from dataclasses import dataclass
 from pathlib import Path
 
 from cryptography import x509
@@ -21,29 +20,10 @@ _LIST = re.compile(rb"-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----")
 _EXPIRY_WARNING = dt.timedelta(days=3)  # many authorities issue lists for a week
 
 
-@dataclass(frozen=True, slots=True)
-class Revoked:
-    """The certificates that one file revokes."""
-
-    entries: frozenset[tuple[str, int]]  # issuer and serial number
-
-    def __contains__(self, certificate: object) -> bool:
-        """Return whether a certificate in DER form is revoked."""
-        assert isinstance(certificate, bytes)
-        try:
-            parsed = x509.load_der_x509_certificate(certificate)
-            return (parsed.issuer.rfc4514_string(), parsed.serial_number) in self.entries
-        except (ValueError, x509.InvalidVersion):
-            return False  # OpenSSL accepts some faulty encodings, and decides about these in the next handshake
-
-
-def load_revoked(crlfile: str) -> Revoked:
-    """Return the certificates that a file revokes. Raises CertificateError."""
-    entries: set[tuple[str, int]] = set()
-    for revocations in read_lists(crlfile):
-        issuer = revocations.issuer.rfc4514_string()
-        entries.update((issuer, entry.serial_number) for entry in revocations)
-    return Revoked(frozenset(entries))
+def list_dates(crlfile: str) -> list[float]:
+    """Return when the lists in a file begin and end, as sorted Unix times. Raises CertificateError."""
+    dates = [date for one in read_lists(crlfile) for date in (one.last_update_utc, one.next_update_utc)]
+    return sorted(date.timestamp() for date in dates if date is not None)
 
 
 def read_lists(crlfile: str) -> list[x509.CertificateRevocationList]:

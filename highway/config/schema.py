@@ -61,7 +61,7 @@ class TlsSection(Section):
     keyfile: FilePath | None = None
     """Private key of the certificate. Default: it is in certfile."""
     cafile: FilePath | None = None
-    """Certificates of the authorities that clients' certificates have to come from."""
+    """Certificates of the authorities that clients' certificates have to come from. A reload disconnects other clients."""
     require_certificate: bool = False
     """Refuse clients without a certificate from cafile."""
     crlfile: FilePath | None = None

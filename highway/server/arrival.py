@@ -187,6 +187,7 @@ class Arrival:
             socket.receiver = connection
             connection.connection_made(socket)
         else:
+            connections.certificates.note_handshake(handshake.ssl_object)
             socket.receiver = tls = TlsTransport(connections.loop, socket, handshake, connection)
             connection.connection_made(tls)
         self._listener.arrivals.discard(self)

@@ -23,6 +23,7 @@ from highway.errors import MqttError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
 
+from .access.client_certificates import ClientCertificates
 from .deadlines import Deadlines
 from .limits import ClientRateLimits, ConnectionSlot, ConnectionSlots
 from .transport import Transport
@@ -61,6 +62,7 @@ class Connections:
         self.deadlines = Deadlines(loop)
         self.slots = ConnectionSlots(core)
         self.rate_limits = ClientRateLimits(core)
+        self.certificates = ClientCertificates()
         self.open: set[Connection] = set()
         self.reads: list[tuple[Connection, bytes]] = []
         self.queued_bytes = 0
@@ -365,6 +367,13 @@ class Connection:
             self.client.protocol_violated()
 
     # Called by the broker through `Link`.
+
+    def certificate_fault(self) -> str:
+        shared, login = self._shared, self.client.login
+        assert login is not None
+        return shared.certificates.fault_at_login(
+            self.listener, login.ssl_object, shared.loop.time() - self._accepted_at
+        )
 
     def established(self, keep_alive_s: int) -> None:
         """Replace the login timeout by the keep alive, because the client has logged in."""

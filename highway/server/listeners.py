@@ -18,13 +18,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from highway.config.certificates import certificate_end, make_context
+from highway.broker.core import serve
+from highway.config.certificates import certificate_end
 from highway.config.schema import ANY_PATH, UNIX_PEER, ListenerSection
 from highway.config.units import format_address
 from highway.errors import HighwayError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
 
+from .access.client_certificates import Doubt, Trust, load_trust
 from .arrival import Arrival
 from .connection import Connection, Connections
 from .handshakes import HandshakeThreads
@@ -41,6 +43,8 @@ BACKLOG = 4096
 ACCEPT_BATCH = 32
 # Delay before the next attempt when no file descriptors or memory are left; asyncio uses the same.
 ACCEPT_RETRY_S = 1.0
+# Connections whose certificates a reload looks at in one turn, which takes a few milliseconds.
+CHECKED_AT_ONCE = 50
 
 # Wildcard address -> address to connect to.
 _CONNECT_TO = {"0.0.0.0": "127.0.0.1", "::": "::1"}
@@ -49,9 +53,11 @@ _CONNECT_TO = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 Tls: TypeAlias = tuple[ssl.SSLContext, float]  # the context of a listener, and when its certificate expires
 
 
-def load_tls(listeners: Mapping[str, ListenerSection]) -> dict[str, Tls]:
+def load_tls(listeners: Mapping[str, ListenerSection]) -> tuple[dict[str, Tls], dict[str, Trust]]:
     """Read the files of all TLS listeners. Raises CertificateError if one can't be used."""
-    return {name: (make_context(item.tls), certificate_end(item.tls)) for name, item in listeners.items() if item.tls}
+    sections = {name: item.tls for name, item in listeners.items() if item.tls}
+    trusts = {name: load_trust(tls) for name, tls in sections.items()}
+    return {name: (trusts[name].context, certificate_end(tls)) for name, tls in sections.items()}, trusts
 
 
 class OpenListener:
@@ -221,6 +227,7 @@ class Listeners:
         self._poller = Poller(connections.loop, connections.handle_reads, connections.max_read_delay_ms)
         self._handshakes = HandshakeThreads(connections.loop)
         self._open: dict[str, OpenListener] = {}
+        self._earlier_trusts: Mapping[str, Trust] = {}  # before the last change
 
     def __iter__(self) -> Iterator[OpenListener]:
         return iter(self._open.values())
@@ -254,7 +261,7 @@ class Listeners:
         the rest their new settings and certificates. If something can't be used, this raises HighwayError, and nothing
         has changed.
         """
-        tls = await asyncio.to_thread(load_tls, wanted)
+        tls, trusts = await asyncio.to_thread(load_tls, wanted)
         removed = {item.settings.socket_settings: name for name, item in self._open.items() if name not in wanted}
         added = [name for name in wanted if name not in self._open]
         renamed = {name: removed[key] for name in added if (key := wanted[name].socket_settings) in removed}
@@ -282,10 +289,30 @@ class Listeners:
                     connection.client.end(ReasonCode.ADMINISTRATIVE_ACTION)
             for name, listener in self._open.items():
                 listener.configure(name, wanted[name], tls.get(name), anonymous=anonymous)
+            certificates = self._connections.certificates
+            self._earlier_trusts, certificates.trusts = certificates.trusts, trusts
             for name in new:
                 self._open[name].start()  # only now, or its first clients would log in under the old configuration
 
         return complete
+
+    async def disconnect_untrusted(self) -> None:
+        """Disconnect the clients that a full TLS handshake would refuse now. Call it after each change."""
+        certificates, connections = self._connections.certificates, list(self._connections.open)
+        for start in range(0, len(connections) if certificates.trusts else 0, CHECKED_AT_ONCE):
+            doubts = {}
+            for connection in connections[start : start + CHECKED_AT_ONCE]:
+                # A client without a session is checked at its login.
+                if not connection.is_closing and connection.client.session is not None:
+                    name = connection.listener
+                    if doubt := certificates.doubt_at_reload(
+                        name, connection.ssl_object, self._earlier_trusts.get(name)
+                    ):
+                        doubts[connection] = doubt
+            faults = await asyncio.to_thread(list, map(Doubt.fault, doubts.values()))
+            for connection, fault in zip(doubts, faults, strict=True):
+                if fault and not connection.is_closing:
+                    serve(connection.client, connection.client.end_because, fault, ReasonCode.NOT_AUTHORIZED)
 
     def _connections_of(self, name: str) -> list[Connection]:
         return [connection for connection in self._connections.open if connection.listener == name]

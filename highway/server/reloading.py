@@ -203,6 +203,7 @@ class Reloader:
             self.on_new_tokens()
         self.settings = settings
         self._warn_of_removed_backlogs(settings)
+        await self.listeners.disconnect_untrusted()
         await self.bridges.configure(settings.file.bridges, settings.file.sinks)
         if authenticator is not old:
             await asyncio.to_thread(old.close)

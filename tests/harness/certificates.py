@@ -43,11 +43,12 @@ class Certificate:
 class Authority:
     """Signs server certificates for 127.0.0.1, ::1 and localhost, and client certificates by name."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, parent: Authority | None = None) -> None:
+        """Create an authority. The certificates of one with a `parent` come with its own."""
         directory.mkdir(exist_ok=True)
         self.directory = directory
         self.cafile = directory / "ca.pem"
-        self._ca = trustme.CA(key_type=trustme.KeyType.ECDSA)
+        self._ca = trustme.CA(key_type=trustme.KeyType.ECDSA) if parent is None else parent._ca.create_child_ca()
         self.cafile.write_bytes(self._ca.cert_pem.bytes())
 
     def issue(self, *, common_name: str | None = None, **settings: Any) -> trustme.LeafCert:
@@ -60,7 +61,7 @@ class Authority:
     def client(self, name: str) -> Certificate:
         return Certificate(self.directory, name, self.issue(common_name=name))
 
-    def revoke(self, *certificates: Certificate, days: int = 30) -> Path:
+    def revoke(self, *certificates: Certificate, days: float = 30) -> Path:
         """Write the list of revoked certificates, which ends in so many days."""
         signer = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
         issuer = x509.load_pem_x509_certificate(self._ca.cert_pem.bytes()).subject
@@ -75,6 +76,17 @@ class Authority:
         path = self.directory / "revoked.pem"
         path.write_bytes(made.public_bytes(serialization.Encoding.PEM))
         return path
+
+    def end_in(self, seconds: float, parent: Authority) -> None:
+        """Have `parent` sign the certificate of this authority again, for so many seconds."""
+        own, now = self._ca._certificate, dt.datetime.now(dt.UTC)
+        builder = x509.CertificateBuilder(own.issuer, own.subject, own.public_key(), x509.random_serial_number())
+        builder = builder.not_valid_before(own.not_valid_before_utc).not_valid_after(
+            now + dt.timedelta(seconds=seconds)
+        )
+        for extension in own.extensions:
+            builder = builder.add_extension(extension.value, extension.critical)
+        self._ca._certificate = builder.sign(parent._ca._private_key, hashes.SHA256())
 
     def expired(self) -> Certificate:
         now = dt.datetime.now(dt.UTC)

@@ -65,7 +65,6 @@ class Identity:
     by_password: bool = field(default=False, compare=False)  # valid as long as the password file has the user
     is_internal: bool = False  # a part of this process, which has all rights
     listener: str = field(default="", compare=False)  # its name; "" if it is not known
-    certificate: bytes | None = field(default=None, compare=False, repr=False)  # in DER form
     by_certificate: bool = field(default=False, compare=False)  # `user` is the name in the certificate
 
 

@@ -207,9 +207,12 @@ def _check_owner(client: Client) -> str:
 
     Raises ProtocolError if the client's login is not valid any more, or if it doesn't get the id.
     """
-    registry, identity = client.registry, client.identity
+    registry, identity, login = client.registry, client.identity, client.login
+    assert login is not None  # it is authenticated
     if not registry.authenticator.still_accepts(identity):  # the settings may have changed
         raise ProtocolError(f"the login of user {identity.user!r} is not valid any more", ReasonCode.NOT_AUTHORIZED)
+    if login.ssl_object is not None and (fault := client.link.certificate_fault()):
+        raise ProtocolError(fault, ReasonCode.NOT_AUTHORIZED)
     session = registry.find(client.client_id)
     if session is None:
         return ""

@@ -23,6 +23,9 @@ class Link(Protocol):
     def ssl_object(self) -> Any:
         """Return the `ssl.SSLObject` of a TLS connection, which has the client's certificate; None without TLS."""
 
+    def certificate_fault(self) -> str:
+        """Return why a full TLS handshake would refuse the client now, or "". Only for connections with TLS."""
+
     def established(self, keep_alive_s: int) -> None:
         """Start to check the keep alive instead of the connect time-out; 0 disables the check."""
 

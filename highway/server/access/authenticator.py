@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
@@ -93,9 +93,6 @@ class ConfiguredAuthenticator:
             client.identity = replace(client.identity, observer=observer)
 
     def authenticate(self, login: Login, done: Callable[[Answer], None]) -> None:
-        certificate = None if login.ssl_object is None else login.ssl_object.getpeercert(binary_form=True)
-        if certificate is not None:
-            done = partial(_add_certificate, certificate, done)
         found = self._check(login)
         if isinstance(found, (Identity, ProtocolError)):
             done(found)
@@ -152,8 +149,6 @@ class ConfiguredAuthenticator:
         if identity.is_internal:
             return True
         access = self.settings.at(identity.listener)
-        if identity.certificate is not None and identity.certificate in access.revoked:
-            return False
         if identity.by_certificate:
             return access.login != "password"
         if access.login == "certificate":
@@ -211,11 +206,6 @@ class ConfiguredAuthenticator:
     def _accept(self, login: Login, identity: Identity) -> Identity:
         plugins = self.plugins
         return identity if plugins is None else replace(identity, observer=plugins.new_client(login, identity.user))
-
-
-def _add_certificate(certificate: bytes, done: Callable[[Answer], None], answer: Answer) -> None:
-    """Call `done` with an identity that knows its certificate, which may be revoked later."""
-    done(replace(answer, certificate=certificate) if isinstance(answer, Identity) else answer)
 
 
 async def _delayed(refusal: ProtocolError) -> Answer:
