@@ -256,7 +256,13 @@ def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> N
                 if packet.qos:
                     _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id]))
                 return
-        route = client.registry.dispatcher.route(packet.topic_name, packet.properties)
+        dispatcher = client.registry.dispatcher
+        if not packet.payload and packet.retain and dispatcher.is_stranded(packet.topic_name):
+            dispatcher.delete_retained(packet.topic_name)
+            if packet.qos:
+                _answer(client, _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id]), durability=Durability.BALANCED)
+            return
+        route = dispatcher.route(packet.topic_name, packet.properties)
         if route is None:
             _on_message_without_log(client, recipient, packet)
         else:

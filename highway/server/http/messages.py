@@ -2,6 +2,7 @@
 
 import heapq
 import logging
+from contextlib import suppress
 from functools import partial
 
 from aiohttp import web
@@ -9,7 +10,7 @@ from aiohttp import web
 from highway.broker.message import Message, remaining
 from highway.broker.publishing.denials import Denial, note_denied
 from highway.callbacks import result_of
-from highway.errors import StorageError
+from highway.errors import MqttError, StorageError
 from highway.log_lines import about
 from highway.mqtt import PublishPacket
 from highway.mqtt.topics import matches, validate_topic_name
@@ -123,6 +124,23 @@ async def retained(api: Api, request: web.Request) -> web.Response:
     return web.json_response({"total": len(found), "messages": messages})
 
 
+def _is_statistic(message: Message) -> bool:
+    """Return whether the broker sets a message again every few seconds, and doesn't store it."""
+    return message.topic_name.startswith(b"$SYS/") and not message.stored_ms
+
+
+def _delete(api: Api, topic_name: bytes) -> None:
+    """Delete a retained message through the log of its topic, or without it if that can't be done or is delayed."""
+    dispatcher = api.broker.dispatcher
+    with suppress(MqttError, StorageError):
+        route = dispatcher.route(topic_name)
+        if route is not None and route.feed is not None:
+            _publish(api, topic_name, b"", 1, retain=True)
+            if not route.feed.is_delayed:
+                return
+    dispatcher.delete_retained(topic_name)
+
+
 @operation("delete", "/api/v1/retained", json_of("Deleted"), query("topic", "Topic filter", required=True))
 async def delete_retained(api: Api, request: web.Request) -> web.Response:
     """Delete retained messages as a client does, by an empty one on each topic, which subscribers and bridges get."""
@@ -131,8 +149,8 @@ async def delete_retained(api: Api, request: web.Request) -> web.Response:
     async for message in in_turns(await _retained(api, topic_filter)):
         topic_name = message.topic_name
         # A message that has replaced it in the meantime stays.
-        if api.broker.core.retained.get(topic_name) is message and _is_accepted(api, topic_name):
-            _publish(api, topic_name, b"", 1, retain=True)
+        if api.broker.core.retained.get(topic_name) is message and not _is_statistic(message):
+            _delete(api, topic_name)
             count += 1
     logger.info("retained messages deleted by an operator: filter=%r messages=%d", topic_filter.decode(), count)
     await _synced(api)

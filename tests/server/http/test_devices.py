@@ -9,6 +9,7 @@ from highway import Broker
 from highway.server import devices as watching
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness import packets
+from tests.harness.access import SiteBroker
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.clock import ManualClock
 from tests.harness.commands import highway
@@ -206,3 +207,23 @@ def test_a_refused_device_is_found_by_its_user_and_its_address(tmp_path):
         refused.send(packets.connect("x7", username="road", password=b"wrong"))
         refused.expect_closed()
         assert list(listed(broker.data_dir, "Road")) == list(listed(broker.data_dir, "127.0.0.1")) == ["x7"]
+
+
+def test_retained_messages_can_be_deleted_whatever_has_become_of_their_topics(tmp_path):
+    topics = [{"topic": "plant/#"}, {"topic": "late/#", "delay": "1h"}, {"topic": "old/#"}]
+    stranded = ["plant/" + "x" * 500, "old/z"]
+    with SiteBroker(tmp_path, topics=[topics[0], {"topic": "late/#"}, topics[2]], unmatched="reject") as broker:
+        device = broker.client("device")
+        for topic in ("plant/y", "late/a", *stranded, *(f"{topic}/own" for topic in stranded)):
+            device.publish(topic, b"1", retain=True)
+        broker.stop()
+        broker.edit(topics=topics[:2], limits={"max_topic_bytes": "200B"})
+        device = broker.start().client("device")
+        for topic in stranded:
+            device.publish(f"{topic}/own", b"", retain=True)
+        assert json.loads(broker.run("retained", "rm", "#", "--apply", "--json").out) == {"deleted": 4}
+        assert json.loads(broker.run("retained", "rm", "$SYS/#", "--apply", "--json").out) == {"deleted": 0}
+        assert request(broker.data / "admin.sock", "/api/v1/publish?topic=old/z", method="POST").status == 403
+        broker.wait_for_line("publish denied: no topic entry matches topic=old/z")
+        assert broker.run("retained", "list", "--json").out == b""
+        assert broker.restart().run("retained", "list", "--json").out == b""
