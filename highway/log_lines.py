@@ -8,7 +8,7 @@ sequences and changes of text direction in them, and shortens long ones. Callers
 A thread writes the lines, because a slow disk or a pipe that isn't read must not block the event loop. Lines that can't
 be written in time are dropped, and the next line says how many.
 
-Log lines never contain payloads, passwords or tokens, at any level. Code that logs must not pass them in.
+Log lines never contain payloads, headers, passwords or tokens, at any level. Code that logs must not pass them in.
 """
 
 import json
@@ -172,7 +172,6 @@ class LogHandler(logging.Handler):
         logging.getLogger().setLevel(lowest)
         # `websockets` logs every connection, and at its lowest level every frame with its payload.
         logging.getLogger("websockets").setLevel(max(logging.WARNING, lowest))
-        logging.getLogger("asyncio").setLevel(max(logging.INFO, lowest))
 
     def announce(self, text: str, level: int = logging.INFO, *, plain: bool = False) -> None:
         """Write `highway: <text>`, or a JSON object in JSON format, regardless of the configured level.
@@ -187,6 +186,8 @@ class LogHandler(logging.Handler):
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Write the line, unless the same message about the same client was already written in this minute."""
+        if record.levelno < logging.INFO and not record.name.startswith("highway"):
+            return False  # at this level, libraries log the requests and queries that they send, with their secrets
         _shorten(record)
         self.flush_repeated()
         key = _key(record)

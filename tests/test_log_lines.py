@@ -283,3 +283,11 @@ def test_the_summary_of_many_clients_has_no_placeholders(tell):
         "log ...: offsets ... to ... of ..., ...% done, code ...",
         "the rule for %u is 100% done",
     ]
+
+
+def test_debug_lines_of_libraries_are_left_out():
+    output = LogOutput(level="debug")
+    for name, level in (("aiosqlite", logging.DEBUG), ("aiosqlite", logging.INFO), ("highway.broker", logging.DEBUG)):
+        output.handler.handle(logging.LogRecord(name, level, "", 0, "text", (), None))
+    output.close()
+    assert output.lines == ["INFO aiosqlite: text", "DEBUG highway.broker: text"]

@@ -11,8 +11,16 @@ Owner: the event loop.
 """
 
 import logging
+import re
 from http import HTTPStatus
 
+from websockets.exceptions import (
+    InvalidHeader,
+    NegotiationError,
+    PayloadTooBig,
+    ProtocolError as FrameError,
+    SecurityError,
+)
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request
 from websockets.protocol import State
@@ -21,12 +29,15 @@ from websockets.typing import Subprotocol
 
 from highway.config.schema import ANY_PATH, ListenerSection
 from highway.config.units import is_loopback
+from highway.log_lines import hide_credentials
 
 from .connection import Connection, Connections
 from .proxies import ProxyHeaderError, forwarded_client
 from .transport import Transport
 
 logger = logging.getLogger("highway.server")
+
+_SITE = re.compile(r"null|[a-z-]{1,20}://[\w.:\[\]-]{1,260}")  # the only value of a header that is logged
 
 # [MQTT-6.0.0-3] A client must offer one of these. [MQTT-6.0.0-4] The broker selects `mqtt` if it is offered. Some
 # clients for MQTT 3.1 offer only the other one.
@@ -151,7 +162,7 @@ class WebSocketTransport:
                 break
         error = websocket.parser_exc or websocket.handshake_exc
         if error is not None and not self._fault:
-            self._fault = f"WebSocket: {error}"
+            self._fault = f"WebSocket: {_without_headers(error)}"
         return b"".join(parts)
 
     def _answer_handshake(self, request: Request, *, is_alone: bool) -> None:
@@ -159,10 +170,11 @@ class WebSocketTransport:
         path = request.path.partition("?")[0]
         host, origin = (", ".join(request.headers.get_all(name)) or None for name in ("Host", "Origin"))
         if listener.websocket not in (path, ANY_PATH):
-            self._fault = f"WebSocket: wrong path {path!r}"
+            self._fault = f"WebSocket: wrong path {hide_credentials(path)!r}"
             response = websocket.reject(HTTPStatus.NOT_FOUND, f"MQTT is at {listener.websocket}\n")
         elif not is_origin_allowed(listener, host or "", origin, anonymous=self._anonymous):
-            self._fault = f"WebSocket: origin {origin} is not allowed; list it in `origins:` of listener {self._connection.listener}"
+            site = origin if _SITE.fullmatch(origin or "") else "(not a web site)"
+            self._fault = f"WebSocket: origin {site} is not allowed; list it in `origins:` of listener {self._connection.listener}"
             response = websocket.reject(HTTPStatus.FORBIDDEN, f"origin {origin} is not allowed\n")
         elif not is_alone:
             self._fault = "WebSocket: the client sent frames before the answer to its handshake"
@@ -195,6 +207,15 @@ class WebSocketTransport:
                 self._transport.write(data)
             else:
                 self._transport.close()
+
+
+def _without_headers(error: Exception) -> str:
+    """Return an error of `websockets` for the log. Most of those about a handshake quote its headers or its query."""
+    if isinstance(error, InvalidHeader):
+        return f"the header {error.name} is missing or invalid"
+    if isinstance(error, NegotiationError | FrameError | PayloadTooBig | SecurityError | EOFError | UnicodeDecodeError):
+        return str(error)
+    return "the client sent no valid HTTP request"
 
 
 def _frames(packets: bytes) -> bytes:

@@ -1,11 +1,13 @@
 """Errors as problem details (RFC 9457), also those of requests that can't be parsed."""
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, TypeAlias
 
 from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.web_request import BaseRequest
 
 from highway.config.units import format_address
@@ -17,6 +19,8 @@ Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 logger = logging.getLogger("highway.server")
 
 MAX_DETAIL_CHARS = 200  # of aiohttp's error message, which quotes the request
+_INVALID_REQUEST = (HttpProcessingError, web.RequestPayloadError)
+_FAULT = re.compile(r"more than \d{1,7} bytes|Invalid (method|header value|header token|HTTP header|HTTP version)")
 # Headers of all answers. No inline scripts, nothing from other sites, no embedding in other pages: so a script in a
 # payload can't run in the dashboard.
 HEADERS = {
@@ -81,12 +85,26 @@ class HttpProtocol(web.RequestHandler):
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
         """Return the answer to a request that can't be parsed, or whose handler failed."""
+        if isinstance(exc, _INVALID_REQUEST):  # also in its body, which the handler reads
+            status, message = HTTPStatus.BAD_REQUEST, message or str(exc)
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return super().handle_error(request, status, exc, message)
         detail = " ".join((message or "").split())[:MAX_DETAIL_CHARS]
-        name = None if request.transport is None else request.transport.get_extra_info("peername")
-        peer = format_address(*name[:2]) if isinstance(name, tuple) else "the socket"
-        logger.warning("HTTP: closed: %s", detail, extra=about(peer=peer))
+        self._log_invalid(detail)
         answer = Problem(status, HTTPStatus(status).phrase, detail).answer()
         answer.force_close()
         return answer
+
+    def log_exception(self, *args: Any, **options: Any) -> None:
+        """Log an error of aiohttp's own loop, which also reads the bodies that handlers have left."""
+        if isinstance(error := options.get("exc_info"), _INVALID_REQUEST):
+            self._log_invalid(str(error))
+        else:
+            super().log_exception(*args, **options)
+
+    def _log_invalid(self, message: str) -> None:
+        """Log what kind of fault a request has. The rest of aiohttp's message quotes headers, which have the token."""
+        kind = _FAULT.search(message)
+        name = None if self.transport is None else self.transport.get_extra_info("peername")
+        peer = format_address(*name[:2]) if isinstance(name, tuple) else "the socket"
+        logger.warning("HTTP: closed: %s", "invalid request" if kind is None else kind[0], extra=about(peer=peer))

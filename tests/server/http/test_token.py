@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from highway.server.limits import MAX_HTTP_CONNECTIONS
+from tests.harness import web_socket
+from tests.harness.access import SiteBroker
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import request
 
@@ -83,3 +85,28 @@ def test_connections_without_the_token_make_room_for_others(broker: BrokerProces
 
 def test_the_token_is_not_logged(broker: BrokerProcess) -> None:
     assert not broker.lines(TOKEN)
+
+
+def test_the_log_has_lines_about_invalid_requests_but_nothing_of_them(tmp_path):
+    requests = [
+        f"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {TOKEN}\r\r\n\r\n",
+        f"GET / HTTP/1.1\r\nHost: a\r\nAuthorization : Bearer {TOKEN}\r\n\r\n",
+        f"GET / HTTP/1.1\r\nHost: a\r\nCookie: {TOKEN}{'x' * 9000}\r\n\r\n",
+        f"GET /?token={TOKEN} HTTP/9\r\n\r\n",
+        f"POST /api/v1/publish?topic=a HTTP/1.1\r\nHost: localhost\r\nContent-Encoding: gzip\r\nContent-Length: 24\r\n\r\n{TOKEN}",
+    ]
+    handshakes = [
+        web_socket.request().replace(name, name + f"\x7f{TOKEN}".encode()) for name in (b"Key: ", b"Upgrade: ")
+    ]
+    handshakes += [web_socket.request().replace(name, name + TOKEN.encode()) for name in (b"Key: ", b"Upgrade: ")]
+    handshakes.append(web_socket.request(origin=f"https://user:{TOKEN}@example.com"))
+    port, listeners = free_port(), {"local": {"websocket": "any"}}
+    with SiteBroker(tmp_path, listeners, http={"port": port}, logging={"level": "debug"}) as broker:
+        for to, said in [(port, one.encode()) for one in requests] + [(broker.port, one) for one in handshakes]:
+            with socket.create_connection(("127.0.0.1", to), 30) as peer:
+                peer.sendall(said)
+                assert peer.recv(4096)[8:10] in (b" 4", b"")
+        broker.stop()
+        assert broker.lines("HTTP: closed: .*more than 8190 bytes")
+        assert broker.lines("WebSocket: the header Upgrade is missing or invalid")
+        assert not broker.lines(f"{TOKEN}|Traceback")
