@@ -9,7 +9,9 @@ from highway.broker.access.authorisation import Right, deciding_rule
 from highway.cli.admin import check_topic_filter, config_option
 from highway.cli.exits import Exit
 from highway.cli.tables import json_option, print_object
+from highway.cli.terminal import print_data, say
 from highway.config import Settings, Source
+from highway.config.last_run import find_source
 from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
 from highway.config.text_files import read_text
 from highway.errors import ConfigError
@@ -27,7 +29,7 @@ def acl() -> None:
 @click.argument("user")
 @click.argument("action", type=click.Choice(ACTIONS))
 @click.argument("topic")
-@config_option(help="The broker's configuration.  [default: the built-in one]")
+@config_option(help="The broker's configuration.  [default: as for `highway serve`]")
 @click.option("-i", "--id", "client", help="Client id, for rules with `client` or %c.  [default: none]")
 @click.option("--listener", help="Name of the client's listener, for rules with `listener`.")
 @json_option
@@ -38,7 +40,8 @@ def test(user: str, action: str, topic: str, config_file: Path | None, client: s
     all of it. Plugins are not asked. Exit code 6 when it is denied.
     """
     check_topic_filter(topic)
-    settings = Source(config_file).load()
+    source = find_source(Source(config_file))
+    settings = source.load()
     rules, listener = settings.broker.acl, _listener_of(settings, listener)
     if rules is None:
         allowed, where, why = True, None, "there are no rules"
@@ -54,10 +57,10 @@ def test(user: str, action: str, topic: str, config_file: Path | None, client: s
         )
         if not allowed and action == "subscribe" and settings.broker.acl_grants_wide:
             why += "; the subscription is granted, but gets only messages that a rule allows"
-    if config_file is None:
+    if source.path is None:
         why += " (built-in configuration; -c FILE tests yours)"
     found = {"user": user, "action": action, "topic": topic, "allowed": allowed, "rule": where}
-    found["configuration"] = str(Source(config_file))
+    found["configuration"] = str(source)
     print_object(found, [f"{'allowed' if allowed else 'denied'}: {why}"])
     return Exit.SUCCESS if allowed else Exit.REFUSED
 
@@ -84,12 +87,12 @@ def import_(file: Path) -> None:
     if converted.errors:
         raise ConfigError([f"{file}:{number}: {text}" for number, text in converted.errors])
     for number, text in converted.notes:
-        click.echo(f"{file}:{number}: {text}", err=True)
-    click.echo("auth:")
+        say(f"{file}:{number}: {text}", err=True)
+    say("auth:")
     for key, value in MOSQUITTO_OPTIONS.items():
-        click.echo(f"  {key}: {value}")
-    click.echo("  acl:" if converted.rules else "  acl: []")
+        say(f"  {key}: {value}")
+    say("  acl:" if converted.rules else "  acl: []")
     for rule in converted.rules:
-        click.echo(f"    - {json.dumps(rule, ensure_ascii=False)}")
+        print_data(f"    - {json.dumps(rule, ensure_ascii=False)}")
     refused = "subscriptions that are wider than a rule, and clients whose will is denied"
-    click.echo(f"keep {' and '.join(MOSQUITTO_OPTIONS)}: without them Highway refuses {refused}", err=True)
+    say(f"keep {' and '.join(MOSQUITTO_OPTIONS)}: without them Highway refuses {refused}", err=True)

@@ -7,7 +7,7 @@ import click
 
 from highway.cli.admin import ask, broker_options
 from highway.cli.tables import json_option, print_object
-from highway.log_lines import counted, printable
+from highway.log_lines import counted
 
 _reason = click.option("--reason", help="A note that `highway ban list` shows.")
 
@@ -23,7 +23,7 @@ def ban() -> None:
 def _add(data_dir: Path, kind: str, name: str, reason: str | None) -> None:
     found = ask(data_dir, "POST", "bans", kind=kind, name=name, reason=reason)
     closed = counted(found["disconnected"], "connection")
-    print_object(found, [f"{kind} {printable(found['name'])}: banned; {closed} closed"])
+    print_object(found, [f"{kind} {found['name']}: banned; {closed} closed"])
 
 
 @ban.command()
@@ -63,7 +63,7 @@ def list_(data_dir: Path) -> None:
     """List the bans, with their times and reasons."""
     for found in ask(data_dir, "GET", "bans"):
         since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(found["since_ms"] // 1000))
-        line = f"{found['kind']:<8} {printable(found['name']):<24} {since} {printable(found['reason'])}"
+        line = f"{found['kind']:<8} {found['name']:<24} {since} {found['reason']}"
         print_object(found, [line.rstrip()])
 
 
@@ -75,4 +75,4 @@ def list_(data_dir: Path) -> None:
 def rm(kind: str, name: str, data_dir: Path) -> None:
     """Remove the ban of NAME. Exit code 3 when there is none."""
     ask(data_dir, "DELETE", "bans", kind=kind, name=name)
-    print_object({"kind": kind, "name": name, "removed": True}, [f"{kind} {printable(name)}: ban removed"])
+    print_object({"kind": kind, "name": name, "removed": True}, [f"{kind} {name}: ban removed"])

@@ -3,6 +3,8 @@
 import click
 from click.shell_completion import get_completion_class
 
+from highway.cli.terminal import print_data
+
 
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
@@ -19,4 +21,4 @@ def completion(context: click.Context, shell: str) -> None:
     kind = get_completion_class(shell)
     assert kind is not None
     root = context.find_root()
-    click.echo(kind(root.command, {}, "highway", "_HIGHWAY_COMPLETE").source())
+    print_data(kind(root.command, {}, "highway", "_HIGHWAY_COMPLETE").source())

@@ -9,7 +9,9 @@ from highway.cli.admin import ask, broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.reload import print_plan
 from highway.cli.tables import json_option, print_object, remark, wants_json
+from highway.cli.terminal import print_data, say
 from highway.config import Source
+from highway.config.last_run import find_source, unused_file_hint
 from highway.config.loading import find_data_dir, load_document, shipped_text
 from highway.config.other_log import describe_unmatched
 from highway.config.plan import make_plan
@@ -25,8 +27,8 @@ _file = click.argument("file", required=False, type=click.Path(path_type=Path))
 def config() -> None:
     """Check, show and compare configurations.
 
-    Without FILE, the commands use the built-in configuration, as `highway serve` does without -c. Environment variables
-    HIGHWAY__* have the same effect as for `highway serve`.
+    Without FILE, the commands find the configuration as `highway serve` does without -c: ./highway.yaml if
+    ./highway-data last ran with it, or else the built-in one. Environment variables HIGHWAY__* have the same effect as for `highway serve`.
     """
 
 
@@ -40,17 +42,20 @@ def check(file: Path | None) -> int:
     settings that are valid but probably a mistake, such as a topic entry that never applies.
     """
     try:
-        settings = Source(file).load()
+        source = find_source(Source(file))
+        settings = source.load()
     except ConfigError as error:
         if not wants_json():
             raise
         print_object({"valid": False, "problems": error.problems, "warnings": []}, [])
         return Exit.USAGE
+    if hint := unused_file_hint(source, ""):
+        remark(hint)
     for warning in settings.warnings:
         remark(f"warning: {warning}")
     addresses = ", ".join(item.address for item in settings.file.listeners.values())
     logs = ", ".join(log.name for log in settings.logs)
-    text = f"{file or 'built-in configuration'}: valid; listens on {addresses}; logs: {logs or 'none'}"
+    text = f"{source.path or 'built-in configuration'}: valid; listens on {addresses}; logs: {logs or 'none'}"
     print_object(
         {"valid": True, "problems": [], "warnings": settings.warnings}, [text, describe_unmatched(settings.file)]
     )
@@ -69,10 +74,10 @@ def show(file: Path | None, *, effective: bool) -> None:
     With --effective, each value has a line of its own, with its origin: a
     place in a file (file:line:column), an environment variable, or the default.
     """
-    settings, document = load_document(Source(file))
+    settings, document = load_document(find_source(Source(file)))
     if not effective:
         tree = shown_tree(settings)
-        click.echo(json.dumps(tree, indent=2) if wants_json() else dump_yaml(tree).rstrip())
+        print_data(json.dumps(tree, indent=2) if wants_json() else dump_yaml(tree).rstrip())
         return
     found, lines = {}, []
     for path, value, origin in origins(settings, document):
@@ -94,7 +99,8 @@ def diff(file: Path | None, against: Path | None, data_dir: Path) -> None:
     FILE, or the file that it was started with. -c, --data-dir or else FILE names the data directory of the broker.
     """
     if against is not None:
-        print_plan(make_plan(Source(against).load(), Source(file).load()).to_json(), nothing="nothing would change")
+        new = find_source(Source(file)).load()
+        print_plan(make_plan(Source(against).load(), new).to_json(), nothing="nothing would change")
         return
     given = click.get_current_context().params
     if file is not None and not (given["data_dir"] or given["config_file"]):
@@ -114,7 +120,7 @@ def schema(*, topics: bool) -> None:
     `highway config init` also writes the schema of topics.yaml. The schema covers single values; `highway config check`
     also checks how they fit together.
     """
-    click.echo(json.dumps(topics_json_schema() if topics else json_schema(), indent=2))
+    print_data(json.dumps(topics_json_schema() if topics else json_schema(), indent=2))
 
 
 @config.command()
@@ -132,4 +138,4 @@ def init(directory: Path, *, force: bool) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     for name, text in texts.items():
         (directory / name).write_text(text, encoding="utf-8")
-    click.echo(f"wrote {', '.join(texts)} to {directory}; start with: highway serve -c {directory / 'highway.yaml'}")
+    say(f"wrote {', '.join(texts)} to {directory}; start with: highway serve -c {directory / 'highway.yaml'}")

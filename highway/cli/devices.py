@@ -7,6 +7,7 @@ import click
 from highway.cli.admin import ask, broker_options, check_topic_filter
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import Row, age, json_option, number, print_object, print_objects, span, wants_json
+from highway.cli.terminal import say
 from highway.log_lines import counted
 
 _TABLE_ROWS = 100
@@ -41,9 +42,9 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
             break
     print_objects(rows, _row, "no topic is silent" if silent else "no device found")
     if len(rows) < page["total"]:
-        click.echo(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
+        say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
     if not page["complete"]:
-        click.echo("highway: topics may be missing: older messages are being read, or the list is full", err=True)
+        say("highway: topics may be missing: older messages are being read, or the list is full", err=True)
 
 
 def _forget(data_dir: Path, topic_filter: str) -> None:

@@ -14,6 +14,7 @@ from highway.errors import (
     OffsetError,
     TargetNotEmptyError,
 )
+from highway.log_lines import printable
 
 
 class Exit(enum.IntEnum):
@@ -32,7 +33,7 @@ class CommandError(click.ClickException):
     """Ends the command with a message on standard error and an exit code."""
 
     def __init__(self, message: str, exit_code: Exit = Exit.FAILURE) -> None:
-        super().__init__(message)
+        super().__init__("\n".join(map(printable, message.split("\n"))))  # click prints it
         self.exit_code = exit_code  # type: ignore[misc]  # click reads it from the instance as well as from the class
 
 

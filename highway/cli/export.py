@@ -5,7 +5,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from highway.cli.cluster import readable_directory
 from highway.cli.directory import offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import json_option, print_object, progress, remark, wants_json
+from highway.cli.terminal import say, shown_data
 from highway.config.last_run import time_fields_of
 from highway.errors import HighwayError
 from highway.exporting.export import (
@@ -140,9 +141,9 @@ def export(
     selected: dict[str, Any] = {"columns": decoder, "payload": payload}
     writer: Output
     if form == "jsonl":
-        writer = TextOutput(partial, functools.partial(encode_jsonl, **selected))
+        writer = _text_output(partial, functools.partial(encode_jsonl, **selected))
     elif form == "csv":
-        writer = TextOutput(
+        writer = _text_output(
             partial, functools.partial(encode_csv, **selected, verbatim=verbatim), csv_header(columns, payload=payload)
         )
     elif partial is None:
@@ -168,6 +169,13 @@ def _export_from_any_engine(run: Callable[..., int], *, data_dir: Path, log: str
     starts = {log: first.value if first.kind is FromKind.OFFSET else 0}
     with readable_directory(data_dir, data_dir, starts) as directory:
         return run(data_dir=directory, log=log, start=start, **options)
+
+
+def _text_output(partial: Path | None, encode: Callable[[Sequence[Record]], bytes], header: bytes = b"") -> TextOutput:
+    """Return the output to a file, or else to standard output, which may be a terminal."""
+    if partial is not None:
+        return TextOutput(partial, encode, header)
+    return TextOutput(None, lambda records: shown_data(encode(records)), shown_data(header))
 
 
 def export_records(
@@ -201,7 +209,7 @@ def export_records(
         running.discard()
     state = running.load() or _range(view.logs[log], start, until, topic, decoder.time_field)
     if state.records or state.next_offset > state.from_offset:
-        click.echo(f"highway: continuing at offset {state.next_offset}, after {state.records:,} records", err=True)
+        say(f"highway: continuing at offset {state.next_offset}, after {state.records:,} records", err=True)
 
     def lose(lost: Lost) -> None:
         state.lost.append((lost.from_offset, lost.to_offset, str(lost.error)))
@@ -271,7 +279,7 @@ def _print_result(
     if unconverted:
         remark(f"highway: {faults}")
     for start, end, _ in trimmed:
-        click.echo(f"highway: offsets {start}..{end - 1} were deleted by retention during the export", err=True)
+        say(f"highway: offsets {start}..{end - 1} were deleted by retention during the export", err=True)
     for start, end, reason in damaged:
-        click.echo(f"highway: offsets {start}..{end - 1} can't be read: {reason}", err=True)
+        say(f"highway: offsets {start}..{end - 1} can't be read: {reason}", err=True)
     return Exit.DAMAGED if damaged else Exit.SUCCESS

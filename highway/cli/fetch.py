@@ -1,7 +1,6 @@
 """`highway fetch`: print one stored message by its offset."""
 
 import json
-import sys
 
 import click
 
@@ -9,6 +8,7 @@ from highway.cli.admin import check_topic_name, config_option
 from highway.cli.client import Client, Connection, connection_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import json_option, wants_json
+from highway.cli.terminal import print_data, say
 
 
 @click.command()
@@ -42,6 +42,6 @@ def fetch(connection: Connection, topic: str, offset: int, timeout: float) -> No
         from highway.exporting.rows import payload_members  # noqa: PLC0415  slow to import
 
         delivery = {"qos": message.qos, "retain": message.retain}
-        click.echo(json.dumps({"topic": topic, "offset": offset, **payload_members(payload), **delivery}))
+        say(json.dumps({"topic": topic, "offset": offset, **payload_members(payload), **delivery}))
     else:
-        sys.stdout.buffer.write(payload)
+        print_data(payload, end=b"")

@@ -18,6 +18,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.export import export_records, range_options
 from highway.cli.inspect import inspect
 from highway.cli.tables import json_option, number, print_object, print_objects, progress, wants_json
+from highway.cli.terminal import say, shown_data, shown_lines
 from highway.exporting.export import TextOutput, encode_jsonl
 from highway.log_lines import counted, rfc3339
 from highway.storage.checking import compacting, repairing, verification
@@ -178,18 +179,22 @@ def dump(**options: Any) -> int:
 
     Exit code 5 when something couldn't be read.
     """
-    encode = encode_jsonl if wants_json() else _lines
+    encode = _json_lines if wants_json() else _lines
     return export_records(None, TextOutput(None, encode), [], **options)
 
 
+def _json_lines(records: Sequence[Record]) -> bytes:
+    return shown_data(encode_jsonl(records))
+
+
 def _lines(records: Sequence[Record]) -> bytes:
-    return b"".join(map(_line, records))
+    return shown_lines([_line(record) for record in records])
 
 
 def _line(record: Record) -> bytes:
     offset, flags, timestamp_ms, topic, _, payload = record
     quality = f"{flags & FLAG_QOS_MASK}{'r' if flags & FLAG_RETAIN else '-'}"
-    return f"{offset} {rfc3339(timestamp_ms)} {quality} ".encode() + topic + b" " + payload + b"\n"
+    return f"{offset} {rfc3339(timestamp_ms)} {quality} ".encode() + topic + b" " + payload
 
 
 @log.command()
@@ -216,7 +221,7 @@ def compact(names: tuple[str, ...], data_dir: Path, *, apply_it: bool) -> int:
     for one in found:
         print_object(one._asdict() | {"applied": apply_it}, [_compaction_line(one)])
     if not apply_it and not wants_json():
-        click.echo("nothing was changed; --apply compacts")
+        say("nothing was changed; --apply compacts")
     return Exit.SUCCESS
 
 

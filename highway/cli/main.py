@@ -11,6 +11,7 @@ import click
 from highway import __version__, speedups
 from highway.cli.exits import Exit, exit_code_of
 from highway.cli.manual import EXIT_CODES, add_epilogs
+from highway.cli.terminal import say, say_lines
 from highway.errors import ConfigError, HighwayError
 from highway.log_lines import counted
 
@@ -62,9 +63,9 @@ class _Commands(click.Group):
 
 def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:  # noqa: FBT001  click's signature
     if is_given and not context.resilient_parsing:
-        click.echo(f"highway, version {__version__}")
+        say(f"highway, version {__version__}")
         # Scripts take the version from the standard output, so that has nothing else.
-        click.echo(f"C module: {speedups.describe(speedups.REASON)}", err=True)
+        say(f"C module: {speedups.describe(speedups.REASON)}", err=True)
         context.exit()
 
 
@@ -89,22 +90,22 @@ def run(arguments: Sequence[str] | None = None) -> int:
         error.show()
         return error.exit_code
     except click.Abort:
-        click.echo("highway: interrupted", err=True)
+        say("highway: interrupted", err=True)
         return Exit.FAILURE
     except ConfigError as error:
-        click.echo(str(error), err=True)
-        click.echo(f"highway: {counted(len(error.problems), 'problem')} in the configuration", err=True)
+        say_lines(str(error), err=True)
+        say(f"highway: {counted(len(error.problems), 'problem')} in the configuration", err=True)
         return exit_code_of(error)
     except HighwayError as error:
-        click.echo(f"highway: {error}", err=True)
+        say_lines(f"highway: {error}", err=True)
         return exit_code_of(error)
     except (UnicodeEncodeError, UnicodeDecodeError) as error:
         # Without the text, which may be a password.
-        click.echo(f"highway: an argument, the input or the output is not {error.encoding} text", err=True)
+        say(f"highway: an argument, the input or the output is not {error.encoding} text", err=True)
         return Exit.USAGE
     except OSError as error:
         text = str(error) if error.filename is None else f"can't use {error.filename}: {error.strerror}"
-        click.echo(f"highway: {text}", err=True)
+        say(f"highway: {text}", err=True)
         return Exit.FAILURE
     return result if isinstance(result, int) else Exit.SUCCESS
 

@@ -22,6 +22,7 @@ from highway.cli.directory import offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
 from highway.cli.tables import json_option, table, wants_json
+from highway.cli.terminal import print_data, say
 from highway.config.last_run import time_fields_of
 from highway.config.units import parse_size
 from highway.exporting.csv_text import encode_rows
@@ -168,9 +169,9 @@ def query(
     except sql.SqlError as error:
         raise CommandError(str(error), Exit.USAGE) from error
     if count:
-        click.echo(f"highway: {faults}", err=True)
+        say(f"highway: {faults}", err=True)
     for (name, first), lost in logs.lost.items():
-        click.echo(f"highway: log {name}: offsets {first}..{lost.to_offset - 1} can't be read: {lost.error}", err=True)
+        say(f"highway: log {name}: offsets {first}..{lost.to_offset - 1} can't be read: {lost.error}", err=True)
     return Exit.DAMAGED if logs.lost else Exit.SUCCESS
 
 
@@ -206,15 +207,15 @@ def _distinct(names: list[str]) -> list[str]:
 
 
 def _print_csv(result: Result) -> None:
-    click.echo(encode_rows([result.names]), nl=False)
+    print_data(encode_rows([result.names]), end=b"")
     for rows in result.batches:
-        click.echo(encode_rows(map(_plain, row) for row in rows), nl=False)
+        print_data(encode_rows(map(_plain, row) for row in rows), end=b"")
 
 
 def _print_json(result: Result) -> None:
     keys = _distinct(result.names)
     for rows in result.batches:
-        click.echo("\n".join(json.dumps(dict(zip(keys, map(_plain, row), strict=True))) for row in rows))
+        print_data("\n".join(json.dumps(dict(zip(keys, map(_plain, row), strict=True))) for row in rows))
 
 
 def _print_table(result: Result) -> None:
@@ -224,11 +225,11 @@ def _print_table(result: Result) -> None:
         for row in islice(rows, MAX_TABLE_ROWS)
     ]
     for line in table(shown):
-        click.echo(line)
+        say(line)
     if not shown:
-        click.echo("no rows", err=True)
+        say("no rows", err=True)
     elif next(rows, None) is not None:
-        click.echo(f"highway: these are the first {MAX_TABLE_ROWS:,} rows; --format csv prints all", err=True)
+        say(f"highway: these are the first {MAX_TABLE_ROWS:,} rows; --format csv prints all", err=True)
 
 
 _PRINTERS = {"table": _print_table, "csv": _print_csv, "json": _print_json}

@@ -21,7 +21,8 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
     """Reload the configuration files of the running broker: all changes or none.
 
     The broker reads its files and reports errors in them, or applies the changes. Only clients whose listener or user
-    was removed are disconnected. `highway config diff` prints the changes without making them. SIGHUP and `systemctl
+    was removed, or whose certificate is no longer valid, are disconnected.
+    `highway config diff` prints the changes without making them. SIGHUP and `systemctl
     reload` do the same as this command.
 
     Without --allow-trim, the broker refuses two kinds of changes: those that delete stored messages, such as a shorter

@@ -9,6 +9,7 @@ import click
 from highway.cli.admin import ask, broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import json_option, number, print_objects, size
+from highway.cli.terminal import say
 
 _NOTHING = "nothing to delete"
 
@@ -62,7 +63,7 @@ def trim(data_dir: Path, log: str, before: str, *, is_applied: bool) -> None:
     if not sys.stdin.isatty() or not click.confirm("Delete this?", err=True):
         raise CommandError("nothing was deleted; use --apply to delete", Exit.REFUSED)
     ask(data_dir, "POST", "retention/trim", **query)
-    click.echo("deleted", err=True)
+    say("deleted", err=True)
 
 
 def _row(deletion: dict[str, Any]) -> dict[str, str]:

@@ -7,8 +7,7 @@ import click
 
 from highway.cli.admin import config_option
 from highway.config import Settings, Source
-from highway.config.last_run import LOCAL_FILE, choose_source
-from highway.config.loading import find_data_dir
+from highway.config.last_run import find_source, unused_file_hint
 from highway.config.other_log import describe_unmatched
 from highway.log_lines import LogHandler, counted
 
@@ -42,16 +41,14 @@ def serve(
 
     if http is not None and no_http:
         raise click.UsageError("--http and --no-http exclude each other")
-    source = Source(config_file, data_dir, listen, "" if no_http else http, is_isolated=isolated)
-    if config_file is None:
-        source = choose_source(source, find_data_dir(source))
+    source = find_source(Source(config_file, data_dir, listen, "" if no_http else http, is_isolated=isolated))
     settings = source.load()
     log_handler = LogHandler()
     log_handler.configure(settings.file.logging.format, settings.file.logging.level)
     if source.path != config_file:
         log_handler.announce(f"using {source}, which this data directory last ran with")
-    elif config_file is None and LOCAL_FILE.is_file():
-        log_handler.announce(f"using the built-in configuration; to use {LOCAL_FILE}, add: -c {LOCAL_FILE}")
+    elif hint := unused_file_hint(source, "-c "):
+        log_handler.announce(hint)
     for warning in settings.warnings:
         log_handler.announce(f"warning: {warning}", logging.WARNING)
     log_handler.announce(_access_summary(settings))

@@ -9,7 +9,7 @@ import click
 from highway.cli.admin import ask, broker_options, in_path, parse_position
 from highway.cli.tables import age, json_option, number, print_object, print_objects, span, table
 from highway.clock import SystemClock
-from highway.log_lines import counted, printable, rfc3339
+from highway.log_lines import counted, rfc3339
 
 
 class _ListFirst(click.Group):
@@ -85,7 +85,7 @@ def show(client: str, data_dir: Path) -> None:
     unacked by  the oldest offsets that each member of a shared subscription has got and not acknowledged
     """
     found = ask(data_dir, "GET", f"sessions/{in_path(client)}")
-    lines = [f"{label:<14} {printable(text)}" for label, text in _facts(found)]
+    lines = [f"{label:<14} {text}" for label, text in _facts(found)]
     positions = [_position(item) for item in found["positions"]]
     positions += [_position({**item, "source": item["name"], "state": "SHARED"}) for item in found["groups"]]
     print_object(found, [*lines, "", *table(positions)] if positions else lines)
@@ -204,7 +204,7 @@ def drop(client: str, data_dir: Path) -> None:
     This disconnects the client. When it connects again, it gets a new session.
     """
     ask(data_dir, "DELETE", f"sessions/{in_path(client)}")
-    print_object({"client": client, "dropped": True}, [f"{printable(client)}: dropped"])
+    print_object({"client": client, "dropped": True}, [f"{client}: dropped"])
 
 
 def _bound(row: dict[str, Any]) -> str:

@@ -8,7 +8,7 @@ import click
 from highway import speedups
 from highway.cli.admin import ask, broker_options
 from highway.cli.tables import age, json_option, number, print_object, print_objects, size, span
-from highway.log_lines import counted, printable
+from highway.log_lines import counted
 
 
 @click.command()
@@ -34,15 +34,15 @@ def status(data_dir: Path) -> None:
         ("configuration", _configuration(found["configuration"])),
         # The running broker may be of an earlier release.
         *([("C module", speedups.describe(found["speedups"]["reason"]))] if "speedups" in found else []),
-        *(("attention", printable(item["text"])) for item in found["attention"]),
+        *(("attention", item["text"]) for item in found["attention"]),
     ]
     print_object(found, [f"{label:<14} {text}" for label, text in lines])
 
 
 def _configuration(found: dict[str, Any]) -> str:
-    text = printable(str(found["source"]))
+    text = str(found["source"])
     if found["reload_error"] is not None:
-        text += f"; RELOAD FAILED {age(found['reload_failed_ms'])} ago: {printable(found['reload_error'])}"
+        text += f"; RELOAD FAILED {age(found['reload_failed_ms'])} ago: {found['reload_error']}"
     if found["needs_restart"]:
         text += f"; waiting for a restart: {', '.join(found['needs_restart'])}"
     return text

@@ -12,6 +12,7 @@ from highway.cli.admin import check_topic_filter, parse_position
 from highway.cli.client import Client, Connection, connection_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import json_option, wants_json
+from highway.cli.terminal import shown_lines
 
 
 @click.command()
@@ -59,7 +60,8 @@ def sub(
     ):
         client.request(*filters, qos=qos, invalid=Exit.NOT_FOUND if reads_log else Exit.REFUSED)
         for number, message in enumerate(client.messages(timeout or inf), 1):
-            sys.stdout.buffer.write(_line(message, message.topic.removeprefix(prefix), verbose=verbose) + b"\n")
+            line = _line(message, message.topic.removeprefix(prefix), verbose=verbose)
+            sys.stdout.buffer.write(shown_lines([line]))
             sys.stdout.buffer.flush()
             if number == count:
                 return

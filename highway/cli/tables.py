@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from highway.cli.terminal import say
 from highway.log_lines import printable
 
 Row = dict[str, Any]
@@ -34,13 +35,13 @@ def wants_json() -> bool:
 def print_object(found: Row, lines: Iterable[str]) -> None:
     """Print an object as JSON, or `lines` for people."""
     for line in [json.dumps(found)] if wants_json() else lines:
-        click.echo(line)
+        say(line)
 
 
 def remark(text: str) -> None:
     """Print a sentence for people to standard error. Programs that ask for JSON don't need it."""
     if not wants_json():
-        click.echo(text, err=True)
+        say(text, err=True)
 
 
 def print_objects(found: Sequence[Row], row: Callable[[Row], dict[str, str]], empty: str = "nothing to list") -> None:
@@ -48,7 +49,7 @@ def print_objects(found: Sequence[Row], row: Callable[[Row], dict[str, str]], em
     if not found:
         remark(empty)
     for line in map(json.dumps, found) if wants_json() else table([row(item) for item in found]):
-        click.echo(line)
+        say(line)
 
 
 def table(rows: Sequence[dict[str, str]]) -> Iterator[str]:

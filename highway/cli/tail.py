@@ -11,7 +11,7 @@ import click
 
 from highway.cli.admin import ask, broker_options, check_topic_filter, in_path
 from highway.cli.tables import json_option, print_object
-from highway.log_lines import printable, rfc3339
+from highway.log_lines import rfc3339
 
 # Delay before the next request when the log had no new records.
 INTERVAL_S = 0.2
@@ -55,4 +55,4 @@ def tail(data_dir: Path, log: str, lines: int, start: str | None, topic: str | N
 def _print(record: dict[str, Any]) -> None:
     payload = record.get("payload", f"base64:{record.get('payload_base64')}")
     when = rfc3339(record["timestamp"])
-    print_object(record, [f"{record['offset']} {when} {printable(record['topic'])} {printable(payload)}"])
+    print_object(record, [f"{record['offset']} {when} {record['topic']} {payload}"])

@@ -2,6 +2,7 @@
 
 import csv
 import functools
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -11,7 +12,9 @@ import click
 
 from highway.cli.admin import config_option
 from highway.cli.exits import CommandError, Exit
+from highway.cli.name_lists import read_names
 from highway.cli.tables import json_option, print_object
+from highway.cli.terminal import say
 from highway.config.loading import find_password_file
 from highway.config.passwords import (
     GENERATED_PREFIX,
@@ -24,12 +27,13 @@ from highway.config.passwords import (
     load_passwords,
     user_name_fault,
 )
-from highway.config.text_files import decode_text, numbered_lines
+from highway.config.text_files import decode_text
 from highway.errors import HighwayError
 from highway.log_lines import counted
 
 _MAX_NAMES_BYTES = 16 * 1024 * 1024
 _MAX_NAMES = 500_000  # about as many as a password file can have
+_OWN_HEADINGS = re.compile(r"\W*user\W+secret\W*")
 
 
 @click.group()
@@ -83,7 +87,7 @@ def _write(path: Path, name: str, password: bytes | None, done: str) -> None:
     stored = None if password is None else hash_password(password)
     with editing(path):
         change_password_file(path, name, stored)
-    click.echo(f"{name}: {done} {path}; `highway reload` applies it to a running broker", err=True)
+    say(f"{name}: {done} {path}; `highway reload` applies it to a running broker", err=True)
 
 
 _name = click.argument("name")
@@ -113,8 +117,9 @@ def add(name: str, path: Path) -> None:
 def generate(names: tuple[str, ...], path: Path, *, replace: bool) -> None:
     """Add users with random secrets, and print them as CSV with the columns user and secret.
 
-    Without NAME, or with -, the names are read from standard input, one on each line. Keep the output: the file has
-    only hashes. A device sends its secret as the password. Such logins are much faster than those with typed passwords.
+    Without NAME, or with -, the names are read from standard input, one on each line, or as a CSV table with a column
+    `user`, such as the output of this command. Keep the output: the file has only hashes.
+    A device sends its secret as the password. Such logins are much faster than those with typed passwords.
 
     Exit code 6 when a user exists. After an error in the names or the output, no user is changed.
     """
@@ -139,19 +144,17 @@ def generate(names: tuple[str, ...], path: Path, *, replace: bool) -> None:
             change_users(path, {name: known.get(name) for name in generated})
             raise HighwayError(f"can't print the secrets, so no user was changed: {error}") from error
     count = counted(len(generated), "user")
-    click.echo(f"{count} written to {path}; `highway reload` applies it to a running broker", err=True)
+    say(f"{count} written to {path}; `highway reload` applies it to a running broker", err=True)
 
 
 def _names_from_input() -> list[tuple[str, str]]:
-    """Return (place, name) for each line of standard input that is not empty or a comment."""
+    """Return (place, name) for each name in standard input."""
     data = b"" if sys.stdin.isatty() else sys.stdin.buffer.read(_MAX_NAMES_BYTES + 1)
     if len(data) > _MAX_NAMES_BYTES or data.count(b"\n") > _MAX_NAMES:
         raise CommandError(f"standard input has more than 16 MiB or {_MAX_NAMES:,} lines", Exit.USAGE)
-    names = []
-    for number, line in numbered_lines(decode_text(data, "standard input")):
-        name = line.strip()
-        if name and not name.startswith("#"):
-            names.append((f"standard input:{number}", name))
+    names, heading = read_names(decode_text(data, "standard input"), "standard input")
+    if heading:
+        say(f"using the names below the heading {heading!r}", err=True)
     if not names:
         raise CommandError("no names: pass them as arguments, or one on each line of standard input", Exit.USAGE)
     return names
@@ -164,6 +167,8 @@ def _check_new_names(given: list[tuple[str, str]]) -> None:
         fault = user_name_fault(name)
         if name in seen:
             fault = "this name is given twice"
+        elif _OWN_HEADINGS.fullmatch(name):  # the names that follow have secrets in them
+            fault = "these are the headings of a table; pass it on standard input, with commas between its columns"
         elif name.startswith(("=", "+", "-", "@")):
             # Escaping the name in the output would give the device a wrong name.
             fault = "a spreadsheet would read this name as a formula; begin it with a letter or a digit"

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from highway.config.loading import Source
+from highway.config.loading import Source, find_data_dir
 from highway.config.rendering import to_tree
 from highway.config.settings import Settings
 from highway.config.text_files import TextFileError, read_text
@@ -143,6 +143,17 @@ def _has_outline(settings: Settings, earlier: dict[str, Any]) -> bool:
     if other == ["#", "BALANCED", "1d", "256MiB", "delete", False]:
         outline["topics"][OTHER_LOG] = other  # that release didn't apply `defaults` to this log
     return outline == earlier
+
+
+def find_source(source: Source) -> Source:
+    """Return the configuration that a command uses: the file of `source`, or else as `choose_source` says."""
+    return source if source.path is not None else choose_source(source, find_data_dir(source))
+
+
+def unused_file_hint(source: Source, option: str) -> str:
+    """Return how to use ./highway.yaml if the built-in configuration is used in its place, or ""."""
+    is_unused = source.path is None and LOCAL_FILE.is_file()
+    return f"using the built-in configuration; to use {LOCAL_FILE}, add: {option}{LOCAL_FILE}" if is_unused else ""
 
 
 def choose_source(source: Source, data_dir: Path) -> Source:

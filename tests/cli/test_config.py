@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 
 from highway.cli.exits import Exit
+from highway.config import Source
+from highway.config.last_run import record_run
 from highway.config.schema import ConfigFile
 
 ROOT = Path(__file__).parents[2]
@@ -122,3 +124,17 @@ def test_init_writes_valid_files_and_replaces_files_only_with_force(highway, tmp
     assert (tmp_path / "etc/topics.yaml").read_text() == (ROOT / "config/topics.yaml").read_text()
     (tmp_path / "file").write_text("")
     assert highway("config", "init", "file/below").code == Exit.FAILURE
+
+
+def test_commands_without_a_file_find_the_one_that_serve_uses(highway, tmp_path):
+    file = tmp_path / "highway.yaml"
+    file.write_text("auth: {anonymous: true, acl: [{allow: publish, topic: plant/#}]}")
+    assert "to use highway.yaml, add: highway.yaml" in highway("config", "check").err
+    (tmp_path / "highway-data").mkdir()
+    record_run(Source(file).load(), Source(file))
+    assert highway("acl", "test", "", "publish", "office/door")[:2] == (Exit.REFUSED, "denied: no rule matches\n")
+    assert highway("config", "check").out.startswith("highway.yaml: valid")
+    assert "plant/#" in highway("config", "show").out
+    file.write_text("listners: {}")
+    ran = highway("config", "check")
+    assert (ran.code, ran.err[:17]) == (Exit.USAGE, "highway.yaml:1:1:")

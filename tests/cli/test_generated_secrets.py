@@ -23,9 +23,9 @@ def path(tmp_path):
 
 @pytest.fixture
 def from_input(highway, path, monkeypatch):
-    def run(data):
+    def run(data, *words):
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
-        return highway("users", "generate", "--file", path)
+        return highway("users", "generate", "--file", path, *words)
 
     return run
 
@@ -69,6 +69,14 @@ def test_names_are_read_from_standard_input(from_input, encoding):
         (b"a\nb:c\n", "standard input:2: 'b:c'"),
         (b"a\nb\na\n", "standard input:3: 'a': this name is given twice"),
         (b"=1+1\n", "formula"),
+        (b"a\nb,SECRET\n", "standard input:2: several columns"),
+        (b"Our fleet\nuser;hall\na;SECRET\n", "standard input:2: several columns"),
+        (b"name,device\na,SECRET\n", "standard input:1: several columns could have the names"),
+        (b"user,secret\n,SECRET\n", "standard input:2: no name"),
+        (b"user,secret\na,SECRET\nTotal\n", "standard input:3: the headings have 2 columns"),
+        (b'user,secret\na,"SECRET\nb,SECRET\n', "double quote is not closed"),
+        (b"user secret\na SECRET\n", "headings of a table"),
+        (b"user,secret\n", "no names"),
         (b"a\nk\xfcche\n", "standard input:2"),
     ],
 )
@@ -76,8 +84,31 @@ def test_a_wrong_name_adds_no_user(from_input, path, data, message):
     ran = from_input(data)
     assert ran.code != 0
     assert message in ran.err
+    assert "SECRET" not in ran.err
     assert not ran.out
     assert not path.exists()
+
+
+def test_the_output_renews_all_secrets(highway, from_input, path):
+    first = highway("users", "generate", "a", 'hall "2", east', "--file", path)
+    secrets, hashes = secrets_of(from_input(first.out.encode(), "--replace")), load_passwords(path).hashes
+    assert list(secrets) == list(hashes) == ["a", 'hall "2", east']
+    assert all(verify_password(hashes[name], secret) for name, secret in secrets.items())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Device\na\nb 2\n",
+        '"a"\n"b 2"\n',
+        "a;;\nb 2;;\n;;\n",
+        "Hall;Device name;Height\r\n1;a;1,5\r\n;;\r\n2; b 2 ;2,5\r\n",
+        "sep=|\nname|Username\nAnna|a\nBen|b 2\n",
+        'user\tnote\na\t"two\nlines"\nuser\tnote\nb 2\t\n',
+    ],
+)
+def test_names_are_read_from_a_spreadsheet(from_input, text):
+    assert list(secrets_of(from_input(text.encode()))) == ["a", "b 2"]
 
 
 def test_a_secret_is_replaced_only_on_request(highway, path):
