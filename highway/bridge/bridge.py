@@ -12,12 +12,13 @@ from itertools import islice
 from typing import Any
 
 from highway.broker import Broker
+from highway.broker.access.authorisation import is_reserved
 from highway.broker.extensions.ages import CLOCK
 from highway.broker.extensions.bridging import VERSION, number_in
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
-from highway.errors import HighwayError, StorageError
+from highway.errors import HighwayError, ProtocolError, StorageError
 from highway.forwarding.forwarder import MAX_SHOWN_TOPICS, STEADY_S, TICK_S, Forwarder, StoppedError
 from highway.log_lines import about
 from highway.mqtt import (
@@ -41,7 +42,7 @@ from .handshake import Handshake, Peer
 from .inbound import Inbound
 from .local_client import client_prefix
 from .messages import Encoder, Identities
-from .outbound import Outbound
+from .outbound import STATE_PACKET_ID, Outbound
 from .pace import Pace
 from .progress import Watchdog
 from .queues import LeftOver, OwnValues, RetainedQueue
@@ -94,6 +95,9 @@ class Bridge(Forwarder):
         self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues, self._values)
         self.positions.before_storing = self._values.store
         self._identities = Identities(broker.core.generations, self.client_id, self.positions)
+        state = broker.core.retained.get(self._local_state_topic)
+        if state is None or state.payload != b"0":  # a crash leaves the 1
+            self._publish_local_state(b"0")
 
     def sends(self, topic_name: bytes) -> bool:
         return rule_for(self._outbound_rules, topic_name) is not None
@@ -194,7 +198,7 @@ class Bridge(Forwarder):
             new_task(connection.keep_alive(keep_alive_s), name=f"bridge {self.name}: ping"),
         ]
         try:
-            await self._begin(connection, peer)
+            await self._begin(connection, peer, outbound)
             tasks.append(new_task(self._send(connection, outbound), name=f"bridge {self.name}: send"))
             await self._watch(tasks, connection, outbound, inbound)
         except ConnectionFailedError as error:
@@ -211,7 +215,7 @@ class Bridge(Forwarder):
                 task.cancel()
             if inbound is not None:
                 inbound.end()
-            self._publish_state(connection, peer, b"0")
+            self._publish_state(connection, peer, outbound, b"0")
             connection.close(ends_session=not self._needs_session())
             self._trim_queues()
             positions.store()
@@ -224,6 +228,8 @@ class Bridge(Forwarder):
 
     def _needs_session(self) -> bool:
         """Return whether the other broker must keep a session: for subscriptions, or to show that it has its state."""
+        if self.section.clean_session:
+            return False
         is_highway = bool(self.positions.memory.peers.get(self.address))  # its name shows that
         return bool(self._subscriptions.wanted) or (self.section.retain == "keep" and not is_highway)
 
@@ -250,7 +256,7 @@ class Bridge(Forwarder):
                 packet.properties.session_expiry_interval = NEVER_EXPIRES
         return packet
 
-    async def _begin(self, connection: Connection, peer: Peer) -> None:
+    async def _begin(self, connection: Connection, peer: Peer, outbound: Outbound) -> None:
         """Subscribe on a new connection, and prepare the positions."""
         positions = self.positions
         self._subscriptions.begin(connection, peer, is_known=self.address in positions.memory.peers)
@@ -269,7 +275,7 @@ class Bridge(Forwarder):
         self.error = ""
         logger.info("bridge %s connected: %s", self.name, self.address, extra=about(client=self.client_id))
         self.state = "connected"
-        self._publish_state(connection, peer, b"1")
+        self._publish_state(connection, peer, outbound, b"1")
         self._own_values.queue_missed()  # those that have changed while the retained messages were examined
 
     def _check_ages(self, peer: Peer) -> None:
@@ -366,15 +372,35 @@ class Bridge(Forwarder):
     def _remote_state_topic(self) -> bytes:
         return _state_topic(self.client_id) if self.section.state_topic is None else self.section.state_topic.encode()
 
-    def _publish_state(self, connection: Connection, peer: Peer, payload: bytes) -> None:
+    def _publish_state(self, connection: Connection, peer: Peer, outbound: Outbound, payload: bytes) -> None:
         """Publish the state on both brokers. It is never queued."""
         if self.section.notifications == "both":
+            # Some brokers keep only QoS 1 for offline subscribers, which would get the will and never the 1.
+            # The first message may follow before the answer, and needs room as well: 5.0 [MQTT-3.3.4-7].
+            has_room = len(outbound.inflight) + 1 < peer.receive_maximum
+            qos = int(has_room and peer.max_qos > 0 and self.section.local_state_topic is not None)
+            name, retain = self._remote_state_topic, peer.has_retain
             connection.write(
-                encode_publish(connection.version, self._remote_state_topic, payload, retain=peer.has_retain)
+                encode_publish(connection.version, name, payload, qos=qos, retain=retain, packet_id=STATE_PACKET_ID)
             )
-        if self.section.notifications != "off":
-            packet = PublishPacket(_state_topic(self.name), publish_first_byte(0, retain=True), payload)
-            self._broker.dispatcher.publish_own_value(packet)
+        self._publish_local_state(payload)
+
+    def _publish_local_state(self, payload: bytes) -> None:
+        if self.section.notifications == "off":
+            return
+        dispatcher, topic_name = self._broker.dispatcher, self._local_state_topic
+        if self.section.local_state_topic is None or is_reserved(topic_name):
+            dispatcher.publish_own_value(PublishPacket(topic_name, publish_first_byte(0, retain=True), payload))
+            return
+        try:
+            dispatcher.publish(PublishPacket(topic_name, publish_first_byte(1, retain=True), payload), [])
+        except (StorageError, ProtocolError) as error:
+            logger.warning("bridge %s: its state can't be stored: %s", self.name, error, extra=about(topic=topic_name))
+
+    @property
+    def _local_state_topic(self) -> bytes:
+        own = self.section.local_state_topic
+        return _state_topic(self.name) if own is None else own.encode()
 
 
 def _at_once(then: Callable[[], None]) -> None:

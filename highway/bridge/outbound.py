@@ -40,7 +40,8 @@ MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
 MIN_ROOM = CHUNK_RECORDS // 2  # for a bundle; waiting for a whole one could leave a quarter of the window unused
 CHUNK_BYTES = MAX_BUNDLE_BYTES - MAX_BUNDLED_BYTES
-MAX_PACKET_ID = 60_000  # the ids above are for subscriptions
+MAX_PACKET_ID = 60_000
+STATE_PACKET_ID = MAX_PACKET_ID + 1  # the ids above are for subscriptions
 # Offsets of one log behind the oldest unacknowledged message. So a lost acknowledgement is noticed, and the messages on
 # their way are within the recent blocks of another Highway.
 MAX_SPAN = 3 * WINDOW

@@ -35,7 +35,7 @@ from highway.mqtt.topics import has_wildcard, intersection, matches
 from .bookmarks import Bookmarks
 from .connection import Connection, words
 from .handshake import Peer
-from .outbound import MAX_PACKET_ID
+from .outbound import STATE_PACKET_ID
 
 logger = logging.getLogger("highway.bridge")
 
@@ -64,7 +64,7 @@ class Subscriptions:
         self._positions = positions
         self._bookmarks = bookmarks
         self._retries = Backoff(*section.backoff)
-        self._packet_ids = cycle(range(MAX_PACKET_ID + 1, 65_536))
+        self._packet_ids = cycle(range(STATE_PACKET_ID + 1, 65_536))
         self._unanswered: dict[int, str] = {}  # filters by packet id
         self._closings: dict[str, int] = {}  # by filter
         self._confirmed: set[str] = set()  # filters that the session has with their present options
@@ -83,6 +83,8 @@ class Subscriptions:
         self._peer, self._unanswered, self._moved = peer, {}, set()
         self._received_at = self._renewed_at = time.monotonic()
         self._has_renewed = self._has_counted_loss = False
+        if self._section.clean_session:
+            self._forget()
         granted, bookmarks = self._positions.memory.subscriptions, self._own_bookmarks()
         if peer.has_bookmarks:
             self._bookmarks.visited(peer.highway)
@@ -102,6 +104,12 @@ class Subscriptions:
         for topic_filter in self.wanted:
             if topic_filter not in self._confirmed and self._closings.get(topic_filter, 0) < MAX_CLOSED:
                 self._subscribe(connection, topic_filter)
+
+    def _forget(self) -> None:
+        """Begin like a new bridge, which has missed nothing."""
+        self._positions.memory.subscriptions.clear()
+        for topic_filter in self._bookmarks.of(self._peer.highway):
+            self._bookmarks.remove(self._peer.highway, topic_filter)
 
     def _own_bookmarks(self) -> dict[str, str]:
         return self._bookmarks.of(self._peer.highway) if self._peer.has_bookmarks else {}

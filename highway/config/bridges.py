@@ -58,6 +58,13 @@ class TopicRule(NamedTuple):
         """Return the name that a topic has on the receiving broker."""
         return self.add + topic_name[len(self.remove) :]
 
+    def without_local(self, local_name: bytes) -> "TopicRule":
+        """Return the rule without the topic that has this name on this broker."""
+        if self.inbound and not local_name.startswith(self.add):
+            return self
+        sent_name = self.remove + local_name.removeprefix(self.add) if self.inbound else local_name
+        return self._replace(exclude=(*self.exclude, sent_name)) if matches(self.topic_filter, sent_name) else self
+
     def is_too_old(self, age_ms: int) -> bool:
         return self.max_age_ms is not None and age_ms > self.max_age_ms
 
@@ -113,7 +120,7 @@ class BridgeTopicSection(Section):
         return [TopicRule(self.direction == "in", self.source.encode(), b"", add, self.qos, exclude, self.max_age)]
 
 
-def _read_line(line: str) -> list[TopicRule]:
+def read_topic_line(line: str) -> list[TopicRule]:
     """Return the rules of mosquitto's `[topic] pattern [out|in|both [qos [local-prefix [remote-prefix]]]]`."""
     try:
         words = shlex.split(line)
@@ -142,7 +149,7 @@ def _read_line(line: str) -> list[TopicRule]:
 
 
 def _check_line(line: str) -> str:
-    _read_line(line)
+    read_topic_line(line)
     return line
 
 
@@ -168,6 +175,7 @@ BridgeTopic = Annotated[
     Annotated[BridgeTopicSection, Tag(TOPIC_TAGS[0])] | Annotated[str, AfterValidator(_check_line), Tag(TOPIC_TAGS[1])],
     Discriminator(lambda value: TOPIC_TAGS[isinstance(value, str)]),
 ]
+_StateTopic = Annotated[str, AfterValidator(_check_topic_name), Field(min_length=1, max_length=1000)]
 
 
 class BridgeSection(Section):
@@ -195,6 +203,9 @@ class BridgeSection(Section):
     start: Literal["stored", "earliest", "latest"] = "stored"
     """stored: continue where the bridge stopped; a new one starts with new messages. earliest: a new one starts with
     the oldest stored message. latest: after each connect, send only new messages."""
+    clean_session: bool = False
+    """Whether the other broker keeps nothing for the bridge during an outage. Each connect then fetches only its
+    retained messages, and those that are new."""
     live_first: bool = False
     """After an outage, send new messages first, then the older ones."""
     max_inflight: int = Field(2000, ge=1, le=65_000)
@@ -219,12 +230,19 @@ class BridgeSection(Section):
     """Bridges that a message may cross. It prevents loops."""
     notifications: Literal["both", "local", "off"] = "both"
     """Which brokers get the state of the bridge, 1 or 0, on $SYS/broker/connection/NAME/state."""
-    state_topic: Annotated[str, AfterValidator(_check_topic_name), Field(min_length=1, max_length=1000)] | None = None
+    state_topic: _StateTopic | None = None
     """Topic of the state on the other broker, for those that allow none below $SYS."""
+    local_state_topic: _StateTopic | None = None
+    """Topic of the state on this broker. With it, the state is a message with QoS 1 on both brokers, which offline
+    sessions get too. The bridge doesn't forward this topic."""
 
     def rules(self) -> list[TopicRule]:
         """Return the rules of all topics. The first one that matches a topic decides."""
-        return [rule for topic in self.topics for rule in _rules(topic)]
+        rules = [rule for topic in self.topics for rule in _rules(topic)]
+        if self.local_state_topic is None or self.notifications == "off":
+            return rules
+        # The state that either broker has of the link would arrive late at the other one, and replace the right one.
+        return [rule.without_local(self.local_state_topic.encode()) for rule in rules]
 
     def is_scheduled(self, now: str) -> bool:
         """Return whether the bridge should be connected at a time of the day, such as 23:59."""
@@ -238,7 +256,7 @@ def _is_within(now: str, start: str, end: str) -> bool:
 
 
 def _rules(topic: BridgeTopicSection | str) -> list[TopicRule]:
-    return _read_line(topic) if isinstance(topic, str) else topic.rules()
+    return read_topic_line(topic) if isinstance(topic, str) else topic.rules()
 
 
 def rule_for(rules: Iterable[TopicRule], topic_name: bytes) -> TopicRule | None:
@@ -291,7 +309,7 @@ def _keys_without_effect(section: BridgeSection) -> list[str]:
         given = {"start": section.start != "stored", "live_first": section.live_first, "rate_limit": section.rate_limit}
         return [key for key, is_given in given.items() if is_given]
     # Next to outgoing topics, only this one promises something that matters for commands.
-    return ["start"] if True in directions and section.start == "latest" else []
+    return ["start"] if True in directions and section.start == "latest" and not section.clean_session else []
 
 
 def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
@@ -304,7 +322,7 @@ def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
 def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:
     """Yield (index of a topic, warning) for lines with QoS 0, whose messages mosquitto drops during an outage."""
     for number, topic in enumerate(section.topics):
-        for rule in _read_line(topic) if isinstance(topic, str) and section.start != "latest" else ():
+        for rule in read_topic_line(topic) if isinstance(topic, str) and section.start != "latest" else ():
             if not rule.inbound and not rule.qos and not is_reserved(rule.topic_filter):
                 entry = f'{{from: "{rule.topic_filter.decode()}", qos: 0, max_age: 10s}}'
                 what = "unlike with mosquitto, messages with QoS 0 are also sent after an outage, however old they are"
