@@ -8,8 +8,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 SEPARATOR = b"\0"  # no topic name has this character: [MQTT-4.7.3-2]
-# The filter of the built-in topic entry that matches every topic which begins with `$`. No client or operator can write
-# it, because it is not valid in MQTT.
+# The filter of the built-in topic entry that matches every topic which begins with `$`. An access rule can have it too.
+# No client can write it, because it is not valid in MQTT.
 DOLLAR_TOPICS = b"$#"
 
 # Testing a name takes a step for each shape. A fleet has a few shapes, but a client can make thousands.

@@ -32,6 +32,7 @@ from highway.config.sections import (
 )
 from highway.config.sinks import PayloadField, SinkSection
 from highway.config.units import format_address, is_loopback
+from highway.matching import DOLLAR_TOPICS
 from highway.mqtt import MAX_LEVELS
 from highway.storage.settings import LogSettings, StorageSettings
 
@@ -201,7 +202,7 @@ def check_acl_filter(text: str) -> str:
     keyword = text.partition("/")[0]
     if keyword in ("$share", "$replay", "$log", "$fetch", "$range"):
         raise ValueError(f"{text!r}: rights are about topics; write what follows {keyword}/... and choose the right")
-    return valid_filter(text)
+    return text if text == DOLLAR_TOPICS.decode() else valid_filter(text)
 
 
 class AclRuleSection(Section):
@@ -212,7 +213,7 @@ class AclRuleSection(Section):
     deny: RightList | None = None
     """What the rule denies: the same words."""
     topic: Annotated[str, AfterValidator(check_acl_filter)] = Field(min_length=1)
-    """Topic filter; %c and %u stand for the client id and the user name."""
+    """Topic filter; %c and %u stand for the client id and the user name. `$#` is all topics that begin with `$`."""
     user: str | None = Field(None, min_length=1)
     """The rule applies only to this user."""
     client: str | None = Field(None, min_length=1)
