@@ -41,10 +41,13 @@ class ConvertedAcl:
     errors: list[tuple[int, str]] = field(default_factory=list)  # with errors, there are no rules
 
 
-def convert_acl(text: str, *, listener: str | None = None, users: Iterable[str] = ()) -> ConvertedAcl:
+def convert_acl(
+    text: str, *, listener: str | None = None, users: Iterable[str] = (), names_are_levels: bool = False
+) -> ConvertedAcl:
     """Return the rules for the text of an ACL file, for one `listener` or for all.
 
-    `users` are the names in the password file, if they are known.
+    `users` are the names in the password file, if they are known. With `names_are_levels`, %c and %u stand for names only
+    as a whole level, as since mosquitto 2.1.
     """
     result = ConvertedAcl()
     topics: list[Rule] = []
@@ -62,7 +65,7 @@ def convert_acl(text: str, *, listener: str | None = None, users: Iterable[str] 
                 clients = {"user": rest}
                 names.add(rest)
                 continue
-            rule, note = _rule_of(rest, is_pattern=keyword == "pattern")
+            rule, note = _rule_of(rest, is_pattern=keyword == "pattern", names_are_levels=names_are_levels)
         except ValueError as error:
             result.errors.append((number, str(error)))
             if len(result.errors) >= MAX_PROBLEMS:
@@ -96,7 +99,7 @@ def _check_line(keyword: str, rest: str) -> None:
         raise ValueError("this line is not UTF-8 text; save the file as UTF-8")
 
 
-def _rule_of(words: str, *, is_pattern: bool) -> tuple[Rule | None, str]:
+def _rule_of(words: str, *, is_pattern: bool, names_are_levels: bool) -> tuple[Rule | None, str]:
     """Return the rule for what follows `topic` or `pattern`, and a note or "". Raises ValueError."""
     access, space, topic = words.partition(" ")  # a filter may contain spaces
     access, topic = (access, topic.strip(_BLANKS)) if space else ("readwrite", words)
@@ -109,9 +112,10 @@ def _rule_of(words: str, *, is_pattern: bool) -> tuple[Rule | None, str]:
         return None, f"{topic!r} is left out: no message has such a topic"
     denies = access == "deny"
     rule: Rule = {"deny" if denies else "allow": list(_RIGHTS[access]), "topic": topic}
-    if not is_pattern and _LEVEL_WITH_NAME.search(topic):
+    is_within_level = any(level not in ("%c", "%u") for level in _LEVEL_WITH_NAME.findall(topic))
+    if (not is_pattern and _LEVEL_WITH_NAME.search(topic)) or (names_are_levels and is_within_level):
         # For mosquitto these are ordinary characters here, which no rule can express.
-        why = f"{topic!r}: %c and %u stand for names only in a `pattern`"
+        why = f"{topic!r}: %c and %u stand for names only {'as a whole level' if is_pattern else 'in a `pattern`'}"
         if not denies:
             return None, f"{why}; the line is left out"
         rule["topic"] = _LEVEL_WITH_NAME.sub("+", topic)

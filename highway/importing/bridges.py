@@ -3,32 +3,49 @@
 import re
 import shlex
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from itertools import combinations
 from typing import Any
 
+from highway.broker.access.authorisation import is_reserved
+from highway.config.bridges import TopicRule, read_topic_line
 from highway.config.units import format_address
-from highway.importing.conf_file import Block, Line
+from highway.importing.conf_file import Block
+from highway.importing.database import StoredSession
 from highway.importing.draft import Commented, Draft, unique_name
+from highway.importing.lines import Line
+from highway.mqtt.topics import intersection
 
-_SYSTEM_AUTHORITIES = "/etc/ssl/certs"
+_MAX_HOPS = 100  # the most that Highway allows
+_NEVER = 0xFFFF_FFFF
+
+QOS_0_IS_FORWARDED = "messages that were published with QoS 0 during an outage are now sent after it; see `max_age`"
+OWN_QOS = (
+    "messages are sent with the QoS of their line, and cross with at most QoS 1, so a broken link may repeat one; they get "
+    "the user properties `hops` and `original-time`"
+)
+RETAINED_ONCE = (
+    "retained messages cross again after an outage only if they have changed or may be missing, not at each connect"
+)
+FIRST_LINE_DECIDES = "a topic that several of its lines match crosses once, as the first of them says"
 
 
-def translate_bridges(draft: Draft, client_ids: Collection[str]) -> dict[str, str]:
-    """Add `bridges` to a draft. Return for each of them the client id of the session that has its queue in mosquitto.
-
-    `client_ids` are those of the stored sessions.
-    """
+def translate_bridges(draft: Draft, sessions: Mapping[str, StoredSession]) -> dict[str, str]:
+    """Add `bridges` to a draft. Return for each of them the client id of the session that has its queue in mosquitto."""
     sections: dict[str, Commented] = {}
     local_ids = {}
     for block in draft.conf.bridges:
         assert block.head is not None
         name = unique_name(block.head.words[0], sections)
         remote, local = block.take("remote_clientid"), block.take("local_clientid")
-        remote_id = _default_id(block.head.words[0], client_ids) if remote is None else remote.value
+        remote_id = _default_id(block.head.words[0], sessions) if remote is None else remote.value
         local_ids[name] = f"local.{remote_id}" if local is None else local.value
-        section = {"client_id": Commented(remote_id, remote)} | _connection(draft, block, name) | _forwarding(block)
-        section["state_topic"] = _state_topic(block, remote_id)
-        sections[name] = Commented(section, block.head)
+        section = {"client_id": Commented(remote_id, remote)} | _connection(draft, block, name)
+        queued = len(sessions[local_ids[name]].queue) if local_ids[name] in sessions else 0
+        is_v5 = section["protocol"].value == 5
+        section |= _forwarding(block, queued, is_v5=is_v5, queues_qos_0=draft.conf.queues_qos_0)
+        sections[name] = Commented(section | _state(block, remote_id), block.head)
     draft.tree["bridges"] = sections or None
     return local_ids
 
@@ -44,14 +61,19 @@ def _default_id(name: str, client_ids: Collection[str]) -> str:
     return here if here in stored or not stored else stored[-1]
 
 
-def _state_topic(block: Block, remote_id: str) -> Commented | None:
-    """Return the topic on which the other broker has had the state of the bridge so far."""
-    if line := block.take("notification_topic"):
-        block.report.note(line, "applies only to the other broker; here, the state is below $SYS/broker/connection/")
-        return Commented(line.value, line)
-    if "+" in remote_id or "#" in remote_id:  # no topic can have them
-        return None
-    return Commented(f"$SYS/broker/connection/{remote_id}/state", "the default of mosquitto")
+def _state(block: Block, remote_id: str) -> dict[str, Any]:
+    """Return the keys that say where the state of the bridge is published. mosquitto has one topic for both brokers."""
+    line, is_local = block.take("notification_topic"), block.switch("notifications_local_only")
+    if not block.switch("notifications", default=True):
+        return {"notifications": "off"}
+    topic = Commented(f"$SYS/broker/connection/{remote_id}/state", "the default of mosquitto")
+    if line is not None:
+        topic = Commented(line.value, line)
+    elif "+" in remote_id or "#" in remote_id:
+        assert block.head is not None
+        block.report.note(block.head, "no topic can have its client id; see the key `state_topic`")
+        return {"notifications": "local"}
+    return {"local_state_topic": topic} | ({"notifications": "local"} if is_local else {"state_topic": topic})
 
 
 def _connection(draft: Draft, block: Block, name: str) -> dict[str, Any]:
@@ -68,6 +90,7 @@ def _connection(draft: Draft, block: Block, name: str) -> dict[str, Any]:
         section["bind"] = Commented(line.value, line)
     if line := block.take("keepalive_interval"):
         section["keepalive"] = Commented(f"{max(5, block.number(line))}s", line)  # the minimum of mosquitto
+    section["backoff"] = Commented("1s..30s", "the longest pause of mosquitto")
     if line := block.take("restart_timeout"):
         pauses = [max(1, block.number(line, position)) for position in range(len(line.words[:2]))]
         section["backoff"] = Commented(f"{pauses[0]}s..{pauses[-1]}s", line)
@@ -89,10 +112,14 @@ def _address(word: str) -> str:
 
 def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
     cafile, capath = block.take("bridge_cafile"), block.take("bridge_capath")
-    if not (block.switch("bridge_tls_use_os_certs") or cafile or capath):
+    of_system = block.peek("bridge_tls_use_os_certs")
+    trusts_system = block.switch("bridge_tls_use_os_certs")
+    if not (trusts_system or cafile or capath):
         return None
-    if cafile is None and capath is not None and capath.value.rstrip("/") == _SYSTEM_AUTHORITIES:
-        capath = None  # the default, which the system keeps up to date
+    if all(draft.is_of_system(line) for line in (cafile, capath) if line is not None):
+        cafile = capath = None  # the default, which the system keeps up to date
+    elif of_system is not None and trusts_system:
+        block.report.note(of_system, "left out: the bridge trusts only the authorities in its `cafile`")
     tls = {"cafile": draft.authorities(f"bridge-{name}", cafile, capath)}
     for key in ("certfile", "keyfile"):
         if line := block.take(f"bridge_{key}"):
@@ -106,20 +133,69 @@ def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
     return tls
 
 
-def _forwarding(block: Block) -> dict[str, Any]:
-    """Return the keys that say what to forward."""
-    section: dict[str, Any] = {"topics": [Commented(_topic(line), line) for line in block.take_all("topic")]}
-    if block.switch("local_cleansession", default=block.switch("cleansession")):
+def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -> dict[str, Any]:
+    """Return the keys that say what to forward. `queued` messages wait for the bridge."""
+    assert block.head is not None
+    lines = block.take_all("topic")
+    section: dict[str, Any] = {"topics": [Commented(_topic(line), line) for line in lines]}
+    rules = _rules_of(lines)
+    sent = [rule for rule in rules if not rule.inbound]
+    said = block.peek("cleansession")
+    is_clean = block.switch("cleansession")
+    if is_clean:
+        section["clean_session"] = Commented(True, said)
+    elif is_v5 and not _keeps_session(block):
+        section["clean_session"] = Commented(
+            True, "with MQTT 5, the session of mosquitto has ended with its connection"
+        )
+    is_clean_here = block.switch("local_cleansession", default=is_clean)
+    if sent and is_clean_here:
         section["start"] = Commented("latest", "as with a clean session; without this line, an outage loses nothing")
-    if not block.switch("bridge_outgoing_retain", default=True):
+    elif sent and not (queues_qos_0 or queued or any(rule.qos for rule in sent)):
+        section["start"] = Commented("latest", "as with QoS 0; without this line, an outage loses nothing")
+    elif sent and not queues_qos_0:
+        block.report.note(block.head, QOS_0_IS_FORWARDED)
+    section["max_hops"] = Commented(_MAX_HOPS, "mosquitto passes on what other bridges have brought")
+    if not block.switch("bridge_outgoing_retain", default=True) and sent:
         section["retain"] = "drop"
-    if block.switch("notifications_local_only"):
-        section["notifications"] = "local"
-    if not block.switch("notifications", default=True):
-        section["notifications"] = "off"
+    if "retain" in section and len(sent) < len(rules):
+        block.report.note(block.head, "`retain: drop` also applies to the messages that come from the other broker")
     if (line := block.take("start_type")) and line.words[0] != "automatic":
         block.report.note(line, "left out: the bridge is always connected; see the key `schedule`")
+    for difference in _differences(rules):
+        block.report.note(block.head, difference)
     return section
+
+
+def _keeps_session(block: Block) -> bool:
+    """Return whether the other broker has kept a session of MQTT 5."""
+    line = block.take("bridge_session_expiry_interval")
+    seconds = 0 if line is None else block.number(line)
+    if line is not None and 0 < seconds < _NEVER:
+        block.report.note(line, "the session on the other broker doesn't expire any more")
+    return seconds != 0
+
+
+def _rules_of(lines: list[Line]) -> list[TopicRule]:
+    rules: list[TopicRule] = []
+    for line in lines:
+        with suppress(ValueError):  # the check of the configuration reports it
+            rules += read_topic_line(_topic(line))
+    return rules
+
+
+def _differences(rules: list[TopicRule]) -> Iterator[str]:
+    """Yield what differs for a bridge with these rules, whatever its other lines say."""
+    yield OWN_QOS
+    yield RETAINED_ONCE
+    if any(
+        one.inbound == other.inbound and intersection(one.topic_filter, other.topic_filter)
+        for one, other in combinations(rules, 2)
+    ):
+        yield FIRST_LINE_DECIDES
+    for rule in rules:
+        if rule.inbound and is_reserved(here := rule.rename(rule.topic_filter)):
+            yield f"messages for {here.decode()!r} are refused: the topics are Highway's own; give them a local prefix"
 
 
 def _topic(line: Line) -> str:

@@ -10,57 +10,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from highway.config.problems import MAX_PROBLEMS
 from highway.config.text_files import TextFileError, numbered_lines, read_text
 from highway.errors import ConfigError
 from highway.importing import keywords
-from highway.log_lines import printable
+from highway.importing.lines import Line, Report
+from highway.importing.plugins import Kind, Plugin
 
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 _KEYWORD = re.compile(r"[a-z][a-z0-9_.]{0,63}")
+_OPTION = re.compile(r"(?:plugin|auth)_opt_([!-~]{1,100})")
 _NUMBER = re.compile(r"-?[0-9]{1,12}")
-
-
-@dataclass(frozen=True, slots=True)
-class Line:
-    """A line with a keyword. Its text is its place: the value may be a password."""
-
-    file: Path
-    number: int
-    keyword: str
-    value: str = field(default="", repr=False)
-
-    @property
-    def words(self) -> list[str]:
-        """The words of the value before a comment. The first one may be the topic filter `#`."""
-        return re.split(r"\s#", self.value)[0].split()
-
-    def __str__(self) -> str:
-        return f"{self.file}:{self.number}: {self.keyword}".removesuffix(": ")
-
-
-@dataclass(slots=True)
-class Report:
-    """What an import tells the operator. `notes` are differences from mosquitto, and `errors` prevent the import."""
-
-    notes: list[str] = field(default_factory=list)
-    errors: list[str] = field(default_factory=list)
-
-    def note(self, place: Line | Path, text: str) -> None:
-        self.notes.append(printable(f"{place}: {text}"))
-
-    def error(self, place: Line | Path, text: str) -> None:
-        """Add an error. Raises ConfigError if there are too many to go on."""
-        self.errors.append(printable(f"{place}: {text}"))
-        if len(self.errors) >= MAX_PROBLEMS:
-            self.fail_if_wrong()
-
-    def refuse(self, line: Line, remedy: str) -> None:
-        self.error(line, f"has no equivalent, and without it Highway would allow more than mosquitto; {remedy}")
-
-    def fail_if_wrong(self) -> None:
-        if self.errors:
-            raise ConfigError(list(dict.fromkeys(self.errors)))
 
 
 @dataclass(slots=True)
@@ -70,6 +29,7 @@ class Block:
     report: Report
     head: Line | None = None  # `listener` or `connection`
     lines: dict[str, list[Line]] = field(default_factory=dict)
+    plugins: list[Plugin] = field(default_factory=list)  # in their order
 
     def add(self, line: Line) -> None:
         keyword = keywords.SYNONYMS.get(line.keyword, line.keyword)
@@ -124,8 +84,34 @@ class ConfFile:
         self.bridges: list[Block] = []
         self.is_per_listener = False
         self.pid_file: Path | None = None
+        self.keywords: set[str] = set()  # of all lines
+        self.plugins: list[Plugin] = []  # all that are loaded
+        self._named_plugins: dict[str, Plugin] = {}
         self._root = root
         self._read(path, is_included=False)
+        self.queues_qos_0 = self.broker.switch("queue_qos0_messages")
+        self._check_plugins()
+
+    @property
+    def is_2_1(self) -> bool:
+        """Whether the file has something that only mosquitto 2.1 knows."""
+        has_new_plugin = any(plugin.kind not in (None, Kind.DYNAMIC_SECURITY) for plugin in self.plugins)
+        return has_new_plugin or not self.keywords.isdisjoint(keywords.SINCE_2_1)
+
+    def plugin(self, kind: Kind) -> Plugin | None:
+        """Return the first plugin of a kind that the broker or a listener uses."""
+        blocks = (self.broker, self.default_listener, *self.listeners)
+        return next((plugin for block in blocks for plugin in block.plugins if plugin.kind is kind), None)
+
+    def _check_plugins(self) -> None:
+        """Keep only the plugins that can be translated."""
+        blocks = (self.broker, self.default_listener, *self.listeners)
+        for plugin in self.plugins:
+            if not any(plugin in block.plugins for block in blocks):
+                self.report.note(plugin.line, "left out: no `plugin_use` names it")
+            elif not plugin.check(self.report):
+                for block in blocks:
+                    block.plugins = [other for other in block.plugins if other is not plugin]
 
     def resolve(self, name: str) -> Path:
         """Return the absolute path of a file that a line names."""
@@ -151,9 +137,7 @@ class ConfFile:
             if not written.strip() or written.lstrip().startswith("#"):
                 continue
             keyword, *value = written.strip().split(maxsplit=1)
-            if keyword.startswith(("plugin_opt_", "auth_opt_")):
-                self.report.note(Line(path, number, ""), "left out: it is an option of a plugin")
-            elif not value or not _KEYWORD.fullmatch(keyword):
+            if not value or not (_KEYWORD.fullmatch(keyword) or _OPTION.fullmatch(keyword)):
                 self.report.error(Line(path, number, ""), "a keyword of mosquitto.conf and a value are expected")
             elif "\0" in written or "\ufffd" in written:
                 self.report.error(Line(path, number, keyword), "this line is not UTF-8 text; save the file as UTF-8")
@@ -164,8 +148,11 @@ class ConfFile:
         listener, bridge = self.default_listener, None
         for line in self._lines_of(path):
             keyword = keywords.SYNONYMS.get(line.keyword, line.keyword)
+            self.keywords.add(keyword)
             if keyword in keywords.RESTRICTIONS:
                 self.report.refuse(line, keywords.RESTRICTIONS[keyword])
+            elif keyword in keywords.OF_PLUGINS or _OPTION.fullmatch(keyword):
+                self._add_to_plugins(keyword, line, listener)
             elif keyword == "include_dir" and is_included:
                 self.report.note(line, "left out: mosquitto ignores it in an included file")
             elif keyword == "include_dir":
@@ -185,6 +172,25 @@ class ConfFile:
             else:
                 bridge.add(line)
 
+    def _add_to_plugins(self, keyword: str, line: Line, listener: Block) -> None:
+        if option := _OPTION.fullmatch(keyword):
+            if self.plugins:
+                self.plugins[-1].add_option(option[1], line)
+            else:
+                self.report.error(line, "belongs below a `plugin` line")
+        elif keyword == "plugin_load":
+            name, _, path = line.value.partition(" ")
+            self.plugins.append(Plugin.at(line, path))
+            self._named_plugins.setdefault(name, self.plugins[-1])
+        elif keyword != "plugin_use":
+            self.plugins.append(Plugin.at(line, line.value))
+            block = listener if self.is_per_listener and keyword == "plugin" else self.broker
+            block.plugins.append(self.plugins[-1])
+        elif listener.head is None or line.value not in self._named_plugins:
+            self.report.error(line, "belongs below a `listener` line, and after the `plugin_load` with this name")
+        else:
+            listener.plugins.append(self._named_plugins[line.value])
+
     def _add_to_broker(self, keyword: str, line: Line) -> None:
         if keyword in ("port", "bind_address"):
             self.default_listener.add(line)
@@ -199,10 +205,9 @@ class ConfFile:
         elif keyword == "per_listener_settings":
             is_per_listener = self.broker.switch(keyword)
             blocks = (self.broker, self.default_listener, *self.listeners)
-            if is_per_listener != self.is_per_listener and any(
-                keywords.OF_ACCESS & set(block.lines) for block in blocks
-            ):
-                self.report.error(line, "has to be above allow_anonymous, password_file and acl_file")
+            has_access = "plugin" in self.keywords or any(keywords.OF_ACCESS & set(block.lines) for block in blocks)
+            if is_per_listener != self.is_per_listener and has_access:
+                self.report.error(line, "has to be above allow_anonymous, password_file, acl_file and plugin")
             self.is_per_listener = is_per_listener
 
     def _include(self, line: Line) -> None:

@@ -5,16 +5,20 @@ import re
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 from highway.config.expansion import escape
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.yaml_loader import resolve_plain
-from highway.importing.conf_file import ConfFile, Line
+from highway.importing.conf_file import ConfFile
+from highway.importing.lines import Line
 from highway.log_lines import printable
 
 _MAX_CERTIFICATE_BYTES = 4 * 1024 * 1024
 _HASHED_NAME = "[0-9a-f]" * 8 + ".[0-9]*"  # in a folder, OpenSSL trusts only certificates with such a name
+_SYSTEM_FOLDERS = ("/etc/ssl/certs", "/etc/pki/tls/certs", "/usr/share/ca-certificates")
+_SYSTEM_BUNDLES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/ssl/cert.pem", "/etc/pki/tls/certs/ca-bundle.crt")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +53,12 @@ class Draft:
     def authorities(self, name: str, cafile: Line | None, capath: Line | None) -> Commented | None:
         """Return the `cafile` for a file and a folder of certificates. Those of a folder are copied to one file."""
         if capath is None:
-            return None if cafile is None else self.path_of(cafile)
-        parts = [] if cafile is None else [self.read(cafile, _MAX_CERTIFICATE_BYTES)]
+            return None if cafile is None else Commented(str(self._trusted(cafile)), cafile)
+        parts = []
         try:
-            paths = sorted(self.conf.resolve(capath.value).glob(_HASHED_NAME))
-            parts += [read_bytes(path, _MAX_CERTIFICATE_BYTES) for path in paths if path.exists()]
+            paths = [] if cafile is None else [self._trusted(cafile)]
+            paths += [path for path in sorted(self._trusted(capath).glob(_HASHED_NAME)) if path.exists()]
+            parts = [read_bytes(path, _MAX_CERTIFICATE_BYTES) for path in paths]
         except (OSError, TextFileError) as error:
             self.conf.report.error(capath, str(error))
         if not parts:
@@ -61,6 +66,20 @@ class Draft:
         self.files[f"{name}-ca.pem"] = b"\n".join(parts)
         self.conf.report.note(capath, f"its certificates are copied to {name}-ca.pem; add later ones there")
         return Commented(f"{name}-ca.pem", capath)
+
+    def is_of_system(self, line: Line) -> bool:
+        """Return whether a line names all authorities of the system. A bundle that is there keeps its own path."""
+        is_missing_bundle = line.value in _SYSTEM_BUNDLES and not self.conf.resolve(line.value).exists()
+        return is_missing_bundle or line.value.rstrip("/") in _SYSTEM_FOLDERS[:2]
+
+    def _trusted(self, line: Line) -> Path:
+        """Return the path of authorities. Those of the system are in the image of a container, and not in its volumes."""
+        path, here = self.conf.resolve(line.value), Path(line.value)
+        is_system = line.value in _SYSTEM_BUNDLES or any(map(here.is_relative_to, _SYSTEM_FOLDERS))
+        if path.exists() or not is_system or not here.exists():
+            return path
+        self.conf.report.note(line, f"{path} doesn't exist, so {here} of this machine is used")
+        return here
 
 
 def unique_name(wanted: str, taken: Container[str]) -> str:

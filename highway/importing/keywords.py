@@ -34,6 +34,12 @@ OF_BRIDGE = _words("""
 OF_BROKER = _words("""
     global_max_clients global_max_connections max_inflight_messages max_keepalive max_packet_size message_size_limit
     per_listener_settings persistence persistence_file persistence_location persistent_client_expiration
+    queue_qos0_messages
+""")
+OF_PLUGINS = _words("global_plugin plugin plugin_load plugin_use")
+SINCE_2_1 = _words("""
+    bridge_receive_maximum bridge_session_expiry_interval bridge_tls_use_os_certs enable_control_api global_max_clients
+    global_max_connections global_plugin listener_allow_anonymous listener_auto_id_prefix packet_buffer_size plugin_load
 """)
 REPEATABLE = _words("topic websockets_origin")
 # mosquitto refuses a second one. To use only the last one could drop a restriction.
@@ -42,7 +48,6 @@ ONLY_ONCE = _words("acl_file password_file cafile capath crlfile address")
 # Without these, clients could do what mosquitto didn't let them. Keyword -> what to do.
 RESTRICTIONS = _by_keyword(
     {
-        "plugin global_plugin plugin_load plugin_use": "move its users and rules to a password_file and an acl_file",
         "psk_file psk_hint bridge_psk bridge_identity": "use certificates or passwords in place of pre-shared keys",
         "mount_point": "keep the clients apart with an acl_file",
         "clientid_prefixes": "admit clients by password or certificate",
@@ -60,7 +65,7 @@ LEFT_OUT = _by_keyword(
         ),
         "pid_file user": "the service manager runs the process",
         "autosave_interval autosave_on_changes": "each message is stored before it is acknowledged",
-        "max_queued_messages max_queued_bytes queue_qos0_messages": "messages wait in the log; see `retention_bytes`",
+        "max_queued_messages max_queued_bytes": "messages wait in the log; see `retention_bytes`",
         "memory_limit max_inflight_bytes": "see the keys `memory_budget` and `limits.write_buffer`",
         "ciphers ciphers_tls1.3 dhparamfile": "Highway offers Python's default ciphers of TLS 1.2 and 1.3",
         "tls_engine tls_engine_kpass_sha1 tls_keyform": "keys are files in PEM form",

@@ -1,128 +1,117 @@
-"""Translates the listeners of mosquitto with their TLS, passwords and access rules, never to wider access."""
+"""Translates the listeners of mosquitto with their TLS, and gives each its passwords and access rules."""
 
 import socket
-from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, Rule, convert_acl
-from highway.config.text_files import decode_text, numbered_lines
+from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, Rule
 from highway.config.units import is_loopback
-from highway.importing.conf_file import Block, Line
+from highway.importing.access import Access, translate_access
+from highway.importing.conf_file import Block
+from highway.importing.database import StoredSession
 from highway.importing.draft import Commented, Draft, unique_name, yaml_lines
+from highway.importing.lines import Line
+from highway.importing.plugins import Kind, Plugin
 
-_MAX_PASSWORD_BYTES = 64 * 1024 * 1024
-_MAX_ACL_BYTES = 16 * 1024 * 1024
 # Further rules go to files in conf.d, so that no file exceeds the size limit.
 _RULES_IN_A_FILE = 10_000
+_FILES = {"password_file": Kind.PASSWORD_FILE, "acl_file": Kind.ACL_FILE}
 
 
-@dataclass(frozen=True, slots=True)
-class _Access:
-    """What allow_anonymous, password_file and acl_file say, for all listeners or for one."""
+class _Login(NamedTuple):
+    """How clients log in at one listener."""
 
-    anonymous: Commented
-    password_file: Commented | None
-    users: frozenset[str]
-    rules: list[Rule]
-    acl_file: Line | None
+    port: int
+    access: Access
+    is_anonymous: bool
+    by_certificate: bool  # which names the user
+
+    @property
+    def checks_names(self) -> bool:
+        return self.by_certificate or self.access.password_file is not None
 
 
 class Listeners:
     """Adds `listeners`, `auth` and `insecure` to a draft, and knows afterwards which user names were proven."""
 
-    def __init__(self, draft: Draft, dollar_filters: list[str]) -> None:
-        """`dollar_filters` are for the topics in use that `#` doesn't match."""
+    def __init__(self, draft: Draft) -> None:
         self.max_connections: list[tuple[int, Line | None]] = []  # of each listener; negative: no limit
         self._draft = draft
-        self._conf = draft.conf
-        self._report = draft.conf.report
-        self._open_filters = ["#", *dollar_filters]
+        self._conf = conf = draft.conf
+        self._report = conf.report
         self._sections: dict[str, Commented] = {}
         self._rules: list[Commented] = []
-        self._logins: list[tuple[int, _Access, bool]] = []  # port, access, whether certificates name the users
-        default = self._conf.default_listener
-        self._is_local_only = not self._conf.listeners and not default.lines.keys() & {"port", "bind_address"}
+        self._logins: list[_Login] = []
+        self._is_local_only = not conf.listeners and not conf.default_listener.lines.keys() & {"port", "bind_address"}
+        self._chain = _chain_of(conf.broker)  # for all listeners
+        self._anonymous = self._allows_anonymous(conf.broker, self._chain)
 
     def translate(self) -> None:
         conf, tree = self._conf, self._draft.tree
         tree["listeners"] = self._sections
-        common = None if conf.is_per_listener else self._access(conf.broker)
+        common = None
+        if not conf.is_per_listener and not any(block.plugins for block in conf.listeners):
+            with_anonymous = self._anonymous.value or "listener_allow_anonymous" in conf.keywords
+            common = translate_access(self._draft, self._chain, with_anonymous=with_anonymous)
         has_default = self._is_local_only or _opens_default_listener(conf.default_listener)
         for block in [conf.default_listener] * has_default + conf.listeners:
             self._add_listener(block, common)
         auth: dict[str, Any] = {}
         if common is not None:
-            auth = {"anonymous": common.anonymous, "password_file": common.password_file}
+            auth = {"anonymous": self._anonymous, "password_file": common.password_file}
             self._add_rules(common, {})
         reason = "as in mosquitto, no client may read stored messages: add the rights replay and fetch for that"
-        tree["auth"] = auth | MOSQUITTO_OPTIONS | {"acl": Commented(self._rules[:_RULES_IN_A_FILE], reason)}
+        tree["auth"] = auth | self._options() | {"acl": Commented(self._rules[:_RULES_IN_A_FILE], reason)}
         for start in range(_RULES_IN_A_FILE, len(self._rules), _RULES_IN_A_FILE):
             lines = yaml_lines({"auth": {"acl": self._rules[start : start + _RULES_IN_A_FILE]}})
             self._draft.files[f"conf.d/acl-{start:08}.yaml"] = "".join(f"{line}\n" for line, _ in lines).encode()
         self._note_unchecked_names()
 
-    def owner(self, user: str | None, port: int) -> str | None:
-        """Return the owner of a session: its user name, unless the client only claimed that."""
-        at_port = [login for login in self._logins if port and login[0] == port]
+    def owner(self, session: StoredSession) -> str | None:
+        """Return the owner of a session: its user name, unless the client only claimed that or may have had none."""
+        at_port = [login for login in self._logins if session.port and login.port == session.port]
         logins = at_port or self._logins
-        are_checked = [by_certificate or access.password_file is not None for _, access, by_certificate in logins]
-        is_known = any(by_certificate or user in access.users for _, access, by_certificate in logins)
-        return user if all(are_checked) or is_known else None
+        is_known = any(login.by_certificate or session.user in login.access.users for login in logins)
+        if not is_known and not all(login.checks_names for login in logins):
+            return None
+        if not session.has_doubtful_user or self._conf.is_2_1 or not any(login.is_anonymous for login in logins):
+            return session.user
+        owner = None if session.is_likely_anonymous else session.user
+        what = f"the session {session.client_id!r} is given to {'anonymous clients' if owner is None else repr(owner)}"
+        why = f"mosquitto 2.0.11 stores the name {session.user!r} also for a client without one"
+        self._report.note(self._conf.path, f"{what}, but {why}; if its client is refused, see `highway sessions drop`")
+        return owner
+
+    def _options(self) -> dict[str, str]:
+        """Return the keys of `auth` that say how the rules work. They are for all listeners."""
+        accesses = [login.access for login in self._logins if login.access.rules_line is not None]
+        if accesses and all(access.checks_subscriptions and not access.needs_wide_subscriptions for access in accesses):
+            return MOSQUITTO_OPTIONS | {"acl_wide_subscriptions": "refuse"}
+        for access in accesses:
+            if access.checks_subscriptions and access.rules_line is not None:
+                what = "every subscription is now granted, and brings the topics that the client could get by any"
+                self._report.note(access.rules_line, what)
+        return MOSQUITTO_OPTIONS
 
     def _note_unchecked_names(self) -> None:
-        unchecked = [
-            access for _, access, by_certificate in self._logins if not (by_certificate or access.password_file)
-        ]
+        unchecked = [login.access for login in self._logins if not login.checks_names]
         for access in unchecked if len(unchecked) < len(self._logins) else ():
-            if access.acl_file is not None:
-                self._report.note(access.acl_file, "clients whose user name nothing checks get the anonymous rules")
+            if access.rules_line is not None:
+                self._report.note(access.rules_line, "clients whose user name nothing checks get the anonymous rules")
 
-    def _access(self, block: Block) -> _Access:
-        passwords, acl_file, said = block.take("password_file"), block.take("acl_file"), block.peek("allow_anonymous")
-        is_anonymous = block.switch("allow_anonymous", default=self._is_local_only and passwords is None)
-        if self._is_local_only and passwords is not None and said is None:
-            self._report.note(passwords, "clients need a password now, also on this machine; see `anonymous`")
-        copy, users = None, frozenset[str]()
-        if passwords is not None:
-            copy, users = self._copy_passwords(passwords)
-        rules = self._open_rules() if acl_file is None else self._convert(acl_file, users)
-        return _Access(Commented(is_anonymous, said), copy, users, rules, acl_file)
+    def _allows_anonymous(self, block: Block, chain: list[Plugin]) -> Commented:
+        said = block.peek("allow_anonymous")
+        logins = [plugin for plugin in chain if plugin.kind in (Kind.PASSWORD_FILE, Kind.DYNAMIC_SECURITY)]
+        if self._is_local_only and logins and said is None:
+            self._report.note(logins[0].line, "clients need a password now, also on this machine; see `anonymous`")
+        return Commented(block.switch("allow_anonymous", default=self._is_local_only and not logins), said)
 
-    def _copy_passwords(self, line: Line) -> tuple[Commented, frozenset[str]]:
-        """Return the name of the copy of a password file, and its users. Listeners with the same file share the copy."""
-        draft, original = self._draft, str(self._conf.resolve(line.value))
-        name = next((name for name, path in draft.originals.items() if path == original), None)
-        if name is None:
-            name = unique_name("passwd", draft.files)
-            draft.files[name], draft.originals[name] = draft.read(line, _MAX_PASSWORD_BYTES), original
-        lines = numbered_lines(decode_text(draft.files[name], original, errors="replace"))
-        users = frozenset(text.partition(":")[0] for _, text in lines if ":" in text and not text.startswith("#"))
-        return Commented(name, line), users
-
-    def _open_rules(self) -> list[Rule]:
-        """Return what mosquitto allows without an ACL file. Without rules, Highway would also allow replays."""
-        return [
-            *({"allow": ["publish", "subscribe"], "topic": topic_filter} for topic_filter in self._open_filters),
-            {"allow": "subscribe", "topic": "$SYS/#"},
-            {"allow": "publish", "topic": "$SYS/broker/connection/+/state"},
-        ]
-
-    def _convert(self, line: Line, users: frozenset[str]) -> list[Rule]:
-        path = self._conf.resolve(line.value)
-        text = decode_text(self._draft.read(line, _MAX_ACL_BYTES), str(path), errors="replace")
-        converted = convert_acl(text, users=users)
-        for number, note in converted.notes:
-            self._report.note(Line(path, number, ""), note)
-        for number, error in converted.errors:
-            self._report.error(Line(path, number, ""), error)
-        return converted.rules
-
-    def _add_rules(self, access: _Access, condition: Rule) -> None:
+    def _add_rules(self, access: Access, condition: Rule) -> None:
         for number, rule in enumerate(access.rules):
-            self._rules.append(Commented(rule | condition, None if number else access.acl_file))
+            self._rules.append(Commented(rule | condition, None if number else access.rules_line))
 
-    def _add_listener(self, block: Block, common: _Access | None) -> None:
+    def _add_listener(self, block: Block, common: Access | None) -> None:
         head = block.head or block.peek("port") or block.peek("bind_address")
         place = head or self._conf.path
         protocol = block.choice("protocol", "mqtt", "websockets", "http_api")
@@ -130,24 +119,29 @@ class Listeners:
             self._report.note(place, "left out: Highway has its own HTTP API; see the key `http`")
             return
         port, addresses = self._addresses(block)
-        access = common or self._access(block)
+        if "socket" in addresses:
+            self._report.note(place, "only the user who runs Highway may open the socket; see `socket_access`")
+        chain = self._chain + _chain_of(block)
+        inherited = self._allows_anonymous(block, chain) if self._conf.is_per_listener else self._anonymous
+        is_anonymous = block.switch("listener_allow_anonymous", default=inherited.value)
+        access = common or translate_access(self._draft, chain, with_anonymous=is_anonymous)
         tls = self._tls(block, unique_name(f"port-{port}", self._sections))
         login = None if tls is None else tls.get("login")
         section: dict[str, Any] = {"tls": tls}
-        is_anonymous = block.switch("listener_allow_anonymous", default=access.anonymous.value)
-        if common is None or is_anonymous != common.anonymous.value:
+        if common is None or is_anonymous != inherited.value:
             section["auth"] = {"anonymous": is_anonymous, "password_file": access.password_file}
         if not (is_anonymous or access.password_file or login == "certificate"):
-            self._report.note(place, "admits no client, as in mosquitto 2; for mosquitto 1, add `allow_anonymous true`")
+            self._note_closed(place)
         if protocol == "websockets":
             origins = [Commented(line.value, line) for line in block.take_all("websockets_origin")]
             section |= {"websocket": "any", "origins": origins or None}
             if is_anonymous and not origins:
                 self._report.note(place, "web pages can connect without a password only from the sites in `origins`")
-        self._refuse_if_on(block, "use_username_as_clientid", "remove it, and write %u in place of %c in the rules")
+        if (line := block.peek("use_username_as_clientid")) and block.switch("use_username_as_clientid"):
+            section["use_username_as_clientid"] = Commented(True, line)
         limit = block.take("max_connections")
         self.max_connections.append((-1 if limit is None else block.number(limit), limit))
-        self._logins.append((port, access, login == "certificate"))
+        self._logins.append(_Login(port, access, is_anonymous, login == "certificate"))
         for wanted, address in addresses.items():
             name = unique_name(wanted, self._sections)
             self._sections[name] = Commented(address | section, head)
@@ -157,6 +151,14 @@ class Listeners:
                 self._draft.tree["insecure"] = Commented(
                     True, "mosquitto let clients on the network in without a password"
                 )
+
+    def _note_closed(self, place: Line | Path) -> None:
+        """Note a listener at which nobody can log in. Anonymous clients are no remedy where a plugin has checked them."""
+        if any(plugin.kind is None for plugin in self._conf.plugins):
+            return  # there is an error about it
+        may_be_1 = not self._conf.plugins and not self._conf.is_2_1 and "allow_anonymous" not in self._conf.keywords
+        advice = "; for mosquitto 1 without passwords or a plugin for them, see the key `anonymous`" * may_be_1
+        self._report.note(place, f"admits no client, as in mosquitto 2{advice}")
 
     def _refuse_if_on(self, block: Block, keyword: str, remedy: str) -> None:
         line = block.peek(keyword)
@@ -210,6 +212,12 @@ class Listeners:
             "require_certificate": Commented(True, required),
             "login": "certificate" if names_user else "password",
         }
+
+
+def _chain_of(block: Block) -> list[Plugin]:
+    """Take the plugins and files of a block, in the order in which mosquitto asks them."""
+    files = [(block.take(keyword), kind) for keyword, kind in _FILES.items()]
+    return [*block.plugins, *(Plugin(line, kind) for line, kind in files if line is not None)]
 
 
 def _opens_default_listener(block: Block) -> bool:

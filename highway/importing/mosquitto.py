@@ -16,9 +16,13 @@ from highway.config import Settings, Source
 from highway.config.last_run import record_run
 from highway.config.text_files import TextFileError, read_text
 from highway.errors import ConfigError, TargetNotEmptyError
-from highway.importing.conf_file import ConfFile, Line, Report
-from highway.importing.database import Database, read_database
+from highway.importing.binary_database import read_database
+from highway.importing.conf_file import ConfFile
+from highway.importing.database import Database
 from highway.importing.draft import Draft, yaml_lines
+from highway.importing.lines import Line, Report
+from highway.importing.plugins import Kind
+from highway.importing.sqlite_database import read_sqlite_database
 from highway.importing.state import Imported, store_state
 from highway.importing.translation import translate
 from highway.log_lines import counted, printable
@@ -38,8 +42,7 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
     if content_of(DISK, target):
         raise TargetNotEmptyError(f"{target} is not empty", "choose a new or empty directory")
     conf = ConfFile(conf_path, report, root)
-    database_path = _find_database(conf)
-    database = Database() if database_path is None else read_database(database_path)
+    database_path, database = _read_database(conf)
     translation = translate(conf, database)
     report.fail_if_wrong()
     note = partial(report.note, database_path or conf_path)
@@ -47,6 +50,8 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
         note("MAY BE OUT OF DATE: mosquitto is running or was killed; if it runs, stop it and import again")
     if database.unused_messages:
         note(f"left out: {counted(database.unused_messages, 'message')} that no stored session waits for")
+    if database.wills:
+        note(f"left out: {counted(database.wills, 'will')} that mosquitto hasn't published yet")
     for client_id in sorted(database.clients_without_session - set(translation.bridge_ids.values())):
         note(f"left out: the subscriptions of {client_id!r}, which has no stored session")
     with _removed_after_error(target):
@@ -60,22 +65,38 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
     return imported
 
 
-def _find_database(conf: ConfFile) -> Path | None:
-    """Return the path of the database, or None if mosquitto has none."""
-    line = conf.broker.peek("persistence")
-    if line is None or not conf.broker.switch("persistence"):
-        conf.report.note(line or conf.path, "mosquitto stores no messages and sessions without `persistence true`")
-        return None
-    folder, file = conf.broker.take("persistence_location"), conf.broker.take("persistence_file")
-    name = "mosquitto.db" if file is None else file.value
+def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
+    """Return the path of the database and its content. Without a database, the path is None."""
+    broker, report, sqlite = conf.broker, conf.report, conf.plugin(Kind.SQLITE)
+    line = broker.peek("persistence")
+    is_on = broker.switch("persistence")
+    if sqlite is not None:
+        if line is not None and is_on:
+            report.note(line, "left out: the messages and sessions are those of the SQLite plugin")
+        line, folder, file = sqlite.line, broker.take("persistence_location"), sqlite.named_file
+        if folder is None and file is None:
+            remedy = (
+                "if MOSQUITTO_PERSISTENCE_LOCATION has named its folder, write that line; otherwise remove this one"
+            )
+            report.error(line, f"has no database without `persistence_location`; {remedy}")
+            return None, Database()
+        name = "mosquitto.sqlite3" if folder is not None or file is None else file.value
+    elif line is not None and is_on:
+        folder, file = broker.take("persistence_location"), broker.take("persistence_file")
+        name = "mosquitto.db" if file is None else file.value
+    else:
+        if all(plugin.kind is not None for plugin in conf.plugins):  # that of somebody else may store them
+            what = "mosquitto stores no messages and sessions without `persistence true`; Highway always does"
+            report.note(line or conf.path, what)
+        return None, Database()
     path = conf.resolve(name if folder is None else f"{folder.value}/{name}")
     if path.exists():
-        return path
+        return path, read_database(path) if sqlite is None else read_sqlite_database(path)
     if path.parent.is_dir():
-        conf.report.note(line, f"NO MESSAGES AND SESSIONS: {path} doesn't exist; mosquitto writes it when it stops")
+        report.note(line, f"NO MESSAGES AND SESSIONS: {path} doesn't exist; start and stop mosquitto to get it")
     else:
-        conf.report.error(folder or line, f"{path.parent} doesn't exist; for the paths of a container, use --root")
-    return None
+        report.error(folder or line, f"{path.parent} doesn't exist; for the paths of a container, use --root")
+    return None, Database()
 
 
 def _is_running(pid_file: Path | None) -> bool:

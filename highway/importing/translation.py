@@ -8,16 +8,20 @@ from highway.config.schema import LimitsSection
 from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG
 from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.importing.bridges import translate_bridges
-from highway.importing.conf_file import Block, ConfFile, Line
+from highway.importing.conf_file import Block, ConfFile
 from highway.importing.database import Database, StoredMessage
+from highway.importing.defaults import note_defaults
 from highway.importing.draft import Commented, Draft
+from highway.importing.lines import Line
 from highway.importing.listeners import Listeners
+from highway.importing.plugins import Kind
 from highway.storage.settings import DAY_MS, MIB
 
 DATA_DIR = "highway-data"  # where commands look without -c
 
 _GIB = 1024 * MIB
 _MIN_PACKET, _MAX_PACKET = 128, 256 * MIB
+_MAX_PACKET_2_1 = 2_000_000
 _TOPIC_ROOM = 1024  # mosquitto can limit the payload alone, and Highway only the whole packet
 _MAX_INFLIGHT = 65_535
 _EXPIRY_UNITS = {"s": 1000, "h": DAY_MS // 24, "d": DAY_MS, "w": 7 * DAY_MS, "m": 30 * DAY_MS, "y": 365 * DAY_MS}
@@ -34,28 +38,25 @@ class Translation(NamedTuple):
 def translate(conf: ConfFile, database: Database) -> Translation:
     """Return the translation. Notes and errors go to the report of `conf`."""
     draft = Draft(conf, {"data_dir": DATA_DIR})
+    if sparkplug := conf.plugin(Kind.SPARKPLUG):
+        draft.tree["sparkplug_certificates"] = Commented(True, sparkplug.line)
     draft.tree["topics"] = _topics(database)
-    listeners = Listeners(draft, _dollar_filters(database))
+    listeners = Listeners(draft)
     listeners.translate()
     bridge_ids = translate_bridges(draft, database.sessions)
     limits = _room_for(database) | _connection_limit(conf.broker, listeners.max_connections)
-    draft.tree["limits"] = limits | _limits(conf.broker)
+    draft.tree["limits"] = limits | {"max_packet": _packet_limit(conf)} | _limits(conf.broker)
     draft.tree["auth"] = draft.tree.pop("auth")  # the longest section comes last
     conf.note_unused_lines()
-    owners = {name: listeners.owner(session.user, session.port) for name, session in database.sessions.items()}
+    clients = {name: session for name, session in database.sessions.items() if name not in bridge_ids.values()}
+    note_defaults(conf, clients.values())
+    owners = {name: listeners.owner(session) for name, session in clients.items()}
     return Translation(draft, owners, bridge_ids)
 
 
 def is_ordinary_filter(topic_filter: bytes) -> bool:
     """Return whether a filter selects topics, and isn't a shared subscription or one of Highway's requests."""
     return topic_filter.partition(b"/")[0] not in (b"$share", b"$replay", b"$log", b"$fetch", b"$range")
-
-
-def _dollar_filters(database: Database) -> list[str]:
-    """Return filters for the clients' own topics that begin with `$`."""
-    topics = [*database.retained, *(name for session in database.sessions.values() for name in session.subscriptions)]
-    levels = {topic.partition(b"/")[0] for topic in topics if topic.startswith(b"$")} - {b"$SYS"}
-    return [f"{level.decode()}/#" for level in sorted(levels) if is_ordinary_filter(level)]
 
 
 def _size_of(message: StoredMessage) -> int:
@@ -84,7 +85,7 @@ def _room_for(database: Database) -> dict[str, Any]:
     defaults = LimitsSection()
     return {
         key: Commented(
-            format_size(2 * count) if key.endswith("_bytes") else 2 * count, "twice of what mosquitto.db needs"
+            format_size(2 * count) if key.endswith("_bytes") else 2 * count, "twice of what the database needs"
         )
         for key, count in used.items()
         if 2 * count > getattr(defaults, key)
@@ -105,7 +106,6 @@ def _connection_limit(broker: Block, of_listeners: list[tuple[int, Line | None]]
 
 def _limits(broker: Block) -> dict[str, Any]:
     limits = {
-        "max_packet": _packet_limit(broker),
         "max_inflight": Commented(20, "the default of mosquitto; with 1000, clients catch up faster"),
         "session_expiry": Commented(UNLIMITED, "the default of mosquitto"),
     }
@@ -124,8 +124,11 @@ def _limits(broker: Block) -> dict[str, Any]:
     return limits
 
 
-def _packet_limit(broker: Block) -> Commented:
+def _packet_limit(conf: ConfFile) -> Commented:
+    broker = conf.broker
     limits = [Commented(_MAX_PACKET, "the default of mosquitto 2.0; lower it to what your clients need")]
+    if conf.is_2_1 and "max_packet_size" not in conf.keywords:
+        limits.append(Commented(_MAX_PACKET_2_1, "the default of mosquitto 2.1"))
     if (line := broker.take("max_packet_size")) and broker.number(line) > 0:
         limits.append(Commented(max(_MIN_PACKET, broker.number(line)), line))
     if (line := broker.take("message_size_limit")) and broker.number(line) > 0:

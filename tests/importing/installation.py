@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from highway.importing.conf_file import Report
+from highway.importing.lines import Report
 from highway.importing.mosquitto import import_mosquitto
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 

@@ -11,7 +11,7 @@ from highway.cli.main import run
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, HighwayError
 from highway.importing import mosquitto
-from highway.importing.database import read_database
+from highway.importing.binary_database import read_database
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation, needs_broker
 

@@ -10,7 +10,7 @@ from highway.config import Source
 from highway.config.rendering import to_tree
 from highway.errors import ConfigError
 from highway.importing import keywords, listeners, mosquitto
-from highway.importing.conf_file import Report
+from highway.importing.lines import Report
 from tests.harness.certificates import Authority
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "300"))
@@ -139,7 +139,14 @@ def test_an_empty_acl_file_allows_nothing():
         ("bind_interface lo", "m.conf:3: bind_interface: has no equivalent"),
         ("clientid_prefixes a", "m.conf:3: clientid_prefixes: has no equivalent"),
         ("psk_hint a", "m.conf:3: psk_hint: has no equivalent"),
-        ("use_username_as_clientid true", "m.conf:3: use_username_as_clientid: has no equivalent"),
+        ("plugin /lib/mosquitto_acl_file.so", "m.conf:3: plugin: needs a line `plugin_opt_acl_file FILE`"),
+        ("plugin /lib/mosquitto_persist_sqlite.so", "m.conf:3: plugin: has no database without"),
+        ("plugin_opt_password sesame", "m.conf:3: plugin_opt_password: belongs below a `plugin`"),
+        ("plugin_use other", "m.conf:3: plugin_use: belongs below"),
+        (
+            "plugin mosquitto_dynamic_security.so\nplugin_opt_config_file acl",
+            "/acl: line 1, column 1: this is not JSON",
+        ),
         ("tls_version tlsv1.3\ncertfile a\nkeyfile a", "m.conf:3: tls_version: has no equivalent"),
         ("require_certificate true", "m.conf:3: require_certificate: TLS needs both"),
         ("per_listener_settings true", "m.conf:3: per_listener_settings: has to be above"),

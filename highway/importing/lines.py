@@ -1,0 +1,55 @@
+"""A line of mosquitto's files, and the report that names such lines."""
+
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from highway.config.problems import MAX_PROBLEMS
+from highway.errors import ConfigError
+from highway.log_lines import printable
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line with a keyword. Its text is its place: the value may be a password."""
+
+    file: Path
+    number: int
+    keyword: str
+    value: str = field(default="", repr=False)
+
+    @property
+    def words(self) -> list[str]:
+        """The words of the value before a comment. The first one may be the topic filter `#`."""
+        return re.split(r"\s#", self.value)[0].split()
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.number}: {self.keyword}".removesuffix(": ")
+
+
+@dataclass(slots=True)
+class Report:
+    """What an import tells the operator. `notes` are differences from mosquitto, and `errors` prevent the import."""
+
+    notes: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    _noted: set[str] = field(default_factory=set)
+
+    def note(self, place: Line | Path, text: str) -> None:
+        note = printable(f"{place}: {text}")
+        if note not in self._noted:  # a role has the same note for each of its users
+            self._noted.add(note)
+            self.notes.append(note)
+
+    def error(self, place: Line | Path, text: str) -> None:
+        """Add an error. Raises ConfigError if there are too many to go on."""
+        self.errors.append(printable(f"{place}: {text}"))
+        if len(self.errors) >= MAX_PROBLEMS:
+            self.fail_if_wrong()
+
+    def refuse(self, line: Line, remedy: str) -> None:
+        self.error(line, f"has no equivalent, and without it Highway would allow more than mosquitto; {remedy}")
+
+    def fail_if_wrong(self) -> None:
+        if self.errors:
+            raise ConfigError(list(dict.fromkeys(self.errors)))

@@ -1,0 +1,64 @@
+"""The plugins that come with mosquitto. They are known by the names of their files."""
+
+import enum
+from dataclasses import dataclass, field
+from pathlib import PureWindowsPath
+
+from highway.importing.lines import Line, Report
+
+
+class Kind(enum.Enum):
+    """What a plugin does. The value is the name of its file, without the extension."""
+
+    PASSWORD_FILE = "mosquitto_password_file"  # noqa: S105  no password
+    ACL_FILE = "mosquitto_acl_file"
+    DYNAMIC_SECURITY = "mosquitto_dynamic_security"
+    SQLITE = "mosquitto_persist_sqlite"
+    SPARKPLUG = "mosquitto_sparkplug_aware"
+
+
+_FILE_OPTIONS = {
+    Kind.PASSWORD_FILE: "password_file",
+    Kind.ACL_FILE: "acl_file",
+    Kind.DYNAMIC_SECURITY: "config_file",
+    Kind.SQLITE: "db_file",
+}
+_REMEDY = "if it checks clients, move its users and rules to a password_file and an acl_file; then remove it"
+
+
+@dataclass(slots=True, eq=False)
+class Plugin:
+    """A plugin, or `password_file` or `acl_file`, which work like one. `kind` is None for that of somebody else."""
+
+    line: Line
+    kind: Kind | None
+    options: list[Line] = field(default_factory=list)
+    named_file: Line | None = None
+
+    @classmethod
+    def at(cls, line: Line, path: str) -> "Plugin":
+        name = PureWindowsPath(path.strip()).stem  # this knows both separators
+        return cls(line, next((kind for kind in Kind if kind.value == name), None))
+
+    @property
+    def file(self) -> Line:
+        """The line that names the file of the plugin. `check` makes sure that those for passwords and rules have one."""
+        return self.named_file or self.line
+
+    def add_option(self, name: str, line: Line) -> None:
+        if self.kind is not None and name.lower() == _FILE_OPTIONS.get(self.kind):
+            self.named_file = line
+        else:
+            self.options.append(line)
+
+    def check(self, report: Report) -> bool:
+        """Return whether the plugin can be translated, and report why not."""
+        if self.kind is None:
+            report.refuse(self.line, _REMEDY)
+            return False
+        for line in self.options:
+            report.note(line, "left out: Highway doesn't need this option of the plugin")
+        if self.named_file is None and self.kind not in (Kind.SQLITE, Kind.SPARKPLUG):
+            report.error(self.line, f"needs a line `plugin_opt_{_FILE_OPTIONS[self.kind]} FILE` below it")
+            return False
+        return True

@@ -1,0 +1,188 @@
+"""Turns the roles of dynamic security into access rules, user by user.
+
+The plugin asks two lists before a client gets a message: one about the filter of the subscription, and one about the topic
+of the message. Highway has the one right `subscribe`. So its rules are the intersections of both lists, and a client gets
+no topic that it couldn't get from mosquitto by some subscription.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from highway.config.mosquitto_acl import Rule
+from highway.importing.dynamic_security import LITERAL, PATTERN, RECEIVE, SEND, SUBSCRIBE, DynamicSecurity, Role, User
+from highway.matching import DOLLAR_TOPICS
+from highway.mqtt.topics import has_wildcard, intersection, matches
+
+MAX_RULES = 500_000  # of all users, before the needless ones are removed
+_ALL_TOPICS = (b"#", DOLLAR_TOPICS)
+_NO_MESSAGES = (b"$CONTROL", b"$replay", b"$log", b"$fetch", b"$range", b"$share")  # first levels
+_LEVEL_WITH_NAME = re.compile(rb"(?<![^/])[^/]*%[cu][^/]*")
+_ANONYMOUS = "anonymous clients"
+
+
+class _Verdict(NamedTuple):
+    """Allows or denies the topics of a filter. A level of it may be `%c`."""
+
+    topic: bytes
+    allow: bool
+
+
+def _for_all_names(topic: bytes) -> bytes:
+    return _LEVEL_WITH_NAME.sub(b"+", topic)
+
+
+def _may_overlap(one: bytes, other: bytes) -> bool:
+    return intersection(_for_all_names(one), _for_all_names(other)) is not None
+
+
+def _deciding(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
+    """Return the verdicts without those that an earlier one covers."""
+    found: dict[bytes, _Verdict] = {}
+    wide: list[bytes] = []
+    for verdict in verdicts:
+        if verdict.topic not in found and not any(matches(earlier, verdict.topic) for earlier in wide):
+            found[verdict.topic] = verdict
+            wide += [verdict.topic] * has_wildcard(verdict.topic)
+    return list(found.values())
+
+
+def _needed(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
+    """Return the deciding verdicts, without denials of what no later one allows."""
+    found: list[_Verdict] = []
+    for verdict in reversed(_deciding(verdicts)):
+        if verdict.allow or any(later.allow and _may_overlap(later.topic, verdict.topic) for later in found):
+            found.append(verdict)
+    return found[::-1]
+
+
+class RoleRules:
+    """The rules for the content of one file. Raises ValueError if there would be too many."""
+
+    def __init__(self, security: DynamicSecurity, note: Callable[[str], None], *, with_anonymous: bool) -> None:
+        self.rules: list[Rule] = []
+        # Whether a client may subscribe to more than it may receive, such that no one rule can allow its subscription.
+        self.needs_wide_subscriptions = False
+        self._defaults = security.defaults
+        self._note = note
+        self._count = 0
+        self._user: User | None = None
+        for user in security.users.values():
+            if not user.is_disabled and user.client_id != "":  # no client has an empty id
+                self._add(user, user.roles, {"user": user.name, "client": user.client_id})
+        if with_anonymous:
+            self._add(None, security.anonymous_roles, {"anonymous": True})
+
+    def _add(self, user: User | None, roles: list[Role], clients: Rule) -> None:
+        self._user = user
+        sending = _needed([*self._verdicts(roles, SEND), *self._default(SEND)])
+        receiving = _needed([*self._verdicts(roles, RECEIVE), *self._default(RECEIVE)])
+        subscribing = self._subscribing(roles)
+        self._count += len(sending) + len(receiving) * len(subscribing)
+        if self._count > MAX_RULES:
+            raise ValueError(f"its roles make more than {MAX_RULES:,} rules; write an acl_file with %u in their place")
+        self.needs_wide_subscriptions |= any(_is_wider(one.topic, receiving) for one in subscribing if one.allow)
+        for right, verdicts in ("publish", sending), ("subscribe", _needed(_both(receiving, subscribing))):
+            self.rules += [
+                {"allow" if allow else "deny": right, "topic": topic.decode()} | clients for topic, allow in verdicts
+            ]
+
+    def _default(self, kind: str) -> list[_Verdict]:
+        return [_Verdict(topic, allow=True) for topic in _ALL_TOPICS if self._defaults[kind]]
+
+    def _verdicts(self, roles: Iterable[Role], kind: str) -> Iterator[_Verdict]:
+        """Yield the entries of one type, with the names of the user filled in."""
+        for role in roles:
+            for entry in role.entries:
+                topic = self._filled(entry.topic, has_names=kind != LITERAL) if entry.kind == kind else None
+                if topic is None:
+                    continue
+                first_level = topic.partition(b"/")[0]
+                if first_level in _NO_MESSAGES and (first_level != b"$share" or kind in (SEND, RECEIVE)):
+                    continue
+                written = zip(entry.topic.split("/"), topic.split(b"/"), strict=True)
+                plain = [level for before, level in written if kind == LITERAL or (before, level) != ("%c", b"%c")]
+                if not any(map(_LEVEL_WITH_NAME.search, plain)):
+                    yield _Verdict(topic, entry.allow)
+                    continue
+                # For the plugin these are ordinary characters here, which no rule can express.
+                why = f"role {role.name!r}: {topic.decode()!r}: %c and %u don't stand for names here"
+                self._note(f"{why}; {'the entry is left out' if entry.allow else 'the level is denied for all names'}")
+                if not entry.allow:
+                    yield _Verdict(_for_all_names(topic), allow=False)
+
+    def _filled(self, topic: str, *, has_names: bool) -> bytes | None:
+        """Return a filter with the names that are known; None if it matches nothing with them."""
+        user, levels = self._user, topic.split("/")
+        names = {"%u": "" if user is None else user.name, "%c": (user and user.client_id) or "%c"}
+        for depth, level in enumerate(levels):
+            if has_names and level in names:
+                levels[depth] = names[level]
+                if not re.fullmatch("[^+#/]+", levels[depth]) or (not depth and levels[0].startswith("$")):
+                    return None
+        return "/".join(levels).encode()
+
+    def _subscribing(self, roles: list[Role]) -> list[_Verdict]:
+        """Return the topics that the user can reach by a subscription, as far as rules about topics can tell."""
+        found: list[_Verdict] = []
+        refused: set[bytes] = set()  # filters with wildcards, whose topics other filters may reach
+        allows_wildcards = True
+        for role in roles:
+            allows_wildcards &= role.allows_wildcards
+            if not role.allows_wildcards:
+                self._note(
+                    f"role {role.name!r}: its users may now subscribe with wildcards to the topics that they have"
+                )
+            for literal in self._verdicts([role], LITERAL):
+                if not has_wildcard(literal.topic):
+                    found.append(literal)
+                elif not literal.allow:
+                    refused.add(literal.topic)
+                    what = f"role {role.name!r}: the subscription to exactly {literal.topic.decode()!r}"
+                    self._note(f"{what} is now granted if other entries allow its topics")
+                elif allows_wildcards and literal.topic not in refused:
+                    found.append(literal)
+            found += self._verdicts([role], PATTERN)
+        verdicts = _needed(_without_share_names(_deciding([*found, *self._default(SUBSCRIBE)])))
+        for topic in (verdict.topic for verdict in verdicts if not verdict.allow):
+            who = _ANONYMOUS if self._user is None else "its users"
+            self._note(
+                f"a role denies subscribing to {topic.decode()!r}; {who} now don't get it by a wider filter either"
+            )
+        return verdicts
+
+
+def _without_share_names(verdicts: list[_Verdict]) -> Iterator[_Verdict]:
+    """Yield the verdicts about ordinary subscriptions, and then the filters that shared ones are allowed."""
+    yield from (verdict for verdict in verdicts if verdict.topic.partition(b"/")[0] != b"$share")
+    for topic, allow in verdicts:
+        first, *rest = topic.split(b"/", 2)
+        inner = b"#" if rest == [b"#"] else b"".join(rest[1:])
+        if allow and first == b"$share" and inner and inner.partition(b"/")[0] not in _NO_MESSAGES:
+            yield _Verdict(inner, allow=True)
+
+
+def _both(receiving: list[_Verdict], subscribing: list[_Verdict]) -> Iterator[_Verdict]:
+    """Yield verdicts that allow a topic only if both lists do."""
+    for received in receiving:
+        if not received.allow:
+            yield received
+            continue
+        for subscribed in subscribing:
+            if (common := intersection(received.topic, subscribed.topic)) is not None:
+                yield _Verdict(common, subscribed.allow)
+            elif not subscribed.allow and _may_overlap(received.topic, subscribed.topic):  # for some client id
+                yield subscribed
+
+
+def _is_wider(topic_filter: bytes, receiving: list[_Verdict]) -> bool:
+    """Return whether a subscription within a filter may get messages although no rule would allow it."""
+    allows_a_part = False
+    for topic, allow in receiving:
+        if allow and matches(topic, topic_filter):
+            return False
+        if _may_overlap(topic, topic_filter):
+            if allows_a_part and not allow:
+                return True
+            allows_a_part |= allow
+    return allows_a_part
