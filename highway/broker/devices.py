@@ -46,11 +46,13 @@ class Device:
     sample_ms: int = 0  # when the current sample began
     count: int = 0  # messages since then
     packed_intervals: bytes = b""  # a third of the memory of a tuple
+    user: str | None = None  # of the last publisher, if a login has checked it; its client id may be used only once
 
     def take(self, other: "Device") -> None:
         """Copy what another record of the topic knows about its messages."""
         self.last_ms, self.client_id, self.sample_ms = other.last_ms, other.client_id, other.sample_ms
         self.count, self.packed_intervals = other.count, other.packed_intervals
+        self.user = other.user
 
     @property
     def intervals_ms(self) -> tuple[int, ...]:
@@ -106,16 +108,18 @@ class Devices:
     def is_full(self) -> bool:
         return len(self.topics) >= MAX_TOPICS
 
-    def note_messages(self, devices: Iterable[Device], client_id: str, time_ms: int) -> None:
+    def note_messages(self, devices: Iterable[Device], client_id: str, time_ms: int, user: str | None = None) -> None:
         """Note a message in each of these records, which stand for their topics in the list from now on."""
         topics = self.topics
         self.has_changed = True
         for device in devices:
             if topics.get(device.topic_name) is not device and not self._take_over(device):
                 self._begin(device, client_id, time_ms)
+                device.user = user
                 continue
             device.count += 1
             device.client_id = client_id
+            device.user = user
             device.last_ms = time_ms
             elapsed_ms = time_ms - device.sample_ms
             if elapsed_ms >= _SAMPLE_MS:
@@ -140,14 +144,16 @@ class Devices:
             device.last_ms = device.sample_ms = time_ms
             device.client_id, device.count, device.packed_intervals = client_id, 0, b""
 
-    def note_dated(self, topic_name: bytes, client_id: str, time_ms: int, count: int = 1) -> None:
+    def note_dated(
+        self, topic_name: bytes, client_id: str, time_ms: int, count: int = 1, user: str | None = None
+    ) -> None:
         """Note `count` messages up to a time, unless a newer one is known: a gateway may send its backlog last."""
         known = self.topics.get(topic_name)
         if known is not None:
             if known.last_ms > time_ms:
                 return
             known.count += count - 1
-        self.note_messages((known or Device(topic_name),), client_id, time_ms)
+        self.note_messages((known or Device(topic_name),), client_id, time_ms, user)
 
     @property
     def has_bundles(self) -> bool:
@@ -189,7 +195,8 @@ class Devices:
         gap_ms = newer.last_ms - older.last_ms
         latest = newer.samples_ms or ((gap_ms,) if gap_ms >= _SAME_MESSAGE_MS else ())
         newer.intervals_ms = (*older.samples_ms, *latest)[-SAMPLES:]
-        newer.client_id = newer.client_id or older.client_id
+        if not newer.client_id:
+            newer.client_id, newer.user = older.client_id, older.user
         known.take(newer)
 
     def note_refusal(self, client_id: str, refusal: Refusal) -> None:

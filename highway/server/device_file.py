@@ -3,7 +3,7 @@
 It has JSON Lines. The first line says which messages it covers: those below `ends`, except for the ranges in `unread`.
 
     {"format": 1, "ends": {"plant": 81233}, "unread": {"plant": [[0, 500]]}}
-    {"topics": [["plant/press", 1790000000000, "client id", [60000, 60010]], ...]}
+    {"topics": [["plant/press", 1790000000000, "client id", [60000, 60010]], ...], "users": {"plant/press": "name"}}
     {"refusals": [["client id", 1790000000000, "reason", "address"], ...]}
 
 The topics can be found in the logs again, so the file isn't in backups, and a damaged one is ignored. Both functions block.
@@ -48,7 +48,7 @@ def _lines(stored: StoredDevices) -> Iterator[dict[str, object]]:
     for start in range(0, len(topics), _LINE_ROWS):
         devices = {name.decode(): stored.topics[name] for name in topics[start : start + _LINE_ROWS]}
         rows = [(name, device.last_ms, device.client_id, device.samples_ms) for name, device in devices.items()]
-        yield {"topics": rows}
+        yield {"topics": rows, "users": {name: device.user for name, device in devices.items() if device.user}}
     for start in range(0, len(clients), _LINE_ROWS):
         refusals = [(name, *stored.refusals[name]) for name in clients[start : start + _LINE_ROWS]]
         yield {"refusals": refusals}
@@ -78,6 +78,8 @@ def _read(path: Path) -> StoredDevices:
                 device = Device(name.encode(), last_ms, sys.intern(str(client_id)), last_ms)
                 stored.topics[device.topic_name] = device
                 device.intervals_ms = tuple(map(int, intervals_ms))
+            for name, user in line.get("users", {}).items():
+                stored.topics[name.encode()].user = sys.intern(str(user))
             for name, when_ms, reason, peer in line.get("refusals", ()):
                 stored.refusals[str(name)] = Refusal(int(when_ms), str(reason), str(peer))
     return stored

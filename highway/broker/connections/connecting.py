@@ -38,12 +38,13 @@ MAX_RECEIVE_MAXIMUM = 65_535  # the largest value of the property
 # The key of each stored subscription and position contains the client id. With a client id of 65,535 bytes, a SUBSCRIBE
 # of 100 KB would take half a gigabyte.
 MAX_CLIENT_ID_BYTES = 512
+ASSIGNED_PREFIX = "auto-"  # of the client ids that the broker makes up
 
 
 def on_connect(client: Client, _: None, packet: ConnectPacket) -> None:
     """Attach a client to its session, which the client id identifies, and answer the CONNECT. [MQTT-3.1.3-2]"""
     # [MQTT-3.1.3-6] If the client id is empty, the server assigns one; 5.0 [MQTT-3.1.3-7]: and returns it in CONNACK.
-    client.client_id = packet.client_id or f"auto-{uuid.uuid4()}"
+    client.client_id = packet.client_id or f"{ASSIGNED_PREFIX}{uuid.uuid4()}"
     client.version = packet.protocol_version
     if packet.will is not None and packet.will.topic_name.startswith(b"$CONTROL/"):
         # mosquitto receives control commands on this topic. Like mosquitto, close the connection without an answer.

@@ -220,7 +220,7 @@ def _note_devices(client: Client, routes: Collection[Route]) -> None:
     if not devices.just_noted:
         core.scheduler.call_later(devices.resolution_s, devices.just_noted.clear)
     devices.just_noted.update(routes)
-    devices.note_messages(routes, client.client_id, core.clock.now_ms())
+    devices.note_messages(routes, client.client_id, core.clock.now_ms(), client.identity.owner)
 
 
 def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> None:

@@ -10,6 +10,12 @@ const REFRESH_MS = 5000;
 const TYPING_MS = 200;
 const PILLS = { silent: "bad", overdue: "warn", refused: "warn", ok: "good" };
 const COLUMNS = ["Topic", "State", "Last message", "Usually every", "Client", "Waiting", "Last refusal", ""];
+const BANS = {
+  user: { noun: "user", effect: "Every device that logs in with this name is refused." },
+  client: { noun: "client id", effect: "The device can come back with another id: only the ban of a user prevents that." },
+  address: { noun: "address", effect: "Every client at this address is refused." },
+};
+const NOTHING_TO_BAN = "No ban would stop this device: it gets a new client id each time, and neither a user nor an address of it is known. Try again while it is online, or give devices logins.";
 
 const ago = (ms) => `${span(Math.max(0, (Date.now() - ms) / 1000))} ago`;
 
@@ -102,17 +108,22 @@ export class DevicesPage {
       put(forget, isRefused ? "Dismiss" : "Forget");
       forget.onclick = () => this.forget(isRefused ? null : topic, client);
       forget.hidden = device.state === "ok";
-      // A client that was refused before it had named its id is listed by its address.
-      ban.onclick = () => this.ban(device.refusal?.peer.startsWith(`${client}:`) ? "address" : "client", client);
+      ban.onclick = () => this.ban(device.ban);
     };
     return { element: h("tr", {}, cells), set };
   }
 
-  ban(kind, client) {
-    const name = kind === "address" ? client.replace(/^\[|\]$/g, "") : client;
-    const reason = prompt(`Ban this ${kind}? If it is a gateway, this cuts off all its sensors.\n\n${name.slice(0, 200)}\n\nReason:`);
+  ban(subject) {
+    if (!subject) {
+      put(this.outcome, NOTHING_TO_BAN);
+      this.outcome.className = "problem";
+      return;
+    }
+    const { kind, name } = subject;
+    const { noun, effect } = BANS[kind];
+    const reason = prompt(`Ban this ${noun}?\n\n${name.slice(0, 200)}\n\n${effect} If it is a gateway, this cuts off all its sensors.\n\nReason:`);
     if (reason === null) return;
-    this.change("POST", `bans?${new URLSearchParams({ kind, name, reason })}`, `${name} is banned. "highway ban rm" lifts the ban.`);
+    this.change("POST", `bans?${new URLSearchParams({ kind, name, reason })}`, `The ${noun} ${name} is banned. ${effect} "highway ban rm ${kind}" lifts the ban.`);
   }
 
   forget(topic, client) {

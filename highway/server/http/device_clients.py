@@ -19,10 +19,10 @@ async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:
     return dict(broker.core.devices.refusals)
 
 
-async def publishers(broker: Broker, topics: list[str]) -> dict[str, str]:
-    """Return the client that last published here, for those of the topics that have one."""
+async def publishers(broker: Broker, topics: list[str]) -> dict[str, tuple[str, str | None]]:
+    """Return the client and the user that last published here, for those of the topics that have one."""
     devices = {topic: broker.core.devices.topics.get(topic.encode()) for topic in topics}
-    return {topic: device.client_id for topic, device in devices.items() if device and device.client_id}
+    return {topic: (device.client_id, device.user) for topic, device in devices.items() if device and device.client_id}
 
 
 async def active_times(broker: Broker, client_ids: list[str]) -> dict[str, int]:

@@ -12,6 +12,7 @@ from highway.mqtt.topics import matches
 
 from . import models
 from .api import Api, topic_filter_in
+from .device_bans import ban_for
 from .lags import lags_of
 from .openapi import COUNT, json_of, operation, query
 from .problems import Problem
@@ -43,6 +44,7 @@ class _Clients(NamedTuple):
 
     ids: dict[bytes | str, str]  # by the name of the row; "" if it isn't known
     elsewhere: dict[str, dict[str, Any]]  # the summaries of sessions at other nodes
+    users: dict[bytes | str, str | None]  # of the last publishers, by topic
 
 
 def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms: int) -> int:
@@ -108,12 +110,15 @@ async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     ids = {name: name if isinstance(name, str) else "" for name in names}
     ids |= {name: topics[name].client_id for name in names if isinstance(name, bytes) and name in topics}
     unknown = [name.decode() for name in names if isinstance(name, bytes) and not ids[name]]
-    for topic, client_id in await api.sampler.ask_nodes("publishers", unknown):
-        ids[topic.encode()] = client_id
+    users: dict[bytes | str, str | None] = {
+        name: topics[name].user for name in names if isinstance(name, bytes) and name in topics
+    }
+    for topic, (client_id, user) in await api.sampler.ask_nodes("publishers", unknown):
+        ids[topic.encode()], users[topic.encode()] = client_id, user
     sessions = api.broker.sessions
     await lags_of(api.broker, {sessions[client_id] for client_id in ids.values() if client_id in sessions})
     absent = {client_id for client_id in ids.values() if client_id and client_id not in api.broker.sessions}
-    return _Clients(ids, dict(await api.sampler.ask_nodes("summaries", list(absent))))
+    return _Clients(ids, dict(await api.sampler.ask_nodes("summaries", list(absent))), users)
 
 
 def _describe(
@@ -127,6 +132,10 @@ def _describe(
     session, refusal = api.broker.sessions.get(client_id), refusals.get(client_id)
     summary = clients.elsewhere.get(client_id, {}) if session is None else administration.session_summary(session)
     feed = api.broker.router.route(topic).feed if topic else None
+    # The session may be that of a later client with the same id.
+    publisher = clients.users.get(name)
+    checked_user = publisher or (summary.get("user") if api.broker.core.settings.checks_names else None)
+    peer = summary.get("peer") or (None if refusal is None else refusal.peer)
     return {
         "topic": topic.decode() or None,
         "log": None if feed is None else feed.log.name,
@@ -135,13 +144,14 @@ def _describe(
         "interval_ms": None if device is None else device.interval_ms,
         "silent_after_ms": rules[topic].silent_after_ms if topic and rules is not None else None,
         "client": client_id or None,
-        "user": summary.get("user"),
+        "user": publisher or summary.get("user"),
         "online": summary.get("online", False) if client_id else None,
         "waiting": summary.get("lag", 0),
         "waiting_is_upper_bound": summary.get("lag_is_upper_bound", False),
         "refusal": None
         if refusal is None
         else {"when_ms": refusal.when_ms, "reason": refusal.reason, "peer": refusal.peer},
+        "ban": ban_for(checked_user, client_id, peer),
     }
 
 

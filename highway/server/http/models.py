@@ -192,8 +192,18 @@ class Refusal(TypedDict):
     peer: str
 
 
+class BanSubject(TypedDict):
+    """The parameters of a ban. `kind` is user, client or address."""
+
+    kind: str
+    name: str
+
+
 class Device(TypedDict):
-    """A topic with its last publisher, or a client without a topic. `state` is silent, overdue, refused or ok."""
+    """A topic with its last publisher, or a client without a topic. `state` is silent, overdue, refused or ok.
+
+    `ban` is what stops the device, if anything is known that does.
+    """
 
     topic: str | None
     log: str | None
@@ -207,6 +217,7 @@ class Device(TypedDict):
     waiting: int
     waiting_is_upper_bound: bool
     refusal: Refusal | None
+    ban: BanSubject | None
 
 
 class Devices(TypedDict):

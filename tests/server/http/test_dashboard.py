@@ -414,6 +414,7 @@ def test_devices_are_listed_and_banned_and_messages_published_and_deleted(tmp_pa
         page.once("dialog", lambda dialog: dialog.accept("stolen"))
         page.get_by_role("button", name="Ban").click()
         expect(cells).to_contain_text(["refused", "offline", "banned"])
+        expect(page.locator("#outcome")).to_contain_text(f"The client id {name} is banned. The device can come back")
         device.expect_closed()
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         assert page.locator("main img, main script").count() == 0

@@ -9,7 +9,7 @@ from highway import Broker
 from highway.server import devices as watching
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness import packets
-from tests.harness.access import SiteBroker
+from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.clock import ManualClock
 from tests.harness.commands import highway
@@ -227,3 +227,27 @@ def test_retained_messages_can_be_deleted_whatever_has_become_of_their_topics(tm
         broker.wait_for_line("publish denied: no topic entry matches topic=old/z")
         assert broker.run("retained", "list", "--json").out == b""
         assert broker.restart().run("retained", "list", "--json").out == b""
+
+
+def test_each_row_names_the_ban_that_stops_its_device(tmp_path):
+    users = add_users(tmp_path / "passwd", "sensor", "other")
+
+    def bans():
+        return {topic: row["ban"] and tuple(row["ban"].values()) for topic, row in listed(broker.data).items()}
+
+    with SiteBroker(tmp_path, auth={"anonymous": True, "password_file": "passwd"}) as broker:
+        for topic, client_id, login in (
+            ("a", "", users["sensor"]),
+            ("b", "id", users["sensor"]),
+            ("c", "own", {}),
+            ("d", "", {}),
+        ):
+            device = broker.client(client_id, **login)
+            device.publish(topic, b"1")
+            if topic == "d":
+                assert bans()["d"] == ("address", "127.0.0.1")
+            device.disconnect()
+        broker.client("id", clean=False, **users["other"]).disconnect()
+        broker.stop()
+        broker.start()
+        assert bans() == {"a": ("user", "sensor"), "b": ("user", "sensor"), "c": ("client", "own"), "d": None}
