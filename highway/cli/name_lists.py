@@ -14,6 +14,9 @@ from highway.config.text_files import numbered_lines
 _DELIMITERS = "\t;,"  # a cell rather has one of the later ones, such as a decimal comma
 _QUOTED = re.compile(r'"[^"]*"')
 _DECLARED = re.compile(r'"?sep=(.)"?')  # a first line that Excel understands
+_COMMENT = re.compile(r"\s*($|#(?!\w*[\t;,]))")  # or an empty line; the first cell of a table may be `#` or `#7`
+_SECRETS = re.compile(r"secrets?|passwords?", re.IGNORECASE)
+_TOTAL = re.compile(r"(grand )?totals?|sum", re.IGNORECASE)
 # Headings of the column with the names. The first kind decides if a table has both.
 _HEADINGS = (
     re.compile(r"users?|user[ _-]?names?", re.IGNORECASE),
@@ -45,6 +48,8 @@ def read_names(text: str, source: str) -> NameList:
             place = next(row.place for row in rows if any(row.cells[1:]))
             remedy = "begin the table with a line of headings, and call the column of the names `user`"
             raise _error(place, f"several columns; {remedy}, or put a name that has , or ; in double quotes")
+        if len(rows) > 1 and _SECRETS.fullmatch(rows[0].cells[0]):
+            raise _error(rows[0].place, "this is the column of the secrets; pass that of the names")
         return NameList([(row.place, row.cells[0]) for row in rows], "")
     head, names = rows[0].cells, []
     for place, cells in rows[1:]:
@@ -54,12 +59,14 @@ def read_names(text: str, source: str) -> NameList:
             raise _error(place, f"the headings have {len(head)} columns, and this line has {len(cells)}")
         if not cells[column]:
             raise _error(place, f"no name in the column {head[column]!r}; add one, or remove the line")
+        if is_table and _TOTAL.fullmatch(cells[column]):
+            raise _error(place, "this looks like a line of totals; remove it, or pass this name as an argument")
         names.append((place, cells[column]))
     return NameList(names, head[column])
 
 
 def _rows(text: str, source: str) -> Iterator[Row]:
-    lines = [(number, line) for number, line in numbered_lines(text) if line.strip()[:1] not in ("", "#")]
+    lines = [(number, line) for number, line in numbered_lines(text) if not _COMMENT.match(line)]
     if lines and (declared := _DECLARED.fullmatch(lines[0][1])):
         delimiter, lines = declared[1], lines[1:]
     else:

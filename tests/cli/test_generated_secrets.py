@@ -77,6 +77,8 @@ def test_names_are_read_from_standard_input(from_input, encoding):
         (b'user,secret\na,"SECRET\nb,SECRET\n', "double quote is not closed"),
         (b"user secret\na SECRET\n", "headings of a table"),
         (b"user,secret\n", "no names"),
+        (b"secret\nSECRET\n", "standard input:1: this is the column of the secrets"),
+        (b"Device,Height\na,2\nTotal,2\n", "standard input:3: this looks like a line of totals"),
         (b"a\nk\xfcche\n", "standard input:2"),
     ],
 )
@@ -101,6 +103,7 @@ def test_the_output_renews_all_secrets(highway, from_input, path):
     [
         "Device\na\nb 2\n",
         '"a"\n"b 2"\n',
+        "# our fleet, by number\n#,Device\n#1,a\n#2,b 2\n",
         "a;;\nb 2;;\n;;\n",
         "Hall;Device name;Height\r\n1;a;1,5\r\n;;\r\n2; b 2 ;2,5\r\n",
         "sep=|\nname|Username\nAnna|a\nBen|b 2\n",
