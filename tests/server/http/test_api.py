@@ -334,7 +334,8 @@ def test_an_invalid_request_gets_a_problem_and_one_log_line(
     assert (answer["title"], answer["status"]) == ("Bad Request", 400)
     assert told in answer["detail"]
     assert request(http_port, "/livez").status == 200
-    broker.wait_for_line(rf"WARNING highway.server: HTTP: closed: .*{told}.* peer=127.0.0.1:\d+$", since=mark)
+    # Requests with the same fault share a line.
+    broker.wait_for_line(rf"WARNING highway.server: HTTP: closed: .*{told}.* peer=127.0.0.1:\d+$")
     assert not broker.lines("Traceback|ERROR", since=mark)
 
 
