@@ -94,7 +94,7 @@ class Subscriptions:
         if not peer.has_session and self._has_one_address:
             granted.clear()
         # Before MQTT 5, each SUBSCRIBE brings all retained messages again.
-        if connection.version == V5 or not peer.has_session or not self._has_one_address:
+        if connection.version == V5 or not peer.has_session or not self._has_one_address or self._section.resubscribe:
             self._confirmed.clear()
         self._obsolete = {*granted, *self._bookmarks.of(peer.highway)} - self.wanted.keys()
         self._end_obsolete(connection)
@@ -206,7 +206,8 @@ class Subscriptions:
             self._refuse(topic_filter, words(ReasonCode.WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED))
             return
         # Retained messages come once, and not after every outage. A new gateway may find the session of an old one.
-        handling = _IF_NEW if topic_filter in self._positions.memory.subscriptions else _ALWAYS
+        fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
+        handling = _IF_NEW if topic_filter in fetched else _ALWAYS
         qos = self.wanted[topic_filter]
         subscription = Subscription(name, qos)
         if connection.version == V5:

@@ -206,6 +206,9 @@ class BridgeSection(Section):
     clean_session: bool = False
     """Whether the other broker keeps nothing for the bridge during an outage. Each connect then fetches only its
     retained messages, and those that are new."""
+    resubscribe: bool = False
+    """Whether each connect fetches the other broker's retained messages again. mosquitto keeps no message with QoS 0 for
+    an absent bridge, so a value that changes during an outage would otherwise stay old here."""
     live_first: bool = False
     """After an outage, send new messages first, then the older ones."""
     max_inflight: int = Field(2000, ge=1, le=65_000)

@@ -25,9 +25,7 @@ OWN_QOS = (
     "messages are sent with the QoS of their line, and cross with at most QoS 1, so a broken link may repeat one; they get "
     "the user properties `hops` and `original-time`"
 )
-RETAINED_ONCE = (
-    "retained messages cross again after an outage only if they have changed or may be missing, not at each connect"
-)
+RETAINED_ONCE = "retained messages are sent again only if the other broker may lack them, and not at each connect"
 FIRST_LINE_DECIDES = "a topic that several of its lines match crosses once, as the first of them says"
 
 
@@ -148,6 +146,8 @@ def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -
         section["clean_session"] = Commented(
             True, "with MQTT 5, the session of mosquitto has ended with its connection"
         )
+    elif len(sent) < len(rules):
+        section["resubscribe"] = Commented(True, "mosquitto fetches the retained messages at each connect")
     is_clean_here = block.switch("local_cleansession", default=is_clean)
     if sent and is_clean_here:
         section["start"] = Commented("latest", "as with a clean session; without this line, an outage loses nothing")
@@ -187,7 +187,8 @@ def _rules_of(lines: list[Line]) -> list[TopicRule]:
 def _differences(rules: list[TopicRule]) -> Iterator[str]:
     """Yield what differs for a bridge with these rules, whatever its other lines say."""
     yield OWN_QOS
-    yield RETAINED_ONCE
+    if any(not rule.inbound for rule in rules):
+        yield RETAINED_ONCE
     if any(
         one.inbound == other.inbound and intersection(one.topic_filter, other.topic_filter)
         for one, other in combinations(rules, 2)

@@ -1,8 +1,13 @@
-"""`clean_session` and `local_state_topic`, with which a bridge behaves like one of mosquitto."""
+"""`clean_session`, `resubscribe` and `local_state_topic`, with which a bridge behaves like one of mosquitto."""
+
+import pytest
 
 from tests.bridge.test_gateway import publish, stored
 from tests.bridge.test_state import retained, subscriber
 from tests.harness.broker_process import wait_until
+from tests.harness.fault_proxy import FaultProxy
+from tests.harness.mosquitto import Mosquitto, mosquitto_pub
+from tests.importing.installation import needs_broker
 
 
 def test_a_clean_session_fetches_nothing_of_an_outage_and_reports_no_loss(new_pair):
@@ -25,6 +30,25 @@ def test_a_clean_session_fetches_nothing_of_an_outage_and_reports_no_loss(new_pa
     connect_and_command(b"second")
     status = pair.status()
     assert (status["sessions_lost"], status["error"]) == (0, None)
+
+
+@needs_broker
+@pytest.mark.parametrize("protocol", ["3.1.1", 5])
+def test_resubscribing_fetches_a_value_that_the_other_broker_did_not_queue(new_gateway, protocol, tmp_path):
+    central = Mosquitto(tmp_path, "other").start()
+    try:
+        with FaultProxy(central.port) as proxy:
+            mosquitto_pub(central.port, "-r", "-t", "plant/mode", "-m", "old")
+            gateway = new_gateway(proxy.port, topics=["plant/# in 1"], protocol=protocol, resubscribe=True)
+            wait_until(lambda: retained(gateway.process, "plant/mode") == [b"old"])
+            proxy.refuse()
+            gateway.wait_for(lambda status: status["state"] != "connected")
+            mosquitto_pub(central.port, "-r", "-t", "plant/mode", "-m", "new")
+            central.settle()
+            proxy.flow()
+            wait_until(lambda: retained(gateway.process, "plant/mode") == [b"new"])
+    finally:
+        central.kill()
 
 
 def test_the_local_state_is_a_stored_message_that_the_bridge_does_not_carry(new_pair):
