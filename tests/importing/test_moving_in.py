@@ -256,3 +256,30 @@ def test_queues_on_dollar_topics_go_to_the_log(tmp_path):
     finally:
         central.kill()
     assert [topic for topic, _ in central.received] == ["a/1"]
+
+
+def test_sessions_without_a_user_name_stay_so_behind_one_with_a_name(tmp_path):
+    site = Installation(tmp_path, "allow_anonymous true\npassword_file passwd")
+    site.add_users("anna", "ben")
+    users = dict(enumerate(["anna", "anna", None, None, None, "ben", None]))
+
+    def login(number):
+        proof = {"username": users[number], "password": b"secret"} if users[number] else {}
+        return RawClient.connected(site.port, f"client-{number}", clean=False, **proof)
+
+    with site.mosquitto():
+        for number in users:
+            login(number).disconnect()
+    site.run_import()
+    with site.highway():
+        assert all(login(number).session_present for number in users)
+
+
+def test_every_dollar_topic_is_open_without_an_acl_file_and_no_replay(tmp_path):
+    site = Installation(tmp_path)
+    site.run_import()
+    with site.highway() as broker:
+        client = broker.client("device")
+        assert client.subscribe(("$never/seen", 1), ("$replay/earliest/$never/#", 1)) == [1, 0x80]
+        client.publish("$never/seen", b"x")
+        assert client.message().payload == b"x"

@@ -2,6 +2,7 @@
 
 import os
 import random
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -205,3 +206,68 @@ def test_random_lines_give_a_valid_configuration_or_an_error_and_no_files():
         except (ConfigError, OSError):  # the system refuses a name that is too long
             assert not Path(f"new-{seed}").exists()
     assert 0 < written < ROUNDS
+
+
+def test_the_plugins_for_files_are_those_files():
+    plugins = (
+        "plugin /lib/mosquitto_password_file.so\nplugin_opt_password_file passwd\nplugin C:\\m\\mosquitto_acl_file.dll"
+    )
+    Path("acl").write_text("user anna\ntopic read a/#\npattern b/x-%u\npattern c/%u\n")
+    tree, notes = imported(f"listener 1883 ::1\n{plugins}\nplugin_opt_acl_file acl\nacl_file passwd")
+    assert (tree["auth"]["anonymous"], Path(tree["auth"]["password_file"]).read_text()) == (False, PASSWORDS)
+    assert [rule["topic"] for rule in tree["auth"]["acl"]] == ["a/#", "c/%u"]
+    assert Source(Path("new/highway.yaml")).load().file.limits.max_packet == 2_000_000
+    assert "m.conf:6: acl_file: its rules are left out where m.conf:4: plugin decides first" in notes
+
+
+def test_a_loaded_plugin_applies_to_the_listeners_that_use_it():
+    plugin = "plugin_load users /lib/mosquitto_password_file.so\nplugin_opt_password_file passwd"
+    open_one = "listener 1 ::1\nlistener_allow_anonymous true"
+    tree, _ = imported(f"{plugin}\n{open_one}\nlistener 2 ::1\nplugin_use users\nuse_username_as_clientid true")
+    found = [
+        (item["auth"]["anonymous"], bool(item["auth"].get("password_file")), item["use_username_as_clientid"])
+        for item in tree["listeners"].values()
+    ]
+    assert found == [(True, False, False), (False, True, True)]
+
+
+@pytest.mark.parametrize(
+    "plugin", ["auth_plugin go-auth.so", "plugin mosquitto_acl_file.so\nplugin_opt_acl_file acl", ""]
+)
+def test_anonymous_clients_are_never_advised_in_place_of_a_plugin(plugin):
+    Path("m.conf").write_text(f"listener 1883\n{plugin}")
+    report = Report()
+    with suppress(ConfigError):
+        mosquitto.import_mosquitto(Path("m.conf"), Path("new"), report)
+    printed = " ".join(report.notes + report.errors)
+    assert ("allow_anonymous" in printed, "`anonymous`" in printed) == (False, not plugin)
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("topic # both 1", (False, "stored")),
+        ("topic # both 1\ncleansession true", (True, "latest")),
+        ("topic # both 1\ncleansession true\nlocal_cleansession false", (True, "stored")),
+        ("topic # in 1\ncleansession true", (True, "stored")),
+        ("topic # both 1\nbridge_protocol_version mqttv50", (True, "stored")),
+        ("topic # both 1\nbridge_protocol_version mqttv50\nbridge_session_expiry_interval 60", (False, "stored")),
+        ("topic #", (False, "latest")),
+        ("topic #\nqueue_qos0_messages true", (False, "stored")),
+    ],
+)
+def test_a_bridge_keeps_of_an_outage_what_mosquitto_kept(lines, expected):
+    bridge = imported(f"connection up\naddress 127.0.0.1:1\n{lines}")[0]["bridges"]["up"]
+    assert (bridge["clean_session"], bridge["start"]) == expected
+    assert (bridge["max_hops"], bridge["local_state_topic"]) == (100, bridge["state_topic"])
+
+
+def test_the_authorities_of_a_container_are_those_of_this_system():
+    lines = "connection up\naddress 127.0.0.1:1\ntopic # in 1\nbridge_cafile /etc/ssl/certs/ca-certificates.crt"
+    assert imported(lines, root=Path("volumes"))[0]["bridges"]["up"]["tls"].get("cafile") is None
+
+
+@pytest.mark.parametrize("queues", [False, True])
+def test_a_default_that_differs_is_listed(queues):
+    _, notes = imported("queue_qos0_messages true" * queues)
+    assert any("QoS 0 now wait for offline sessions" in note for note in notes) is not queues
