@@ -24,10 +24,9 @@ def importing() -> None:
 def mosquitto(file: Path, target: Path, root: Path | None) -> None:
     """Make a configuration and a data directory from FILE, a mosquitto.conf, and the files that it names.
 
-    Listeners, TLS, passwords, access rules, limits and bridges become DIR/highway.yaml. The retained messages, sessions,
-    subscriptions and queued messages of mosquitto.db go to DIR/highway-data. Stop mosquitto first; its files are only
-    read.
-    Each line without an equivalent is listed.
+    Listeners, TLS, passwords, access rules, dynamic security, limits and bridges become DIR/highway.yaml. The retained
+    messages, sessions, subscriptions and queued messages of mosquitto.db or mosquitto.sqlite3 go to DIR/highway-data.
+    Stop mosquitto first; its files are only read. Each line and default without an equivalent is listed.
 
     After an error, nothing is written. Exit code 2 when a line is wrong or Highway would allow more than mosquitto, 5
     when the database is damaged, 6 when DIR isn't empty.
