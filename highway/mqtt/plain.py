@@ -22,10 +22,10 @@ from highway.speedups import prefer_c
 # User properties that the broker must look at.
 REQUESTS = (b"durability", b"producer", b"sequence", b"original-time")
 MAX_REMAINING = 0x3FFF  # the largest remaining length that has two bytes
+SHORTEST_BYTES = 5  # a packet with a topic name of one byte, and nothing else
 
 _MAX_BLOCK_BYTES = 0x7F  # the largest length of properties that has one byte
 _QOS_1 = 0x32  # the first byte, without RETAIN
-_SHORTEST_BYTES = 5  # a packet with a topic name of one byte, and nothing else
 # First byte of a PUBLISH -> flags for `PublishColumns`.
 _FLAGS = bytes(first >> 1 & 3 | (first & 1) << 2 for first in range(0x100))
 
@@ -59,7 +59,7 @@ def read_plain(
     has_properties, max_remaining, aliases, requests = rules
     is_ascii_pairs = _ascii_pairs(requests).fullmatch
     size = len(data)
-    while position + _SHORTEST_BYTES <= size and 0x30 <= (first_byte := data[position]) <= 0x35:
+    while position + SHORTEST_BYTES <= size and 0x30 <= (first_byte := data[position]) <= 0x35:
         remaining = data[position + 1]
         body = position + 2
         if remaining > 0x7F:
@@ -99,7 +99,7 @@ def read_plain(
 @prefer_c
 def read_single(data: bytes, known_topics: dict[bytes, Any], rules: Rules, /) -> tuple[Any, bytes, bytes] | None:
     """Return the route, the packet id and the payload if `data` is one message: see `PublishDecoder.read_single`."""
-    if len(data) < _SHORTEST_BYTES or data[0] != _QOS_1:
+    if len(data) < SHORTEST_BYTES or data[0] != _QOS_1:
         return None
     first_size = 2 + data[1] if data[1] < 0x80 else 3 + (data[1] & 0x7F | data[2] << 7)
     if first_size != len(data):

@@ -9,6 +9,7 @@ from highway.mqtt.acks import DisconnectPacket, PubackPacket, PubcompPacket, Pub
 from highway.mqtt.connect import ConnackPacket, ConnectPacket, read_protocol_name
 from highway.mqtt.first_byte import allowed_types, first_byte_error
 from highway.mqtt.packets import DECODERS, Packet
+from highway.mqtt.plain import SHORTEST_BYTES
 from highway.mqtt.publish import PublishColumns, PublishDecoder
 from highway.mqtt.reason_codes import CONNECT_RETURN_CODES, REASON_CODES, V5, PacketType, ReasonCode
 from highway.mqtt.usual import USUAL_DECODERS
@@ -109,6 +110,25 @@ class ServerProtocol:
             end = self.publishes.read_plain(self._data, self._position, columns, packet_ids)
             self.undecoded_bytes -= end - self._position
             self._position = end
+        return self._position
+
+    def read_few_publishes(self, count: int, size: int, columns: PublishColumns, packet_ids: list[bytes]) -> int:
+        """Like `read_publishes`, but read at most `count` messages, and about `size` bytes with their aliases resolved."""
+        publishes, data, start = self.publishes, self._data, self._position
+        if publishes is None:
+            return start
+        count = min(count, 1 + size // (1 + publishes.alias_bytes))
+        end, stop = start, min(len(data), start + size)
+        if count * SHORTEST_BYTES >= stop - start:
+            end = stop
+        while count > 0 and end + SHORTEST_BYTES <= stop:
+            # The remaining length of a plain message has one or two bytes. The first other packet ends the reading.
+            length = data[end + 1]
+            end += 2 + length if length < 0x80 else 3 + (length & 0x7F | data[end + 2] << 7)
+            count -= 1
+        taken = publishes.read_plain(data[start : min(end, stop)], 0, columns, packet_ids)
+        self.undecoded_bytes -= taken
+        self._position += taken
         return self._position
 
     def next_event(self) -> Packet | None:

@@ -14,7 +14,7 @@ from highway.mqtt.topics import validate_topic_name
 from highway.mqtt.wire import FieldReader
 
 # `read` handles messages with an alias of a longer topic: many of them take far more space in a log than in a read.
-_MAX_ALIASED_TOPIC_BYTES = 256
+MAX_ALIASED_TOPIC_BYTES = 256
 
 
 class PublishColumns:
@@ -130,6 +130,11 @@ class PublishDecoder:
             packet_ids,
         )
 
+    @property
+    def alias_bytes(self) -> int:
+        """The size of the topic names that have an alias, together."""
+        return sum(map(len, self._aliases.values()))
+
     def read_single(self, data: bytes) -> tuple[Any, bytes, bytes] | None:
         """Return the value of `known_topics`, the packet id and the payload if `data` is one plain QoS 1 message.
 
@@ -177,7 +182,7 @@ class PublishDecoder:
             )
         if topic_name:
             self._aliases[alias] = topic_name  # every alias up to the maximum is accepted: 5.0 [MQTT-3.3.2-12]
-            if len(topic_name) <= _MAX_ALIASED_TOPIC_BYTES:
+            if len(topic_name) <= MAX_ALIASED_TOPIC_BYTES:
                 self._rules.aliases[alias] = topic_name
             else:
                 self._rules.aliases.pop(alias, None)

@@ -25,7 +25,7 @@ from highway.mqtt import ReasonCode
 
 from .access.client_certificates import ClientCertificates
 from .deadlines import Deadlines
-from .limits import ClientRateLimits, ConnectionSlot, ConnectionSlots
+from .limits import ConnectionSlot, ConnectionSlots
 from .transport import Transport
 
 logger = logging.getLogger("highway.server")
@@ -42,7 +42,7 @@ KEEP_ALIVE_GRACE_S = 0.1
 MAX_QUEUED_BYTES = 64 * 1024
 
 # Reasons not to read from the client, as bits of `_paused`: the broker asked for it; the client doesn't read its
-# answers; earlier packets are still being handled; it exceeds a rate limit.
+# answers; earlier packets are still being handled; its address connects too often.
 _BY_BROKER, _UNREAD, _BUSY, _THROTTLED = 1, 2, 4, 8
 
 
@@ -61,7 +61,6 @@ class Connections:
         self.loop = loop
         self.deadlines = Deadlines(loop)
         self.slots = ConnectionSlots(core)
-        self.rate_limits = ClientRateLimits(core)
         self.certificates = ClientCertificates()
         self.open: set[Connection] = set()
         self.reads: list[tuple[Connection, bytes]] = []
@@ -217,7 +216,7 @@ class Connection:
         client = self.client
         protocol = client.protocol
         if data or protocol.undecoded_bytes or client.has_more:  # after most waits, nothing is left
-            self._receive(data)
+            receive(client, data)
         self.can_take_plain = client.session is not None and not (
             self.congested or client.is_waiting or protocol.undecoded_bytes
         )
@@ -237,28 +236,6 @@ class Connection:
         if self.congested:
             self._shared.buffer.flush()  # sends the answers that are due
             self.pause_if_unread()
-
-    def _receive(self, data: bytes) -> None:
-        """Handle the packets in `data`, and count them for the rate limits that apply."""
-        router = self._shared.router
-        messages_before = self._counters.publish_received
-        topics_before = router.new_topics
-        receive(self.client, data)
-        if router.new_topics != topics_before or self._core.settings.is_metered:
-            messages = self._counters.publish_received - messages_before
-            self._charge(messages, len(data), router.new_topics - topics_before)
-
-    def _charge(self, messages: int, size: int, topics: int) -> None:
-        """Count one read. If the client then exceeds a rate limit, stop reading for some time."""
-        if self._is_half_open:
-            return
-        shared = self._shared
-        wait_s, limit = shared.rate_limits.charge(self.client.client_id, messages, size, topics, shared.loop.time())
-        if wait_s and self._transport is not None and not self._paused & _THROTTLED:
-            self._counters.limited[limit] += 1
-            logger.info("reading is paused: limits.%s is reached", limit, extra=self._about())
-            self._pause(_THROTTLED)
-            self._throttle_timer = shared.loop.call_later(wait_s, self._end_throttle)
 
     def _end_throttle(self) -> None:
         self._throttle_timer = None
@@ -292,7 +269,6 @@ class Connection:
         if self._throttle_timer is not None:
             self._throttle_timer.cancel()
             self._throttle_timer = None
-        self._shared.slots.release(self._slot)
         self._transport = self._open_transport = None
         self.can_take_plain = False
         self._finish()
@@ -301,12 +277,14 @@ class Connection:
         """Handle the packets that arrived before the connection was lost, then tell the client that it is lost."""
         client = self.client
         if not client.is_waiting and (client.has_more or client.protocol.undecoded_bytes):
-            self._receive(b"")
+            receive(client, b"")
         if client.has_more:
             self._shared.loop.call_soon(self._finish)
             return
         client.connection_lost()
         if not client.is_waiting:
+            # Not before, so that `max_connections` also bounds the lost connections whose packets wait.
+            self._shared.slots.release(self._slot)
             # Connection and client refer to each other. The garbage collector hardly ever looks at old objects, so
             # break the cycle here.
             del self.client
@@ -398,6 +376,7 @@ class Connection:
         self.can_take_plain = False
         transport = self._transport
         if transport is None:
+            self._shared.slots.release(self._slot)  # its packets that wait are dropped
             return
         if last:
             self.write(last)

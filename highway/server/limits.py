@@ -1,4 +1,4 @@
-"""Limits of connections and of the rates at which clients send.
+"""Limits of connections.
 
 Each connection takes a slot when it is accepted, before its TLS handshake. It is half-open until its client has logged
 in. When all slots are taken, or all slots of one IP address, the oldest half-open connection is closed to free one. So
@@ -197,29 +197,6 @@ class ConnectionSlots:
         host.count -= 1
         if not host.count:
             del self._hosts[slot.host]
-
-
-class ClientRateLimits:
-    """What each client sends, compared with `publish_rate`, `publish_bytes` and `new_topics`.
-
-    Data is handled first and counted afterwards, once per read, so that no message is dropped. The caller then stops
-    reading from the client until the rate is met again. The token buckets belong to client ids, so that a client can't
-    escape its limits by reconnecting.
-    """
-
-    def __init__(self, core: Core) -> None:
-        self._core = core
-        self._buckets = {limit: TokenBuckets() for limit in ("publish_rate", "publish_bytes", "new_topics")}
-
-    def charge(self, client_id: str, messages: int, size: int, topics: int, now: float) -> tuple[float, str]:
-        """Count one read. Return how many seconds to stop reading from the client, and the limit that it exceeds."""
-        settings = self._core.settings
-        rates = (settings.publish_rate, settings.publish_bytes, settings.new_topics)
-        wait_s, exceeded = 0.0, ""
-        for (limit, buckets), rate, amount in zip(self._buckets.items(), rates, (messages, size, topics), strict=True):
-            if (needed := buckets.take(client_id, rate, amount, now)) > wait_s:
-                wait_s, exceeded = needed, limit
-        return wait_s, exceeded
 
 
 def host_of(address: tuple[Any, ...]) -> str:

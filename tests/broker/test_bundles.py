@@ -55,6 +55,16 @@ def stored(harness: BrokerHarness, log: str = "a") -> list[bytes]:
     return found
 
 
+def test_properties_count_for_each_message_that_has_them(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path, ENTRIES)
+    block = packets5.properties(user_property=[("k", "v" * 8000)])[2:]
+    # Released gateways stop at MAX_BUNDLE_BYTES.
+    assert send(harness, [(number, 1, b"a/1", block, b"ok") for number in range(10)]) == 0
+    assert send(harness, [(number, 1, b"a/1", block, b"no") for number in range(10, 31)]) == 0x99
+    assert stored(harness) == [b"ok"] * 10
+    assert "send fewer in one" in harness.broker.core.devices.refusals["up"].reason
+
+
 def test_a_bundle_comes_back_as_it_was():
     bundle = [(7, 1, b"a/1", b"", b""), (1 << 40, FLAG_RETAIN, "ä/2".encode(), b"&\0\1a\0\1b", b"x" * 1000)]
     assert list(zip(*decode_bundle(encode(bundle)), strict=True)) == bundle

@@ -138,15 +138,28 @@ def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
     assert not harness.broker.sessions.clients
 
 
-def test_rate_limits_count_messages_of_a_lost_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lost_connection_keeps_its_rate_and_its_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)  # one packet in each turn
-    harness = BrokerHarness(tmp_path, publish_rate=Rate(100, 1))
+    harness = BrokerHarness(tmp_path, publish_rate=Rate(100, 1), max_connections=1)
     shared, ((connection, _),) = connections(harness, 1)
-    connection.data_received((packets.publish("a", b"1") + packets.publish("b", b"2")) * 1500)
+    connection.data_received(b"".join(packets.publish(f"t/{number}", b"1") for number in range(250)))
     connection.connection_lost(None)
-    assert shared.loop.run()  # type: ignore[attr-defined]
-    owed_s, limit = shared.rate_limits.charge("c0", 1, 0, 0, harness.clock.monotonic())
-    assert (owed_s, limit) == (29.01, "publish_rate")  # 3,001 messages at 100 a second, less the first 100
+    for stored in (100, 200, 250):
+        assert shared.slots.acquire(("peer", 2)) is None
+        harness.advance(stored > 100)
+        shared.loop.run()  # type: ignore[attr-defined]
+        assert harness.storage.logs["other"].log_end_offset == stored
+    assert not harness.broker.sessions.clients
+    assert shared.slots.acquire(("peer", 2)) is not None
+
+
+def test_a_takeover_frees_the_slot_of_a_lost_connection_whose_packets_wait(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path, publish_rate=Rate(1, 60), max_connections=1)
+    shared, ((connection, _),) = connections(harness, 1)
+    connection.data_received(packets.publish("t", b"1") * 3)
+    connection.connection_lost(None)
+    harness.connect("c0")
+    assert shared.slots.acquire(("peer", 2)) is not None
 
 
 def test_a_client_is_not_limited_for_new_topics_of_others(tmp_path: Path) -> None:

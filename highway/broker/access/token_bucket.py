@@ -82,6 +82,14 @@ class TokenBuckets:
         self._known[name] = left, now
         return -left * seconds / burst if left < 0 else 0.0
 
+    def left(self, name: str, rate: Rate | None, now: float) -> float:
+        """Return the amount that is left in the bucket of a name; negative if it is in debt, infinite without a rate."""
+        if rate is None:
+            return math.inf
+        burst, seconds = rate
+        left, at = self._known.get(name, (burst, now)) if rate == self._rate else (burst, now)
+        return min(burst, left + (now - at) * burst / seconds)
+
     def _forget(self, rate: Rate, now: float) -> None:
         """Remove the full buckets, and if too many are left, the least recently used ones too."""
         burst, per_s = rate.amount, rate.amount / rate.seconds

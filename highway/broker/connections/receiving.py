@@ -4,6 +4,9 @@ There are two ways for a PUBLISH. Plain messages (`mqtt/plain.py` defines them) 
 checks. `take_plain` handles those at the start of a read, and `handle_received` those that follow another packet, or
 whose client has a rate limit. `on_publish` checks any other PUBLISH. Both ways add messages and their acknowledgements
 to the buffer of the current turn (`publishing/append_buffer.py`). Every other packet has a handler.
+
+A packet is handled only when the client's rates allow it (`access/rates.py`). One that may expand to many times its size
+also waits while storage is behind, which pauses other publishers only after their read.
 """
 
 import logging
@@ -13,10 +16,10 @@ from itertools import compress
 from typing import Any
 
 from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
-from highway.broker.core import Puts
+from highway.broker.core import Puts, serve
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridging import RESTORING, split_identity
-from highway.broker.extensions.bundle import BUNDLE_TOPIC, decode_bundle
+from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, decode_bundle
 from highway.broker.logs.feed import Route
 from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
 from highway.broker.publishing.dispatcher import check_writable
@@ -48,7 +51,7 @@ from highway.mqtt import (
     UnsubscribePacket,
     ack_bytes,
 )
-from highway.mqtt.publish import topic_name_in
+from highway.mqtt.publish import MAX_ALIASED_TOPIC_BYTES, topic_name_in
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN, Durability
 
 from .connecting import on_connect
@@ -78,9 +81,14 @@ def handle_received(client: Client) -> None:
     """
     protocol, monotonic = client.protocol, client.core.clock.monotonic
     client.has_more, end = False, monotonic() + TURN_S
+    is_metered = client.core.settings.is_metered and not client.identity.is_internal
     while protocol.undecoded_bytes:
         if protocol.is_at_plain() and client.session is not None and client.core.storage.fault is None:
-            _take_plain(client, protocol.read_publishes)
+            if is_metered:
+                _take_metered(client)
+            else:
+                _take_plain(client, protocol.read_publishes)
+        undecoded_bytes = protocol.undecoded_bytes
         event = protocol.next_event()
         if event is None:
             return
@@ -92,7 +100,10 @@ def handle_received(client: Client) -> None:
             # The session was taken over, or the client was refused: 3.1.1 [MQTT-3.1.4-5], 5.0 [MQTT-3.1.4-6].
             protocol.receive_eof()
             return
-        _handle(client, event)
+        if is_metered and kind is not ConnectPacket:
+            _handle_metered(client, event, undecoded_bytes - protocol.undecoded_bytes)
+        else:
+            _handle(client, event)
         if client.is_waiting:
             if protocol.undecoded_bytes:
                 client.link.pause_reading()
@@ -110,6 +121,35 @@ def _handle(client: Client, event: Packet) -> None:
     except Undecided as undecided:
         client.core.counters.messages_received -= count  # the packet will be handled and counted again
         undecided.ask(client.wait(partial(_handle, client, event)))
+
+
+def _handle_metered(client: Client, event: Packet, size: int) -> None:
+    """Handle a packet of `size` bytes as soon as the rates allow it."""
+    messages = 0
+    if isinstance(event, PublishPacket):
+        messages = int(not _is_bundle(event))  # those of a bundle are counted when they are taken
+        size = max(size, len(event.topic_name) + len(event.properties) + len(event.payload))  # with an alias
+    if not client.waits_for_rates(partial(_handle_metered, client, event, size), is_message=bool(messages)):
+        client.registry.rates.charge(client.client_id, messages, size)
+        _handle(client, event)
+
+
+def _take_metered(client: Client) -> None:
+    """Take as many of the next plain messages as the rates allow."""
+    protocol, rates, batch = client.protocol, client.registry.rates, client.buffer.batch
+    count, size = rates.allowance(client.client_id)
+    if count <= 0 or size <= 0:
+        return
+    undecoded_bytes, begin = protocol.undecoded_bytes, len(batch.payloads)
+
+    def read(columns: PublishColumns, packet_ids: list[bytes]) -> int:
+        position = protocol.read_few_publishes(count, size, columns, packet_ids)
+        payloads = batch.payloads[begin:]
+        expanded = sum(len(route.topic_name) for route in batch.routes[begin:]) + sum(map(len, payloads))
+        rates.charge(client.client_id, len(payloads), max(expanded, undecoded_bytes - protocol.undecoded_bytes))
+        return position
+
+    _take_plain(client, read)
 
 
 def take_plain(client: Client, data: bytes) -> int:
@@ -225,9 +265,38 @@ def _note_devices(client: Client, routes: Collection[Route]) -> None:
 
 def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
     """Handle a PUBLISH that isn't plain. [MQTT-3.3.4-1]"""
-    if packet.topic_name == BUNDLE_TOPIC and packet.qos == 1:
-        _on_bundle(client, recipient, packet)
+    if _is_bundle(packet):
+        if client.window is not None and not client.window.take(1, ()):
+            end_for_receive_maximum(client)
+        else:
+            _on_bundle(client, packet, 0, {})
         return
+    if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES and client.waits_for_storage(partial(_handle, client, packet)):
+        client.core.counters.messages_received -= 1  # the packet will be handled and counted again
+        return
+    known_topics = client.router.new_topics
+    _on_message(client, recipient, packet)
+    if client.router.new_topics != known_topics:
+        _count_new_topics(client, client.router.new_topics - known_topics)
+        _wait_for_new_topics(client)
+
+
+def _is_bundle(packet: PublishPacket) -> bool:
+    return packet.topic_name == BUNDLE_TOPIC and packet.qos == 1
+
+
+def _count_new_topics(client: Client, count: int) -> None:
+    if not client.identity.is_internal:
+        client.registry.rates.charge_topics(client.client_id, count)
+
+
+def _wait_for_new_topics(client: Client) -> None:
+    """Handle no further packets while a client is above `new_topics`. Without other rates, no packet checks that."""
+    if client.session is not None:
+        client.waits_for_rates(partial(_wait_for_new_topics, client), is_message=False)
+
+
+def _on_message(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
     # Check this first: it may raise Undecided, and then the packet is handled again from the start.
     allowed = recipient.rights is None or _may_publish(client, recipient.rights, packet)
     client.has_published = True
@@ -431,31 +500,56 @@ def _take_fetch(client: Client, recipient: Recipient, packet: PublishPacket) -> 
     return True
 
 
-def _on_bundle(client: Client, recipient: Recipient, packet: PublishPacket) -> None:
-    """Store the messages of a bundle, and name those that are refused in the acknowledgement."""
-    if client.window is not None and not client.window.take(1, ()):
-        end_for_receive_maximum(client)
+def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[int, int]) -> None:
+    """Store the messages of a bundle from the index `start` on, in parts if the rates don't allow all at once.
+
+    `refused` has the reason codes of earlier parts. A bundle that waits is decoded again, so that it takes no more memory
+    than its packet.
+    """
+    recipient, again = client.recipient, partial(_on_bundle, client, packet, start, refused)
+    if recipient is None or client.waits_for_storage(again) or client.waits_for_rates(again):
         return
+    rates, known_topics = client.registry.rates, client.router.new_topics
     try:
-        bundle = decode_bundle(packet.payload)
+        whole = decode_bundle(packet.payload)
         requests = requests_of(packet.properties).by(recipient.session.owner)
         if not requests.producer:
             raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
-        stored, _, refused = client.registry.dispatcher.publish_bundle(bundle, recipient, requests)
+        count = len(whole.payloads)
+        end = min(count, start + rates.allowance(client.client_id)[0])
+        bundle = whole if end - start == count else whole.select(range(start, end))
+        stored, _, newly_refused = client.registry.dispatcher.publish_bundle(bundle, recipient, requests)
     except ProtocolError as error:
+        client.note_refusal(f"publish refused: {error.detail}", BUNDLE_TOPIC)
+        rates.charge(client.client_id, 1, 0)
         _answer(client, PubackPacket([packet.packet_id], error.reason_code))
         return
     except StorageError as error:
         client.end_unstored(error)  # a later bundle must not be stored before this one
         return
-    except Undecided:
-        if client.window is not None:
-            client.window.written(1)  # the bundle will be handled and counted again
-        raise
+    except Undecided as undecided:
+        undecided.ask(client.wait(again))
+        return
+    finally:
+        _count_new_topics(client, client.router.new_topics - known_topics)
     counters = client.core.counters
     client.has_published = True
     counters.publish_received += len(bundle.payloads)
     counters.publish_bytes_received += sum(map(len, bundle.payloads))
+    if client.core.settings.is_metered:
+        counted = 0 if start else len(packet.payload)
+        rates.charge(client.client_id, len(bundle.payloads), max(0, bundle.size - counted))
+    if end < count:
+        client.buffer.end_unless_stored(client, stored)
+        if client.session is not None:
+            rest = partial(_on_bundle, client, packet, end, refused | newly_refused)
+            client.core.scheduler.call_soon(serve, client, client.wait(rest))
+    else:
+        _answer_bundle(client, packet, whole, stored, refused | newly_refused)
+
+
+def _answer_bundle(client: Client, packet: PublishPacket, bundle: Bundle, stored: int, refused: dict[int, int]) -> None:
+    """Acknowledge a bundle when its last `stored` messages are synced, and name those that are refused."""
     # One code stands for all. Those after which the bridge tries them again come first.
     correctable = {ReasonCode.NOT_AUTHORIZED, ReasonCode.QUOTA_EXCEEDED}.intersection(refused.values())
     code = min(correctable, default=next(iter(refused.values()), 0))

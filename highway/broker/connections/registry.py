@@ -16,6 +16,7 @@ from functools import partial
 from highway.broker.access.authentication import Authenticator, Identity, Login
 from highway.broker.access.authorisation import Rights
 from highway.broker.access.bans import Bans
+from highway.broker.access.rates import ClientRates
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.connections.idle_sessions import IdleSessions
 from highway.broker.connections.loading import load_sessions
@@ -186,6 +187,24 @@ class Client:
         assert call is not None
         call(self.wait(partial(self.run, steps)))
 
+    def waits_for_rates(self, go_on: Callable[[], None], *, is_message: bool = True) -> bool:
+        """Return False if the rates allow another packet now. Otherwise wait, and then call `go_on` to ask again."""
+        wait_s, limit = self.registry.rates.delay(self.client_id, is_message=is_message)
+        if wait_s:
+            self.core.counters.limited[limit] += 1
+            subject = about(client=self.client_id, peer=self.link.peer)
+            logger.info("reading is paused: limits.%s is reached", limit, extra=subject)
+            self.core.scheduler.call_later(wait_s, serve, self, self.wait(go_on))
+        return bool(wait_s)
+
+    def waits_for_storage(self, go_on: Callable[[], None]) -> bool:
+        """Return False unless storage is behind. Otherwise wait, and then call `go_on` to ask again."""
+        storage = self.core.storage
+        if not storage.is_behind:
+            return False
+        storage.when_caught_up(partial(serve, self, self.wait(go_on)))
+        return True
+
     def _resume(self, go_on: Callable[..., None], *args: object) -> None:
         """Call `go_on` after a wait, and then handle the packets that arrived in the meantime.
 
@@ -198,7 +217,7 @@ class Client:
         if not self.is_waiting and self.session is not None:
             self.link.resume_reading()
             self.link.go_on()
-        if self._is_lost:
+        if self._is_lost and not self.has_more:  # otherwise its link tells it again, after the last packet
             self.connection_lost()
 
     # Closing.
@@ -361,6 +380,7 @@ class Registry(dict[str, Session]):
         self.authenticator = authenticator
         self.bans = Bans(core.storage)
         self.ownership = Ownership(self.bans, lambda: self.authenticator)
+        self.rates = ClientRates(core)
         self.groups = Groups(core, router, group_type)
         self.update(load_sessions(self.groups))
         self.clients: dict[str, Client] = {}

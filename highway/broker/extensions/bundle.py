@@ -12,6 +12,7 @@ big-endian order:
     payloads
 
 Equal property blocks are in the payload once. Messages that were stored in the same millisecond mostly have equal ones.
+A block counts for the size of the bundle once for each of its messages, as it does in a log.
 
 If some messages are refused, the others are stored. The acknowledgement then has a reason code, and the sequences of
 the refused messages in the user property `refused`. So the messages of a topic stay in order, although more bundles are
@@ -35,7 +36,8 @@ from highway.mqtt import ReasonCode, check_stored_properties
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, pick
 
 BUNDLE_TOPIC = b"$bridge"
-MAX_BUNDLE_BYTES = 80 * 1024  # before compression
+MAX_BUNDLE_BYTES = 80 * 1024  # of the topic names, properties and payloads of all messages that a bridge sends
+MAX_ACCEPTED_BYTES = 2 * MAX_BUNDLE_BYTES  # of the same, and of the payload after decompression
 MAX_MESSAGES = 1000  # their sequences fit into one user property
 
 _ALL_FLAGS = bytes(retain | qos for retain in (0, FLAG_RETAIN) for qos in range(3))
@@ -50,6 +52,11 @@ class Bundle(NamedTuple):
     topic_names: Sequence[bytes]
     properties: Sequence[bytes]
     payloads: Sequence[bytes]
+
+    @property
+    def size(self) -> int:
+        """The bytes of all topic names, properties and payloads."""
+        return sum(map(len, chain(self.topic_names, self.properties, self.payloads)))
 
     def select(self, indexes: Sequence[int]) -> Bundle:
         """Return the messages at `indexes`, in this order."""
@@ -75,11 +82,11 @@ def encode_bundle(bundle: Bundle) -> bytes:
 def decode_bundle(payload: bytes) -> Bundle:
     """Return the messages in a payload. Raises ProtocolError if it is invalid or too large."""
     try:
-        if not 0 < zstandard.get_frame_parameters(payload).content_size <= 2 * MAX_BUNDLE_BYTES:
+        if not 0 < zstandard.get_frame_parameters(payload).content_size <= MAX_ACCEPTED_BYTES:
             raise ValueError("too large")
         data = decompressor().decompress(payload)
         count, block_count, topics_length = unpack_from(_HEAD, data)
-        if not 0 < count <= MAX_MESSAGES:
+        if not block_count <= count <= MAX_MESSAGES or not count:
             raise ValueError("the number of messages is wrong")
         form = _arrays(count, block_count)
         numbers = unpack_from(form, data, calcsize(_HEAD))
@@ -87,6 +94,9 @@ def decode_bundle(payload: bytes) -> Bundle:
         block_indexes = numbers[count + 1 : 2 * count + 1]
         lengths = numbers[2 * count + 1 : 3 * count + 1]
         block_lengths = numbers[3 * count + 1 :]
+        size = topics_length + sum(lengths) + sum(map(block_lengths.__getitem__, block_indexes))
+        if size > MAX_ACCEPTED_BYTES:
+            raise ValueError(f"its messages have {size} bytes, the limit is {MAX_ACCEPTED_BYTES}: send fewer in one")
         stream = BytesIO(data)
         stream.seek(calcsize(_HEAD) + calcsize(form))
         blocks = list(map(stream.read, block_lengths))

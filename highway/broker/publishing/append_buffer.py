@@ -142,6 +142,12 @@ class AppendBuffer:
         if not self.is_open or self._bytes >= MAX_BATCH_BYTES:
             self.flush()
 
+    def end_unless_stored(self, client: PublishingClient, count: int) -> None:
+        """Close a connection if the last `count` messages can't be synced, because a later answer will confirm them."""
+        end = len(self.batch.payloads)
+        self._answers.append((client, b"", end - count, end, Durability.SAFE, 0))
+        self.flush()
+
     def flush(self) -> None:
         """Append the collected messages.
 
