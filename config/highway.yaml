@@ -173,6 +173,10 @@ limits:
   # A message beyond this is stored and delivered, but not retained, and the older retained message of its topic is
   # deleted.
   max_retained_bytes: 128MiB
+  # Memory for what all clients together hold beyond the usual: large wills, wills without a session, many or long
+  # subscriptions, and the like. One user gets half of it at most, and more is refused. Packets that have arrived in
+  # part may take as much again; then the connection that has sent nothing for longest is closed.
+  max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it
 # is full, because of a slow disk. The process needs about 100 MiB more, and half a MiB for each client that publishes without

@@ -89,7 +89,7 @@ class Broker:
             scheduler.call_later(0, self._publish_sys),
             scheduler.call_later(POSITIONS_INTERVAL_S, self._store_positions),
         ]
-        wills.start(self.sessions.expiry_ms)
+        wills.start(self.sessions)
 
     @property
     def uptime_s(self) -> float:

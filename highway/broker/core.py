@@ -11,8 +11,10 @@ from highway.errors import StorageError
 from highway.storage import Durability, Engine, Times
 
 from .access.token_bucket import TokenBuckets
+from .client_caches import ClientCaches
 from .devices import Devices, Refusal
 from .extensions.generations import Generations
+from .holdings import Holdings
 from .message import Message
 from .order import Order
 from .peers import Peers
@@ -48,6 +50,8 @@ class Core:
     generations: Generations = field(init=False)
     counters: Counters = field(default_factory=Counters)
     devices: Devices = field(default_factory=Devices)
+    caches: ClientCaches = field(default_factory=ClientCaches)
+    holdings: Holdings = field(init=False)
     last_missed: tuple[str, str] = ("", "")  # the last reader that missed stored messages, and the log
     peers: Peers = field(default_factory=Peers)
     deliveries: Deliveries = field(init=False)
@@ -63,6 +67,7 @@ class Core:
         self.clock = self.storage.time.corrected(self.clock)
         self.deliveries = Deliveries(self.scheduler, self.clock, deliver, MAX_TURNS)
         self.generations = self.peers.generations_type(self.storage, self.generation)
+        self.holdings = Holdings(lambda: self.settings.max_held_bytes, self.counters.limited)
         self.lookups = Lookups(self.scheduler, self.clock)
         self.syncs = Syncs(self.storage, self.scheduler, self.store)
         self.time = self.storage.time

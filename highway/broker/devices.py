@@ -27,13 +27,21 @@ _SAMPLE_MS = 5000
 SAMPLES = 5
 _INTERVAL = struct.Struct("q")
 _BACKLOG_MS = 10_000
-_MAX_BUNDLED_BYTES = 32 * 1024 * 1024  # of the topics and properties that wait to be noted
+MAX_BUNDLED_BYTES = 32 * 1024 * 1024  # of the topics and properties that wait to be noted
+_WAITING_BYTES = 200  # of each such topic, in addition
 _SAME_MESSAGE_MS = 1000  # between the arrival of a message and its commit
 
 
 def is_sign_of_life(flags: int, payload: bytes) -> bool:
     """Return False for a message that deletes a retained one: operators send those on the topics of dead sensors."""
     return bool(payload) or not flags & FLAG_RETAIN
+
+
+def _dated(
+    last_blocks: dict[bytes, bytes], counts: Counter[bytes], client_id: str, now_ms: int
+) -> Iterator[tuple[bytes, str, int, int]]:
+    for topic_name, block in last_blocks.items():
+        yield topic_name, client_id, min(original_time_ms(0, block) or now_ms, now_ms), counts[topic_name]
 
 
 @dataclass(slots=True, eq=False)
@@ -98,6 +106,7 @@ class Devices:
         self._bundles: dict[tuple[str, bool], tuple[dict[bytes, bytes], Counter[bytes]]] = {}
         self._bundles_ms = 0  # when the last one arrived
         self._bundled_bytes = 0
+        self._taken_bytes = 0  # of those that `take_bundles` has not yielded completely
 
     @property
     def resolution_s(self) -> float:
@@ -162,26 +171,45 @@ class Devices:
     def add_bundle(
         self, topic_names: Sequence[bytes], properties: Sequence[bytes], client_id: str, now_ms: int
     ) -> None:
-        """Collect the messages of a gateway's bundle for `take_bundles`, without a Python call for each."""
+        """Collect the messages of a gateway's bundle for `take_bundles`, without a Python call for each.
+
+        If bundles arrive faster than they are taken, their messages are noted at once.
+        """
+        if self.waiting_bytes > MAX_BUNDLED_BYTES:
+            for found in _dated(
+                dict(zip(topic_names, properties, strict=True)), Counter(topic_names), client_id, now_ms
+            ):
+                self.note_dated(*found)
+            return
         # A backlog is kept apart, or it would replace the live messages that were sent before it.
         is_backlog = (original_time_ms(0, properties[-1]) or now_ms) < now_ms - _BACKLOG_MS
         last_blocks, counts = self._bundles.setdefault((client_id, is_backlog), ({}, Counter()))
+        known = len(counts)
         last_blocks.update(zip(topic_names, properties, strict=True))
         counts.update(topic_names)
         self._bundles_ms = now_ms
         self._bundled_bytes += sum(map(len, topic_names)) + sum(map(len, properties))
+        self._bundled_bytes += (len(counts) - known) * _WAITING_BYTES
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The memory of the bundled messages that are not noted yet, at most."""
+        return self._bundled_bytes + self._taken_bytes
 
     @property
     def has_many_bundles(self) -> bool:
-        return self._bundled_bytes > _MAX_BUNDLED_BYTES
+        return self._bundled_bytes > MAX_BUNDLED_BYTES // 2
 
     def take_bundles(self) -> Iterator[tuple[bytes, str, int, int]]:
         """Yield the arguments of `note_dated` for each collected topic, with its time at the gateway."""
-        bundles, now_ms = self._bundles, self._bundles_ms
+        bundles, now_ms, size = self._bundles, self._bundles_ms, self._bundled_bytes
         self._bundles, self._bundled_bytes = {}, 0
-        for (client_id, _), (last_blocks, counts) in bundles.items():
-            for topic_name, block in last_blocks.items():
-                yield topic_name, client_id, min(original_time_ms(0, block) or now_ms, now_ms), counts[topic_name]
+        self._taken_bytes += size
+        try:
+            for (client_id, _), (last_blocks, counts) in bundles.items():
+                yield from _dated(last_blocks, counts, client_id, now_ms)
+        finally:
+            self._taken_bytes -= size
 
     def merge(self, other: Device) -> None:
         """Add what is known of a topic from another period."""

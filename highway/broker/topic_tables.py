@@ -25,6 +25,13 @@ _Node: TypeAlias = "dict[bytes | None, Any]"
 
 MAX_NAME_BYTES = 512
 _IN_TRIE = {DOLLAR_TOPICS: b"#"}  # it is the `#` of the trie for topics that begin with `$`
+_USUAL_LEVELS = 10
+_NODE_BYTES = 230
+
+
+def deep_bytes(topic: bytes) -> int:
+    """Return the memory that an unusually deep name or filter may take in a trie. A level needs only one byte of it."""
+    return max(0, topic.count(b"/") + 1 - _USUAL_LEVELS) * _NODE_BYTES
 
 
 class Remembered(dict[bytes, T], Generic[T]):

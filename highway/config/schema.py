@@ -335,6 +335,10 @@ class LimitsSection(Section):
     """Topic names, properties and payloads of all retained messages, which are in memory twice, and in each checkpoint.
     A message beyond this is stored and delivered, but not retained, and the older retained message of its topic is
     deleted."""
+    max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
+    """Memory for what all clients together hold beyond the usual: large wills, wills without a session, many or long
+    subscriptions, and the like. One user gets half of it at most, and more is refused. Packets that have arrived in part
+    may take as much again; then the connection that has sent nothing for longest is closed."""
 
 
 class LoggingSection(Section):

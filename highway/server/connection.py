@@ -233,9 +233,17 @@ class Connection:
             self._login_bytes += len(data)
             size = self._login_bytes if client.is_logging_in else protocol.undecoded_bytes
             self._shared.slots.set_buffered_bytes(self._slot, size)
+        elif protocol.undecoded_bytes or self._slot in self._shared.slots.unfinished:
+            self._count_unfinished()
         if self.congested:
             self._shared.buffer.flush()  # sends the answers that are due
             self.pause_if_unread()
+
+    def _count_unfinished(self) -> None:
+        client = self.client
+        # Whole packets that wait are no more than one read, and it is the broker that lets them wait.
+        size = 0 if client.is_waiting or client.has_more else client.protocol.undecoded_bytes
+        self._shared.slots.set_unfinished_bytes(self._slot, size)
 
     def _end_throttle(self) -> None:
         self._throttle_timer = None
@@ -328,6 +336,12 @@ class Connection:
         """Record how many bytes the broker buffers for this connection before the login."""
         if self._is_half_open:
             self._shared.slots.set_buffered_bytes(self._slot, size)
+
+    def set_frame_bytes(self, size: int) -> None:
+        """Record the size of the incomplete WebSocket frame that follows the CONNECT."""
+        if size != self._slot.frame_bytes and not self.is_closing:
+            self._slot.frame_bytes = size
+            self._count_unfinished()
 
     def abort(self) -> None:
         """Close the connection at once, without sending what is in its write buffer."""

@@ -186,12 +186,24 @@ class DeviceWatch:
         self.silent, self.named = silent, named
 
     async def _make_room(self) -> None:
-        """If the table is full, forget the older half of each part of it, except for topics with `silent_after`."""
+        """If the table is full, forget topics: those of a client that has half of all, so that it displaces no others."""
         if not self._devices.is_full:
             return
+        by_client: Counter[str] = Counter()
+        async for step in self.in_steps():
+            by_client.update(device.client_id for _, device in step)
+        for client_id, count in by_client.most_common(1):
+            if client_id and 2 * count >= by_client.total():
+                await self._forget_older_half(client_id)
+        if self._devices.is_full:
+            await self._forget_older_half(None)
+
+    async def _forget_older_half(self, client_id: str | None) -> None:
+        """Forget the older half of the topics of one client or of all, in each part, except those with `silent_after`."""
         rules = self.rules()
         async for step in self.in_steps():
-            unwatched = [(one.last_ms, name) for name, one in step if rules is None or not rules[name].silent_after_ms]
+            own = [(one.last_ms, name) for name, one in step if client_id in (None, one.client_id)]
+            unwatched = [(last_ms, name) for last_ms, name in own if rules is None or not rules[name].silent_after_ms]
             for _, name in sorted(unwatched)[: (len(unwatched) + 1) // 2]:
                 del self._devices.topics[name]
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core
+from highway.broker.holdings import LIMIT
 from highway.config.units import format_address
 from highway.log_lines import about
 from highway.process import open_file_limit
@@ -27,6 +28,8 @@ logger = logging.getLogger("highway.server")
 SHORT_LOGIN_TIMEOUT_S = 2.0
 # Incomplete packets of all half-open connections together. Most CONNECTs arrive complete and don't count.
 MAX_HALF_OPEN_BYTES = 64 * 1024 * 1024
+# An incomplete packet of another connection counts above this size, so that those of sensors never do.
+USUAL_UNFINISHED_BYTES = 4096
 
 MAX_HTTP_CONNECTIONS = 256  # a dashboard uses one or two, and a scraper one
 _MAX_SEGMENT_FILES = 512  # those with unsynced messages stay open
@@ -56,6 +59,7 @@ class ConnectionSlot:
     peer: str  # address and port, for logs
     is_proxy: bool = False  # the address is that of a proxy, to which the limits of one address don't apply
     evict: Callable[[], object] = _do_nothing  # closes the connection when its slot is needed for another one
+    frame_bytes: int = 0  # of an incomplete WebSocket frame after the login
 
 
 @dataclass(slots=True)
@@ -76,6 +80,8 @@ class ConnectionSlots:
         self._half_open: dict[ConnectionSlot, None] = {}  # oldest first
         self._hosts: dict[str, _Host] = {}
         self._buffered: dict[ConnectionSlot, int] = {}  # bytes of incomplete packets, of half-open connections
+        self.unfinished: dict[ConnectionSlot, int] = {}  # the same of the others; the last to get bytes comes last
+        self._unfinished_bytes = 0
         self._connect_rates = TokenBuckets()  # by host
         self.buffered_bytes = 0  # sum of `_buffered`
 
@@ -175,6 +181,27 @@ class ConnectionSlots:
             self._core.counters.limited["max_connect_packet"] += 1
             self._evict(next(iter(self._buffered)), "incomplete packets take too much memory")
 
+    def set_unfinished_bytes(self, slot: ConnectionSlot, size: int) -> None:
+        """Record the size of the incomplete packet of a client that has logged in.
+
+        Above `max_held_bytes` for all of them, this closes the connections that have sent nothing for longest.
+        """
+        self._unfinished_bytes -= self.unfinished.pop(slot, 0)
+        size += slot.frame_bytes
+        if size <= USUAL_UNFINISHED_BYTES or slot not in self._open:
+            return
+        self.unfinished[slot] = size
+        self._unfinished_bytes += size
+        settings = self._core.settings
+        while self._unfinished_bytes > max(settings.max_held_bytes, 2 * settings.max_packet_bytes):
+            stalled = next(iter(self.unfinished))
+            why = f"closed: incomplete packets exceed limits.{LIMIT}, and this one has waited longest"
+            self._core.counters.limited[LIMIT] += 1
+            logger.warning(why, extra=about(peer=stalled.peer))
+            self._core.note_refusal("", stalled.peer, why)
+            self._unfinished_bytes -= self.unfinished.pop(stalled)
+            stalled.evict()
+
     def logged_in(self, slot: ConnectionSlot) -> None:
         """Keep the slot for its client: from now on it can't be evicted."""
         if slot in self._half_open:
@@ -190,6 +217,8 @@ class ConnectionSlots:
             return
         self.logged_in(slot)
         self._open.remove(slot)
+        if slot in self.unfinished:
+            self._unfinished_bytes -= self.unfinished.pop(slot)
         slot.evict = _do_nothing  # breaks the reference cycle between connection and slot
         if slot.is_proxy:
             return

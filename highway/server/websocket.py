@@ -95,6 +95,8 @@ class WebSocketTransport:
             if self._early_bytes > limit and not self._fault:
                 self._fault = f"no complete CONNECT in the first {limit} bytes"
                 websocket.fail(CloseCode.MESSAGE_TOO_BIG)
+        else:
+            connection.set_frame_bytes(len(websocket.reader.buffer))
         if not self._closing:
             if self._fault:
                 connection.fail(self._fault)

@@ -33,6 +33,7 @@ from functools import cached_property, partial
 from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from highway.broker.client_caches import ClientCaches
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
@@ -60,8 +61,6 @@ RESERVED = (
 )
 BRIDGE_STATES = b"$SYS/broker/connection/+/state"  # the exception: bridges of mosquitto report their state there
 
-# Decisions that a connection caches for each right.
-MAX_REMEMBERED = 4096
 # Rules in all cached `RuleSet`s, 150 bytes each. The set itself counts as a few.
 MAX_CACHED_RULES = 100_000
 _RULES_OF_A_SET = 2
@@ -311,7 +310,17 @@ class Rights:
     Clients with equal rules and no authoriser share one object, and so the cached decisions.
     """
 
-    __slots__ = ("__weakref__", "_asked", "_authoriser", "_grants_wide", "_known", "_names", "_rules", "has_authoriser")
+    __slots__ = (
+        "__weakref__",
+        "_asked",
+        "_authoriser",
+        "_grants_wide",
+        "_known",
+        "_names",
+        "_rules",
+        "caches",
+        "has_authoriser",
+    )
 
     def __init__(
         self,
@@ -330,6 +339,7 @@ class Rights:
         self._names = names
         self._authoriser = authoriser
         self.has_authoriser = authoriser is not None  # whether decisions may take time
+        self.caches: ClientCaches | None = None  # bounds `_known`; None until it is needed, unless a broker sets it
         self._known: dict[tuple[Right, bool], dict[bytes, bool]] = {}  # by (right, `Question.selects`)
         self._asked: dict[Question, list[Callable[[], None]]] = NO_ITEMS if authoriser is None else {}
 
@@ -385,10 +395,8 @@ class Rights:
         return verdict
 
     def _remember(self, right: Right, topic: bytes, *, selects: bool, verdict: bool) -> None:
-        known = self._known.setdefault((right, selects), {})
-        if len(known) >= MAX_REMEMBERED:
-            known.clear()
-        known[topic] = verdict
+        self.caches = self.caches or ClientCaches()
+        self.caches.remember(self._known.setdefault((right, selects), {}), topic, verdict)
 
     def ask(self, questions: Iterable[Question], done: Callable[[], None]) -> None:
         """Ask the authoriser to decide, and call `done` when all answers are cached."""

@@ -207,4 +207,4 @@ class Handover:
         if refusal is None and client_id not in self._registry.clients:  # after a refusal, the next check tries again
             wills, grace_s = self._registry.wills, self._core.settings.will_grace_ms / 1000
             wills.resumed(client_id)
-            wills.connection_lost(client_id, self._registry.expiry_ms(client_id), grace_s)
+            wills.connection_lost(client_id, self._registry.get(client_id), grace_s)

@@ -221,7 +221,7 @@ class ClusterPeers(Peers):
 
     def _sessions_continued(self) -> None:
         self._loading -= 1
-        self._registry.wills.start(self._registry.expiry_ms, {*self._registry.clients, *self._handover.released})
+        self._registry.wills.start(self._registry, {*self._registry.clients, *self._handover.released})
         delete_abandoned(self._core, self._cluster.claims, self._registry.groups)
         for group in self._registry.groups.values():
             for cursor in group.cursors.values():

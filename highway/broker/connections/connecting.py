@@ -16,6 +16,7 @@ from highway.broker.access.authorisation import Right, Rights, Undecided, is_res
 from highway.broker.delivery.groups.registry import groups_held
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bridging import VERSION, BridgeKind, bridge_kind
+from highway.broker.holdings import why_refused
 from highway.broker.message import check_properties
 from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.scheduling import Steps
@@ -250,6 +251,8 @@ def _allowed_will(client: Client, will: Will, rights: Rights | None) -> Will | N
     check_properties(will.properties)
     if limit := client.router.exceeded_by(will.topic_name):
         raise ProtocolError(f"the topic of the will exceeds limits.{limit}", ReasonCode.TOPIC_NAME_INVALID)
+    if not client.registry.wills.has_room(client.client_id, will, client.identity.owner):
+        raise ProtocolError(why_refused("a will of this size"), ReasonCode.QUOTA_EXCEEDED)
     return will
 
 

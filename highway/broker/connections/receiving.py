@@ -20,6 +20,7 @@ from highway.broker.core import Puts, serve
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridging import RESTORING, split_identity
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, decode_bundle
+from highway.broker.holdings import why_refused
 from highway.broker.logs.feed import Route
 from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
 from highway.broker.publishing.dispatcher import check_writable
@@ -28,6 +29,8 @@ from highway.broker.scheduling import TURN_S
 from highway.broker.sessions.inflight import RELEASED, SENT_1
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.stored import packet_key
+from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
+from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.errors import ProtocolError, StorageError, UnknownSequenceError
 from highway.log_lines import about
 from highway.mqtt import (
@@ -63,6 +66,8 @@ logger = logging.getLogger("highway.broker")
 
 _PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
+_USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
+_UNRELEASED = "more QoS 2 messages without PUBREL"
 
 
 def receive(client: Client, data: bytes) -> None:
@@ -233,6 +238,10 @@ def _take_plain(client: Client, read: Callable[[PublishColumns, list[bytes]], in
                 exactly_once[index] = int.from_bytes(packet_id, "big")
             if flag & FLAG_RETAIN:
                 batch.retained_by[index] = client.client_id
+        if exactly_once and client.session is not None and not client.session.may_receive(exactly_once.values()):
+            client.buffer.batch = batch.select(range(begin))
+            _end_without_room(client, _UNRELEASED)
+            return position
     if window is not None and packet_ids:
         pubacks = len(packet_ids) - len(exactly_once)
         if not window.take(pubacks, exactly_once.values()):
@@ -271,14 +280,30 @@ def on_publish(client: Client, recipient: Recipient, packet: PublishPacket) -> N
         else:
             _on_bundle(client, packet, 0, {})
         return
-    if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES and client.waits_for_storage(partial(_handle, client, packet)):
-        client.core.counters.messages_received -= 1  # the packet will be handled and counted again
+    if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES and not _admits_long_topic(client, packet):
         return
     known_topics = client.router.new_topics
     _on_message(client, recipient, packet)
     if client.router.new_topics != known_topics:
         _count_new_topics(client, client.router.new_topics - known_topics)
         _wait_for_new_topics(client)
+
+
+def _admits_long_topic(client: Client, packet: PublishPacket) -> bool:
+    """Return whether a message with a long topic name, which may have or set an alias, is handled now."""
+    publishes = client.protocol.publishes
+    assert publishes is not None
+    if not client.core.holdings.take(client, client.identity.owner, publishes.alias_bytes - _USUAL_ALIAS_BYTES):
+        _end_without_room(client, "topic aliases of this length")
+        return False
+    if client.waits_for_storage(partial(_handle, client, packet)):
+        client.core.counters.messages_received -= 1  # the packet will be handled and counted again
+        return False
+    return True
+
+
+def _end_without_room(client: Client, what: str) -> None:
+    client.end_because(why_refused(what), ReasonCode.QUOTA_EXCEEDED)
 
 
 def _is_bundle(packet: PublishPacket) -> bool:
@@ -307,6 +332,9 @@ def _on_message(client: Client, recipient: Recipient, packet: PublishPacket) -> 
     window = client.window
     if packet.qos and window is not None and not window.take(packet.qos == 1, exactly_once):
         end_for_receive_maximum(client)
+        return
+    if exactly_once and not recipient.session.may_receive(exactly_once):
+        _end_without_room(client, _UNRELEASED)
         return
     try:
         requests = _take_requests(client, packet)
@@ -539,6 +567,8 @@ def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[
     if client.core.settings.is_metered:
         counted = 0 if start else len(packet.payload)
         rates.charge(client.client_id, len(bundle.payloads), max(0, bundle.size - counted))
+    if newly_refused:
+        note_refused_in_bundle(bundle, newly_refused, recipient)
     if end < count:
         client.buffer.end_unless_stored(client, stored)
         if client.session is not None:
@@ -555,7 +585,6 @@ def _answer_bundle(client: Client, packet: PublishPacket, bundle: Bundle, stored
     code = min(correctable, default=next(iter(refused.values()), 0))
     answer = PubackPacket([packet.packet_id], code)
     if refused:
-        note_refused_in_bundle(bundle, refused, recipient)
         sequence, reason_code = next(iter(refused.items()))
         reason = ReasonCode(reason_code).name.lower().replace("_", " ")
         client.note_refusal(f"publish refused: {reason}", bundle.topic_names[bundle.sequences.index(sequence)])
@@ -630,6 +659,8 @@ def on_pubrel(client: Client, recipient: Recipient, packet: PubrelPacket) -> Non
     if client.window is not None:
         client.window.released(packet_ids)
     known = [packet_id for packet_id in packet_ids if session.received.pop(packet_id, None) is not None]
+    if session in client.core.holdings:
+        session.count_received()
     durability = Durability.FAST
     if session.persistent:
         # PUBCOMP must wait until the removal of the id is durable. If a power failure lost the removal, the broker

@@ -392,6 +392,7 @@ class Registry(dict[str, Session]):
         dispatcher.buffer.on_append_failed.append(self._forget_received)
         for session in sorted(self.values(), key=lambda session: session.since_ms):
             self._idle.add(session)
+            session.count_loaded()
         self._count()
 
     # Connections.
@@ -429,7 +430,10 @@ class Registry(dict[str, Session]):
         return wait_s
 
     def rights_for(self, client: Client) -> Rights | None:
-        return self.core.settings.rights_for(client.identity, client.client_id)
+        rights = self.core.settings.rights_for(client.identity, client.client_id)
+        if rights is not None:
+            rights.caches = self.core.caches
+        return rights
 
     def refresh_rights(self) -> None:
         for client in self.clients.values():
@@ -519,13 +523,15 @@ class Registry(dict[str, Session]):
         if observer is not None:
             observer.disconnected()
         del self.clients[client.client_id]
+        if client in core.holdings:
+            core.holdings.release(client)
         core.store(detach(recipient, core.time.now_ms()))
         if session.persistent:  # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]
             self._idle.add(session)
         else:
             core.store(self.end_session(session, "it lasted only as long as its connection"))
         if client.has_will and not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]
-            self.wills.connection_lost(client.client_id, session.expiry_ms if session.persistent else None)
+            self.wills.connection_lost(client.client_id, session if session.persistent else None)
         self._count()
 
     def close(self) -> None:
@@ -550,12 +556,8 @@ class Registry(dict[str, Session]):
         """Add a session that was loaded after the start."""
         self[session.client_id] = session
         self._idle.add(session)
+        session.count_loaded()
         self._count()
-
-    def expiry_ms(self, client_id: str) -> int | None:
-        """Return the expiry interval of a client's session; None if it has none, or if it never expires."""
-        session = self.get(client_id)
-        return None if session is None else session.expiry_ms
 
     def make_room(self, claim: Claim) -> bool:
         """End an offline session for that of a new client, because `max_sessions` is reached; False if none may end."""
@@ -594,6 +596,9 @@ class Registry(dict[str, Session]):
         for group in groups:
             puts += group.puts()  # messages that were stored as in flight belong to the groups again
         session.subscriptions.clear()
+        if self.core.holdings:
+            for holder in (session, session.subscriptions, session.inflight):
+                self.core.holdings.release(holder)
         self._count()
         return puts
 

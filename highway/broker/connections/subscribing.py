@@ -35,6 +35,7 @@ from highway.broker.extensions.replay_requests import (
     parse_special,
     source_of,
 )
+from highway.broker.holdings import why_refused
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.starting import find_starts
 from highway.broker.logs.subscription import Plan, Subscription
@@ -235,7 +236,12 @@ class SubscribeOperation:
             self._core.counters.limited[exceeded] += 1
             raise ProtocolError(f"the topic filter exceeds limits.{exceeded}", ReasonCode.TOPIC_FILTER_INVALID)
         shared, special, question = _parse(self._session, name, self._options, self._rights, now_ms)
-        if self._rights is not None and not name.startswith(NOTICE_TOPICS) and not self._rights.answer(question):
+        rights = None if name.startswith(NOTICE_TOPICS) else self._rights
+        while rights is not None and rights.answer(question) is None:  # its cache was emptied since `on_subscribe`
+            yield None
+            yield partial(_ask, rights, question)
+            shared, special, question = _parse(self._session, name, self._options, rights, now_ms)
+        if rights is not None and not rights.answer(question):
             why = f"no right to {question.right.name.lower()} {question.topic.decode()!r}"
             raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
         if special is not None and question.right is Right.FETCH:
@@ -251,13 +257,15 @@ class SubscribeOperation:
         else:
             yield from self._replay(request, special)
 
-    def _check_count(self, name: bytes) -> None:
+    def _check_count(self, name: bytes, positions: int = 0) -> None:
         limit = self._core.settings.max_subscriptions
         subscriptions = self._session.subscriptions
         if subscriptions.reader_of(name) is None and len(subscriptions) >= limit:
             self._core.counters.limited["max_subscriptions"] += 1
             why = f"the session already has {limit} subscriptions: limits.max_subscriptions"
             raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
+        if not subscriptions.has_room(name, positions):
+            raise ProtocolError(why_refused("another subscription"), ReasonCode.QUOTA_EXCEEDED)
 
     def _check_positions(self, count: int) -> None:
         """Refuse a new group or replay with `count` positions if the session could exceed MAX_POSITIONS."""
@@ -344,12 +352,13 @@ class SubscribeOperation:
         else:
             taking = self._logs.feeds_of([topic_filter])
             starts = yield from find_starts(special.start, [topic_filter], holding, taking=taking)
-        self._check_count(request.topic_filter)  # other subscriptions may have been added
         is_new = source not in self._groups  # another session may have joined it first
+        self._check_count(request.topic_filter, len(starts) if is_new else 0)  # others may have been added
         self._check_positions(len(starts) if is_new else 0)
         group = self._groups.join(self._session, source, subscription)
         group.members[self._session].set_options(options, until, until_ms)
         if is_new:
+            self._session.subscriptions.count_positions(request.topic_filter, len(starts))
             for feed, offset in self._still_there(starts).items():
                 group.place(feed, offset).history_until = feed.accepted if offset < feed.accepted else 0
         group.enter_new_logs()
@@ -443,7 +452,7 @@ class SubscribeOperation:
         feeds, taking = self._logs.read_by(subscription), self._logs.feeds_of(filters)
         starts = yield from find_starts(special.start, filters, feeds, taking=taking)
         until, until_ms = yield from self._find_end(special.topic_filter, None)
-        self._check_count(name)  # other subscriptions may have been added
+        self._check_count(name, len(starts))  # other subscriptions may have been added
         self._check_positions(len(starts))
         ordinary, reader = session.subscriptions.ordinary, session.reader(source_of(name))
         if reader.online is None:
@@ -469,6 +478,7 @@ class SubscribeOperation:
             self._note_changed(positions.end(ordinary, [before]))
             session.notices.move(ORDINARY, ANY_READER)
             self._puts += drop_unneeded(ordinary)
+        session.subscriptions.count_positions(name, len(starts))
 
     def _change_options(
         self,
@@ -585,6 +595,10 @@ class SubscribeOperation:
             member = group.members.get(self._session)
             if member is not None:  # it may have unsubscribed in the meantime
                 group.came_online(member, recipient)
+
+
+def _ask(rights: Rights, question: Question, done: Callable[[None], None]) -> None:
+    rights.ask([question], partial(done, None))
 
 
 def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolError:

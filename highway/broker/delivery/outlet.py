@@ -215,7 +215,7 @@ class Outlet:
             added = user_property("timestamp", str(recipient.core.time.wall_ms(message.stored_ms)))
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
         kept = message._replace(properties=plan.identifiers + message.properties + added, retain=retain)
-        packet_id = recipient.inflight.take_message(kept, qos) if qos else 0
+        packet_id = recipient.session.take_message(kept, qos) if qos else 0
         if qos and not packet_id:
             return False
         if recipient.bridge:

@@ -18,6 +18,7 @@ from highway.broker.sessions.stored import (
     load_retained,
     retained_put,
 )
+from highway.broker.topic_tables import deep_bytes
 from highway.log_lines import about
 from highway.storage import FLAG_QOS_MASK, Durability
 
@@ -198,4 +199,4 @@ def _size(message: Message | None) -> int:
     """Return what a retained message counts towards the limit of bytes; 0 if there is none."""
     if message is None or not message.payload:
         return 0
-    return len(message.topic_name) + len(message.payload) + len(message.properties)
+    return len(message.topic_name) + deep_bytes(message.topic_name) + len(message.payload) + len(message.properties)

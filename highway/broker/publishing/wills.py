@@ -7,16 +7,21 @@ connection.
 
 The access rules are checked when a will is published, for the user of the CONNECT, because they may have changed since,
 even while the broker was stopped.
+
+Wills count in `holdings`: a large one with what exceeds the usual size, and one that waits without a session in full.
+Without room, a large will is refused at CONNECT, and one without a session is published at once, as MQTT allows.
 """
 
 import logging
 import struct
-from collections.abc import Callable, Container
+from collections.abc import Container, Mapping
 
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
+from highway.broker.holdings import LIMIT
 from highway.broker.scheduling import TimerHandle
+from highway.broker.sessions.session import Session
 from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import PublishPacket, Will, publish_first_byte
@@ -32,6 +37,10 @@ _FLAG_CLAIMED = 0x08  # of the first byte, in place of DUP: nothing has checked 
 _FLAG_LISTENER = 0x80  # of the first byte: the length (u8) and the name of the listener follow the user
 _USER_LENGTH = struct.Struct(">H")
 
+USUAL_WILL_BYTES = 2048
+_WAITING_BYTES = 800  # the timer and the key of a will
+_COPIES = 2  # one in memory, and one in the journal or a checkpoint that is being written or read
+
 
 class Wills:
     """The stored wills, and the timers of delayed ones."""
@@ -41,17 +50,21 @@ class Wills:
         self._dispatcher = dispatcher
         self._timers: dict[str, TimerHandle] = {}  # by client id
 
-    def start(self, expiry_ms: Callable[[str], int | None], connected: Container[str] = ()) -> None:
+    def start(self, sessions: Mapping[str, Session], connected: Container[str] = ()) -> None:
         """Schedule the wills of connections that ended when the broker stopped, or another node.
 
-        A client that reconnects within `limits.will_grace` cancels its will. `expiry_ms` returns the expiry interval of
-        a client's session. The clients in `connected` are online.
+        A client that reconnects within `limits.will_grace` cancels its will. The clients in `connected` are online.
         """
         grace_s = self._core.settings.will_grace_ms / 1000
         for key, _ in self._core.storage.meta.items(b"w/"):
             client_id = key[2:].decode()
             if client_id not in connected and client_id not in self._timers:
-                self.connection_lost(client_id, expiry_ms(client_id), grace_s)
+                self.connection_lost(client_id, sessions.get(client_id), grace_s)
+
+    def has_room(self, client_id: str, will: Will, owner: str | None) -> bool:
+        """Return whether a new connection may have a will of this size."""
+        excess = _excess(will)
+        return excess <= 0 or self._core.holdings.has_room(client_id, owner, excess)
 
     def set_puts(self, client_id: str, will: Will | None, user: Identity | str | None) -> Puts:
         """Return the changes that store the will of a new connection, and delete that of an earlier one.
@@ -61,6 +74,7 @@ class Wills:
         key = _key(client_id)
         if will is not None:
             identity = user if isinstance(user, Identity) else Identity(user, user)
+            self._core.holdings.set(client_id, identity.owner, _excess(will))
             # Without need the listener is left out, so that nodes with an older version can read the will.
             listener = identity.listener if self._core.settings.rules_name_listeners else ""
             return [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
@@ -77,34 +91,64 @@ class Wills:
 
     def forget(self, client_id: str) -> None:
         """Delete the will after a DISCONNECT. [MQTT-3.1.2-10]"""
+        self._core.holdings.release(client_id)
         self._core.store(self.set_puts(client_id, None, None))
 
-    def connection_lost(self, client_id: str, expiry_ms: int | None, grace_s: float = 0.0) -> None:
+    def connection_lost(self, client_id: str, session: Session | None, grace_s: float = 0.0) -> None:
         """Publish the will of a client if it has one, now or after its delay.
 
         The delay ends at the latest when the session expires.
 
         A client may request a will delay without a session expiry interval. The session then ends with the connection,
-        but the delay still applies, and a new connection within the delay cancels the will. [MQTT-3.1.2-8] `expiry_ms`
-        is None in this case, or if the session never expires.
+        but the delay still applies, and a new connection within the delay cancels the will. [MQTT-3.1.2-8] `session`
+        is None in this case, and the will has the limits of a session.
 
         A will without a delay waits for `grace_s` seconds. Another node may have the client or publish its will; then
         nothing happens here.
         """
-        stored = self._core.storage.meta.get(_key(client_id))
-        if stored is None or not self._core.storage.keeps(_key(client_id)):
+        core, stored = self._core, self._own(client_id)
+        if stored is None:
             return
-        will, _ = decode_will(stored)
+        will, identity = _decode(stored)
+        core.holdings.set(client_id, identity.owner, _excess(will))
         delay_s: float = will.delay_interval or grace_s
+        expiry_ms = core.settings.session_expiry_ms if session is None else session.expiry_ms
         if will.delay_interval and expiry_ms is not None:
             delay_s = min(delay_s, expiry_ms / 1000)
+        if will.delay_interval and session is None and not self._may_wait(client_id, identity.owner, len(stored)):
+            delay_s = min(delay_s, grace_s)
         if delay_s <= 0:
             self._publish(client_id, stored)
         else:
             self._timers[client_id] = self._core.scheduler.call_later(delay_s, self.session_ended, client_id)
 
+    def _own(self, client_id: str) -> bytes | None:
+        """Return the stored will of a client, if this node has to publish it. Otherwise stop counting it."""
+        storage, key = self._core.storage, _key(client_id)
+        stored = storage.meta.get(key)
+        if stored is not None and storage.keeps(key):
+            return stored
+        self._core.holdings.release(client_id)
+        return None
+
+    def _may_wait(self, client_id: str, owner: str | None, size: int) -> bool:
+        """Count a will that waits without a session; return False if a limit doesn't allow that."""
+        core = self._core
+        if len(self._timers) >= core.settings.max_sessions:
+            limit = "max_sessions"
+            core.counters.limited[limit] += 1
+        elif core.holdings.take(client_id, owner, _WAITING_BYTES + _COPIES * size):
+            return True
+        else:
+            limit = LIMIT
+        why = "will published without its delay: it has no session, and limits.%s is reached"
+        logger.warning(why, limit, extra=about(client=client_id))
+        return False
+
     def resumed(self, client_id: str) -> None:
         """Cancel the delayed will of a client that has reconnected, here or at another node. 5.0 [MQTT-3.1.3-9]"""
+        if client_id in self._core.holdings:
+            self._core.holdings.release(client_id)
         timer = self._timers.pop(client_id, None)
         if timer is not None:
             timer.cancel()
@@ -113,7 +157,8 @@ class Wills:
         """Publish the delayed will of a session that has ended, or whose delay is over."""
         if client_id in self._timers:
             self.resumed(client_id)
-            self.connection_lost(client_id, expiry_ms=0)
+            if (stored := self._own(client_id)) is not None:
+                self._publish(client_id, stored)
 
     def close(self) -> None:
         """Cancel the timers. The wills stay stored."""
@@ -126,6 +171,7 @@ class Wills:
         [MQTT-3.1.2-10]; 3.1.1 [MQTT-3.1.2-16], [MQTT-3.1.2-17]; 5.0 [MQTT-3.1.2-14], [MQTT-3.1.2-15]
         """
         core, (will, identity) = self._core, _decode(stored)
+        core.holdings.release(client_id)
         first_byte = publish_first_byte(will.qos, retain=will.retain)
         packet = PublishPacket(will.topic_name, first_byte, will.payload, properties=will.properties)
         # The deletion is stored atomically with the message, so that a crash can't cause the will to be published
@@ -144,6 +190,11 @@ class Wills:
         except ProtocolError as error:  # the limits may have changed since the CONNECT
             logger.warning("will dropped: %s", error, extra=subject)
             core.store(puts)
+
+
+def _excess(will: Will) -> int:
+    """Return what a will takes beyond the usual size; negative for most."""
+    return _COPIES * (len(will.topic_name) + len(will.properties) + len(will.payload) - USUAL_WILL_BYTES)
 
 
 def _key(client_id: str) -> bytes:

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import cast
 
 from highway.broker.core import Core, Puts
+from highway.broker.holdings import USUAL_BYTES
 from highway.broker.logs.cursor import Cursor
 from highway.broker.message import Message
 from highway.broker.small_mappings import NO_ITEMS
@@ -100,6 +101,11 @@ class Inflight:
         """
         return self.quota > 0 and self._held_bytes < self._core.settings.write_buffer_bytes
 
+    def excess_bytes(self, further: Message = NO_CONTENT) -> int:
+        """Return what the copies of messages, with a further one, take beyond the usual: see `holdings`."""
+        withheld = sum(_size(self._messages.get(packet_id, NO_CONTENT)) for packet_id in self.withheld)
+        return self._held_bytes + withheld + _size(further) - USUAL_BYTES
+
     def note_full(self) -> None:
         """Record that the receive window is full, so that the next messages wait in the log."""
         if self.full_since_ms is None:
@@ -153,6 +159,11 @@ class Inflight:
         message = self._messages.pop(packet_id, None)
         if message is not None and packet_id not in self.withheld:
             self._held_bytes -= _size(message)
+
+    def _release_message(self, packet_id: int) -> None:
+        self._forget_message(packet_id)
+        if self in self._core.holdings:
+            self._core.holdings.shrink(self, self.excess_bytes())
 
     def free_ids(self, count: int) -> Sequence[int]:
         """Return the next `count` unused packet ids, or fewer if fewer are unused. This does not reserve them."""
@@ -232,7 +243,7 @@ class Inflight:
         for packet_id in packet_ids:
             entries.pop(packet_id, None)
             if messages:
-                self._forget_message(packet_id)
+                self._release_message(packet_id)
         if self.resend or self.withheld:  # the client had received these messages on an earlier connection
             for packet_id in packet_ids:
                 self.resend.pop(packet_id, None)
@@ -250,7 +261,7 @@ class Inflight:
         if entry is None or entry & _STATE_MASK == SENT_1:
             return False
         self._entries[packet_id] = entry | RELEASED
-        self._forget_message(packet_id)
+        self._release_message(packet_id)
         return True
 
     def get(self, packet_id: int) -> Entry | None:

@@ -11,7 +11,6 @@ from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.subscription import DENIED, HELD, NOTHING, UNDECIDED, Plan, Subscription, make_plan
-from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
 from highway.mqtt import V5
 from highway.mqtt.topics import has_wildcard
@@ -23,9 +22,6 @@ from .recipient import Recipient
 
 logger = logging.getLogger("highway.broker")
 
-# Topics for which a reader caches the delivery plan. For a reader of 100,000 topics, it is cheaper to compute plans
-# again (2 us each) than to keep 40 MB of them.
-MAX_PLANS = 4096
 # Messages that a replay with a limited rate may send at once after a pause: a number of seconds of the rate, and a
 # minimum number. Without this, delayed timers would lower the rate.
 BURST_S = 0.25
@@ -159,11 +155,7 @@ class OnlineReader:
         if not granted and len(self.reader.subscriptions) <= MANY_SUBSCRIPTIONS:
             return NOTHING  # not cached, because each sensor of a fleet would remember the topics of all others
         plan = self.plan_of(topic_name, granted) if granted else NOTHING
-        if plan is not UNDECIDED and len(topic_name) <= MAX_NAME_BYTES:
-            if len(self.plans) >= MAX_PLANS:
-                self.plans.clear()
-            self.plans[topic_name] = plan
-        return plan
+        return plan if plan is UNDECIDED else self.recipient.core.caches.remember(self.plans, topic_name, plan)
 
     def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
         """Compute the plan for messages on a topic, for the subscriptions that match it.

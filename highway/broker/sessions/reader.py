@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from highway.broker.access.authorisation import Right
-from highway.broker.core import Puts
+from highway.broker.core import Core, Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
 from highway.broker.logs.cursor import Cursor, Reader, Tracked
 from highway.broker.logs.feed import NO_LIMIT, Feed
@@ -32,15 +32,28 @@ MANY_SUBSCRIPTIONS = 16
 _SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are slow
 
 
+class Counted(Protocol):
+    """What a reader knows of the `Subscriptions` of its session."""
+
+    def count_added(self, name: bytes) -> None: ...
+
+    def count_removed(self, name: bytes) -> None: ...
+
+
 class Owner(Tracked, Protocol):
     """What a reader knows of its `Session`."""
 
+    core: Core
     client_id: str
+    owner: str | None
     persistent: bool
     uses_no_local: bool
     has_held: bool
     inflight: Inflight
     notices: Notices
+
+    @property
+    def subscriptions(self) -> Counted: ...
 
     def wake(self) -> None: ...
 
@@ -256,6 +269,8 @@ class SessionReader(Reader):
         if before is not None:
             subscription.marks, subscription.history_ms = before.marks, before.history_ms
             self.paused.pop(before, None)
+        else:
+            self.session.subscriptions.count_added(subscription.name)
         if subscription.is_paused:
             self.paused = self.paused or {}
             self.paused[subscription] = None
@@ -273,6 +288,7 @@ class SessionReader(Reader):
         subscription = self.subscriptions.get(name)
         if subscription is not None:
             self.subscriptions = without(self.subscriptions, name)
+            self.session.subscriptions.count_removed(name)
             self.router.remove(self, subscription)
             self.paused.pop(subscription, None)
             self.changed()

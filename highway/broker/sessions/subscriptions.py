@@ -11,16 +11,24 @@ from typing import Any, cast
 
 from highway.broker.core import Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
+from highway.broker.holdings import USUAL_BYTES
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.marks import marks_to_store
 from highway.broker.logs.routing import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.small_mappings import NO_ITEMS
+from highway.broker.topic_tables import deep_bytes
 from highway.storage import KeyValues
 
 from .reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionCursor, SessionReader
 from .snapshot import Snapshot
 from .stored import as_json, subscription_key
+
+# Memory of a subscription, with its stored row and its entry in the index of filters.
+_SUBSCRIPTION_BYTES = 800
+_READER_BYTES = 4000  # in addition, of a group or a replay
+_COPIES_OF_NAME = 5  # in the index, in the key of the row, and in the row
+_POSITION_BYTES = 500
 
 
 class Membership(SessionReader):
@@ -54,7 +62,7 @@ _ENDED = SessionReader(cast("Any", None), cast("Any", None), ORDINARY)
 class Subscriptions:
     """All subscriptions of one session, also shared ones, and its positions in the logs."""
 
-    __slots__ = ("_logs_seen", "groups", "ordinary", "replays", "snapshots")
+    __slots__ = ("_logs_seen", "_positions", "_size", "groups", "ordinary", "replays", "snapshots")
 
     def __init__(self, ordinary: SessionReader) -> None:
         self.ordinary = ordinary
@@ -62,6 +70,8 @@ class Subscriptions:
         self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
         self.snapshots: dict[bytes, Snapshot] = NO_ITEMS  # to send, by name of the subscription
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
+        self._size = 0  # estimated memory
+        self._positions: dict[bytes, int] = NO_ITEMS  # that a group or replay began with, by name of the subscription
 
     def __iter__(self) -> Iterator[Subscription]:
         own = (subscription for reader in self.readers for subscription in reader.subscriptions.values())
@@ -88,6 +98,38 @@ class Subscriptions:
             return self.ordinary
         replay = self.replays.get(source_of(name)) if self.replays else None
         return replay if replay is not None and name in replay.subscriptions else self.groups.get(name)
+
+    def has_room(self, name: bytes, positions: int = 0) -> bool:
+        """Return whether `holdings` has room for a subscription with this name and number of positions."""
+        size = self._size + (positions - self._positions.get(name, 0)) * _POSITION_BYTES
+        if self.reader_of(name) is None:
+            size += self._size_of(name)
+        session = self.ordinary.session
+        return size <= USUAL_BYTES or session.core.holdings.has_room(self, session.owner, size - USUAL_BYTES)
+
+    def count_positions(self, name: bytes, positions: int) -> None:
+        """Count the positions with which the group or replay of a subscription has begun, until that is removed."""
+        self._positions = self._positions or {}
+        self._grow((positions - self._positions.get(name, 0)) * _POSITION_BYTES)
+        self._positions[name] = positions
+
+    def count_added(self, name: bytes) -> None:
+        self._grow(self._size_of(name))
+
+    def count_removed(self, name: bytes) -> None:
+        self._grow(-self._size_of(name) - self._positions.pop(name, 0) * _POSITION_BYTES)
+
+    def _size_of(self, name: bytes) -> int:
+        size = _SUBSCRIPTION_BYTES + _COPIES_OF_NAME * len(name) + deep_bytes(name)
+        size += len(self.ordinary.session.client_id)
+        return size + _READER_BYTES if name.startswith((b"$share/", b"$replay/", b"$log/")) else size
+
+    def _grow(self, growth: int) -> None:
+        before = self._size
+        self._size += growth
+        if before > USUAL_BYTES or self._size > USUAL_BYTES:
+            session = self.ordinary.session
+            session.core.holdings.set(self, session.owner, self._size - USUAL_BYTES)
 
     def add_replay(self, reader: SessionReader) -> None:
         self.replays = self.replays or {}

@@ -118,6 +118,17 @@ def test_a_full_list_keeps_the_watched_topics(monkeypatch):
         assert list(listed(broker.data_dir)) == ["road/1", "reply/2"]
 
 
+def test_a_client_that_fills_the_list_displaces_only_its_own_topics(monkeypatch):
+    monkeypatch.setattr(watching, "CHECK_S", 0.01)
+    monkeypatch.setattr("highway.broker.devices.MAX_TOPICS", 5)
+    with Broker({"topics": TOPICS}) as broker:
+        for client_id, topics in (("sensor", ["farm/1"]), ("rude", ["x/1", "x/2", "x/3", "x/4"])):
+            with RawClient.connected(broker.port, client_id) as client:
+                for topic in topics:
+                    client.publish(topic, b"1")
+        wait_until(lambda: sorted(listed(broker.data_dir)) == ["farm/1", "x/3", "x/4"])
+
+
 def test_connects_and_disconnects_can_be_subscribed_to(broker):
     with broker.client("watcher") as watcher:
         watcher.subscribe(("$SYS/highway/connections/+", 0))

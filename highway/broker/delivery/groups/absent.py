@@ -11,9 +11,10 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import MAX_REMEMBERED, OwnRule, Right
+from highway.broker.access.authorisation import OwnRule, Right
+from highway.broker.client_caches import ClientCaches
 from highway.broker.settings import BrokerSettings
-from highway.broker.topic_tables import Remembered, TopicMap
+from highway.broker.topic_tables import TopicMap
 
 # Members that are added to the index in one turn of the event loop, about 10 us each.
 TURN_MEMBERS = 200
@@ -59,11 +60,12 @@ class _Index:
     """Members by their rules in one version of the settings."""
 
     settings: BrokerSettings
+    caches: ClientCaches
     of_member: dict[Hashable, _Members] = field(default_factory=dict)
     # By whether they are anonymous and by right, which is all that the common rules depend on.
     kinds: dict[tuple[bool, Right], dict[_Kind, _Members]] = field(default_factory=dict)
     by_filter: TopicMap[dict[_Place, set[_Members]]] = field(default_factory=TopicMap)
-    answers: Remembered[bool] = field(default_factory=lambda: Remembered(MAX_REMEMBERED))  # by topic name
+    answers: dict[bytes, bool] = field(default_factory=dict)  # by topic name
 
     def add(self, member: Hashable, reading: Reading) -> None:
         kind = _Kind(reading.user is None, reading.right, self.settings.rules.own_rules(*reading))
@@ -99,7 +101,7 @@ class _Index:
         answer = self.answers.get(topic_name)
         if answer is None:
             answer = any(self.settings.may_allow(*one.example, topic_name) for one in self._candidates(topic_name))
-            self.answers.remember(topic_name, answer)
+            self.caches.remember(self.answers, topic_name, answer)
         return answer
 
     def _candidates(self, topic_name: bytes) -> Iterator[_Members]:
@@ -119,9 +121,10 @@ class _Index:
 class Absent:
     """The offline members of one group. They are indexed only when a message is denied to the online ones."""
 
-    __slots__ = ("_index", "_readings", "_unindexed")
+    __slots__ = ("_caches", "_index", "_readings", "_unindexed")
 
-    def __init__(self) -> None:
+    def __init__(self, caches: ClientCaches) -> None:
+        self._caches = caches
         self._readings: dict[Hashable, Reading] = {}
         self._index: _Index | None = None
         self._unindexed: dict[Hashable, Reading] = {}  # while there is an index
@@ -147,7 +150,7 @@ class Absent:
         if settings.acl is None or not self._readings:
             return bool(self._readings)
         if self._index is None or self._index.settings is not settings:
-            self._index, self._unindexed = _Index(settings), self._readings.copy()
+            self._index, self._unindexed = _Index(settings, self._caches), self._readings.copy()
         for _ in range(min(len(self._unindexed), TURN_MEMBERS)):
             self._index.add(*self._unindexed.popitem())
         return None if self._unindexed else self._index.may_get(topic_name)

@@ -16,7 +16,6 @@ from highway.broker.logs.routing import Router
 from highway.broker.logs.searching import find_next, go_live
 from highway.broker.sessions.session import Session
 from highway.broker.small_mappings import NO_ITEMS
-from highway.broker.topic_tables import Remembered
 from highway.storage import Record
 
 # Records that a group delivers in one turn of the event loop.
@@ -32,7 +31,7 @@ class Distributor(Reader):
     router: Router
     dirty: bool
     holders: set[Session]
-    matches: Remembered[bool]
+    matches: dict[bytes, bool]
 
     @abstractmethod
     def give_turn(self, cursor: GroupCursor) -> None: ...

@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache, partial
 
 from highway.broker.access.authorisation import Right
+from highway.broker.client_caches import ComputedCache
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.ending import knows_end
 from highway.broker.delivery.outlet import Outlet, send_message
@@ -40,13 +41,12 @@ from highway.broker.logs.topic_logs import Logs
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import SENT_1, SENT_2
 from highway.broker.sessions.notices import MAX_NOTICES
-from highway.broker.sessions.online_reader import MAX_PLANS, OnlineReader
+from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored import encode_offsets, group_key
 from highway.broker.sessions.subscriptions import Membership
 from highway.broker.small_mappings import with_item, without
-from highway.broker.topic_tables import Remembered
 from highway.mqtt import V5
 from highway.mqtt.topics import matches
 from highway.storage import Durability, Gap, Record
@@ -85,12 +85,15 @@ class Member(Membership):
         return bool(self.options.start_text) or any(one.prefix for one in self.subscriptions.values())
 
     def add(self, subscription: Subscription) -> None:
+        if subscription.name not in self.subscriptions:
+            self.session.subscriptions.count_added(subscription.name)
         others = without(self.subscriptions, subscription.name)  # it becomes the newest one
         self.subscriptions = with_item(others, subscription.name, subscription)
         self._use_newest()
 
     def remove(self, name: bytes) -> None:
         """Remove a subscription; the last one ends the membership."""
+        self.session.subscriptions.count_removed(name)
         self.subscriptions = without(self.subscriptions, name)
         if self.subscriptions:
             self._use_newest()
@@ -203,7 +206,7 @@ class Group(Distributor):
         self._following: set[GroupCursor] = set()  # idle ones that move with the end of their log
         self._moved: dict[GroupCursor, None] = {}  # what is stored of these may be out of date
         self._with_aside: set[GroupCursor] = set()  # these have set messages aside
-        self._absent = Absent()
+        self._absent = Absent(core.caches)
         self._wanting_history: set[Member] = set()  # see `Member.requests_history`
         self.routed = Subscription(source, topic_filter, 2)  # the only entry of the group in the router
         self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
@@ -214,7 +217,7 @@ class Group(Distributor):
         self._given: dict[
             OnlineMember, tuple[Outlet, list[int]]
         ] = {}  # packets and offsets, until the end of this turn
-        self.matches: Remembered[bool] = Remembered(MAX_PLANS, partial(matches, topic_filter))  # by topic name
+        self.matches = ComputedCache(core.caches, partial(matches, topic_filter))  # by topic name
         self._unreported: list[tuple[str, Gap]] = []  # for the next MQTT 5 member, because there was none
 
     @property
