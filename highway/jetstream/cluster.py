@@ -54,7 +54,9 @@ class NatsCluster:
         self._bucket = Bucket(node.link, "HW_cluster")
         self._asking = asyncio.Lock()
         self._awaiting_current: list[Callable[[], None]] = []
-        self._wanted: dict[str, list[tuple[_Wanted, Callable[[str], None]]]] = {}  # clients, by their node
+        self._wanted: dict[
+            str, list[tuple[_Wanted, Callable[[], None], Callable[[str], None]]]
+        ] = {}  # clients, by their node
         self._clients = ClientKeys(node)
         self._member: ClusterMember | None = None
         self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
@@ -190,25 +192,32 @@ class NatsCluster:
             await self._clients.store_refused(self._member)
 
     def take_client(
-        self, node: str, client_id: str, done: Callable[[str], None], *, ends_session: bool, claim: Sequence[object]
+        self,
+        node: str,
+        client_id: str,
+        done: Callable[[], None],
+        *,
+        ends_session: bool,
+        claim: Sequence[object] = (),
+        refused: Callable[[str], None] = lambda _: None,
     ) -> None:
         if node not in self._wanted:
             self._wanted[node] = []
             self._node.start(self._take_clients(node))
-        self._wanted[node].append(((client_id, ends_session, claim), done))
+        self._wanted[node].append(((client_id, ends_session, claim), done, refused))
 
     async def _take_clients(self, node: str) -> None:
         """Ask a node for all clients that are wanted from it, many in one request."""
         wanted = self._wanted[node]
         while some := wanted[:_CLIENTS_AT_ONCE]:
             try:
-                refusals = await self._take_or_expel(node, [client for client, _ in some])
+                refusals = await self._take_or_expel(node, [client for client, _, _ in some])
             except StorageError:  # the servers don't work, which isn't the fault of that node
                 await asyncio.sleep(_RETRY_S)
                 continue
             del wanted[: len(some)]
-            for (_, done), why in zip(some, refusals, strict=True):
-                self.when_current(partial(done, why))
+            for (_, done, refused), why in zip(some, refusals, strict=True):
+                self.when_current(partial(refused, why) if why else done)
         del self._wanted[node]
 
     async def _take_or_expel(self, node: str, clients: list[_Wanted]) -> list[str]:

@@ -250,12 +250,18 @@ class Cluster(Protocol):
         """Call `done` with the other nodes that say that they have a client."""
 
     def take_client(
-        self, node: str, client_id: str, done: Callable[[str], None], *, ends_session: bool, claim: Sequence[object]
+        self,
+        node: str,
+        client_id: str,
+        done: Callable[[], None],
+        *,
+        ends_session: bool,
+        claim: Sequence[object] = (),
+        refused: Callable[[str], None] = lambda _: None,
     ) -> None:
         """Call `done` when a node can store nothing more from a client, and this one has all that it has stored.
 
-        `done` gets "", or else why that node `refuses` the `claim`; an empty one is not checked. A node that doesn't answer
-        is expelled from the cluster.
+        If that node `refuses` a `claim`, `refused` gets the reason instead. A node that doesn't answer is expelled from the cluster.
         """
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:

@@ -109,7 +109,7 @@ class Handover:
                 return False
             node = nodes.pop()
             asked.add(node)
-            why = yield partial(cluster.take_client, node, client_id, ends_session=login.clean_start, claim=claim)
+            why = yield partial(self._ask, node, login, claim)
             if why:
                 raise ownership.refusal(why)
         self._owning.add(client_id)
@@ -124,6 +124,12 @@ class Handover:
             self.released.pop(client_id, None)
             self._load_session(client_id)
         return is_taken
+
+    def _ask(self, node: str, login: Login, claim: Sequence[object], done: Callable[..., None]) -> None:
+        """Call `done` when a node has given up a client, or with the reason why it refuses."""
+        self._cluster.take_client(
+            node, login.client_id, done, ends_session=login.clean_start, claim=claim, refused=done
+        )
 
     def has_client(self, client_id: str) -> bool:
         """See `storage.interface.ClusterMember`."""
