@@ -5,14 +5,16 @@ from itertools import product
 
 from highway.broker.access.authorisation import AclRule, Right, RuleIndex
 from highway.broker.access.comparing import has_all_rights
+from highway.matching import DOLLAR_TOPICS
 
 TOPICS = [b"/".join(levels) for depth in (1, 2, 3) for levels in product((b"a", b"b", b"c"), repeat=depth)]
-FILTERS = [b"#", b"a", b"a/#", b"b/#", b"a/+", b"+/b", b"a/b", b"+/b/#"]
+TOPICS += [b"$x/a", b"$y"]
+FILTERS = [DOLLAR_TOPICS, b"$x/#", b"#", b"a", b"a/#", b"b/#", b"a/+", b"+/b", b"a/b", b"+/b/#"]
 
 
 def test_a_client_has_all_rights_of_another_exactly_if_no_topic_is_allowed_only_to_that_one():
     chance, answers = random.Random(1), set()
-    for _ in range(300):
+    for _ in range(500):
         rules = []
         for _ in range(4):
             rights = frozenset(chance.sample(list(Right), 2))

@@ -126,7 +126,7 @@ def test_a_message_that_a_node_has_settled_and_claimed_again_is_free_when_it_die
     publisher.feed(packets.publish("plant/1", b"1", qos=2, packet_id=2))
     run_until([node], lambda: node.storage.fault and list(node.storage.meta.items(b"o/")))
     other.engine.follow()
-    other.broker.core.peers._handover.take(Login("a", clean_start=False), lambda _: None, lambda _: None)
+    other.broker.core.peers._handover.take(Login("a", clean_start=False), (), lambda _: None)
     other.settle()
     assert member.payloads() == []
     refused.clear()
