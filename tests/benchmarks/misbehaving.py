@@ -4,7 +4,8 @@
 
 Each way gets a broker of its own on loopback, with the default limits. The device has a password, may use its own topics
 only, and takes any client id. `all` takes turns through the other ways. Meanwhile ten sensors publish with QoS 1, and the
-time is measured until the sensor has its PUBACK and a subscriber the message. It needs Linux for the memory limit.
+time is measured until the sensor has its PUBACK and a subscriber the message. The second p99 is of the processor time
+that the broker's event loop took meanwhile, which depends less on other programs. It needs Linux.
 """
 
 import argparse
@@ -152,6 +153,7 @@ class Result(NamedTuple):
 
     p99_ms: float
     max_ms: float
+    loop_p99_ms: float
     peak_mib: int
 
 
@@ -184,21 +186,26 @@ def measure(directory: Path, name: str, seconds: float) -> Result:
         process = multiprocessing.get_context("spawn").Process(target=_misbehave, args=(name, broker.port, seconds))
         process.start()
         stack.callback(process.kill)
-        times_ms = []
+        times_ms, loop_times_ms, schedule = [], [], Path(f"/proc/{broker.process.pid}/schedstat")
         for number, sensor in itertools.cycle(enumerate(sensors)):
             if not process.is_alive():
                 break
-            began = time.monotonic()
+            began, loop_ns = time.monotonic(), int(schedule.read_text().split()[0])
             sensor.publish(f"devices/good/{number}", b"21.5")
             reader.message()
             times_ms.append((time.monotonic() - began) * 1000)
+            loop_times_ms.append((int(schedule.read_text().split()[0]) - loop_ns) / 1e6)
             time.sleep(PAUSE_S)
         assert process.exitcode == 0, "the device has failed"
         assert not broker.lines("MemoryError|internal error"), "the broker has failed"
         status = Path(f"/proc/{broker.process.pid}/status").read_text()
         broker.kill()
     peak_mib = int(status.split("VmHWM:")[1].split()[0]) // 1024
-    return Result(statistics.quantiles(times_ms, n=100, method="inclusive")[98], max(times_ms), peak_mib)
+    return Result(_p99(times_ms), max(times_ms), _p99(loop_times_ms), peak_mib)
+
+
+def _p99(values: list[float]) -> float:
+    return statistics.quantiles(values, n=100, method="inclusive")[98]
 
 
 def main() -> None:
@@ -212,9 +219,10 @@ def main() -> None:
     is_harmless = True
     for name in arguments.ways or WAYS:
         with tempfile.TemporaryDirectory() as directory:
-            p99_ms, max_ms, peak_mib = measure(Path(directory), name, arguments.seconds)
+            p99_ms, max_ms, loop_ms, peak_mib = measure(Path(directory), name, arguments.seconds)
         is_harmless &= p99_ms < MAX_P99_MS
-        print(f"{name:15} p99 {p99_ms:4.0f} ms, max {max_ms:5.0f} ms, peak {peak_mib} MiB", flush=True)  # noqa: T201
+        times = f"p99 {p99_ms:4.0f} ms, max {max_ms:5.0f} ms, p99 of the event loop {loop_ms:3.0f} ms"
+        print(f"{name:15} {times}, peak {peak_mib} MiB", flush=True)  # noqa: T201
     sys.exit(not is_harmless)
 
 

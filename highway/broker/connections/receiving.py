@@ -67,6 +67,7 @@ logger = logging.getLogger("highway.broker")
 _PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 _USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
+_TURN_BUNDLED = 512  # messages of a bundle in one turn, 20 us each on new topics; bridges send no more in one
 _UNRELEASED = "more QoS 2 messages without PUBREL"
 
 
@@ -529,7 +530,7 @@ def _take_fetch(client: Client, recipient: Recipient, packet: PublishPacket) -> 
 
 
 def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[int, int]) -> None:
-    """Store the messages of a bundle from the index `start` on, in parts if the rates don't allow all at once.
+    """Store the messages of a bundle from the index `start` on, in parts if a turn or the rates don't allow all.
 
     `refused` has the reason codes of earlier parts. A bundle that waits is decoded again, so that it takes no more memory
     than its packet.
@@ -544,7 +545,7 @@ def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[
         if not requests.producer:
             raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
         count = len(whole.payloads)
-        end = min(count, start + rates.allowance(client.client_id)[0])
+        end = min(count, start + _TURN_BUNDLED, start + rates.allowance(client.client_id)[0])
         bundle = whole if end - start == count else whole.select(range(start, end))
         stored, _, newly_refused = client.registry.dispatcher.publish_bundle(bundle, recipient, requests)
     except ProtocolError as error:

@@ -77,6 +77,7 @@ _TOO_MANY_REPLIES = "too many replies: read earlier ones first, and request fewe
 MAX_QUESTIONS = 1000
 # Filters of one SUBSCRIBE that are answered in the current turn. Each takes about 50 us.
 TURN_FILTERS = 100
+TURN_LEVELS = 2000  # of these filters together; each takes about 3 us
 # Positions in logs that the groups and replays of one session may have, at half a kilobyte each. With `per_topic` there
 # are thousands of logs, and every `$share/<name>/#` and `$replay/<from>/#` has a position in each of them.
 MAX_POSITIONS = 100_000
@@ -173,9 +174,11 @@ class SubscribeOperation:
         recipient.pause(ANSWER)
         lookups: list[Steps[None]] = []
         room = core.settings.max_subscriptions - core.lookups.waiting(recipient)
+        levels = 0
         for index, request in enumerate(self._packet.subscriptions):
             steps = self._answer(index, request)
-            if index < TURN_FILTERS and next(steps, self) is self:
+            levels += request.topic_filter.count(b"/")
+            if index < TURN_FILTERS and levels <= TURN_LEVELS and next(steps, self) is self:
                 continue  # it is answered
             if len(lookups) < room:
                 lookups.append(steps)
