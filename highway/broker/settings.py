@@ -71,10 +71,10 @@ class BrokerSettings:
     will_grace_ms: int = 30_000
     max_retained: int = 250_000
     max_retained_bytes: int = 128 * 1024 * 1024
-    max_held_bytes: int = 128 * 1024 * 1024
     sys_interval_s: float = 10.0  # interval of the $SYS messages, the same as mosquitto's default
     plain_replays: bool = False  # new replays have the form of the first release: see `plain_replays`
     max_read_delay_ms: int = 2  # how long a busy broker may gather packets before it reads them; 0: not at all
+    max_held_bytes: int = 128 * 1024 * 1024  # see `holdings`
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
     _rules: RuleIndex = field(init=False, compare=False, repr=False)
 
