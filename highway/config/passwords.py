@@ -139,7 +139,7 @@ def verify_password(stored: str, password: bytes) -> bool:
     return hmac.compare_digest(found, expected)
 
 
-def _hash_fault(stored: str) -> str:
+def hash_fault(stored: str) -> str:
     """Return what is wrong with a hash, or "". The result never contains the hash itself."""
     if match := _ARGON2.fullmatch(stored):
         memory, time, lanes = map(int, match.groups())
@@ -193,7 +193,7 @@ def load_passwords(path: Path) -> Passwords:
             break
         name, colon, stored = line.partition(":")
         name, stored = name.strip(), stored.strip()
-        fault = "`user:hash` is expected" if not colon else user_name_fault(name) or _hash_fault(stored)
+        fault = "`user:hash` is expected" if not colon else user_name_fault(name) or hash_fault(stored)
         if "\ufffd" in line:
             fault = "this line is not UTF-8"
         if not fault and name in hashes:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from highway.config.mosquitto_acl import Rule, convert_acl
-from highway.config.passwords import user_name_fault
+from highway.config.passwords import hash_fault, user_name_fault
 from highway.config.text_files import TextFileError, decode_text, numbered_lines
 from highway.importing.draft import Commented, Draft, unique_name
 from highway.importing.dynamic_security import DynamicSecurity, read_dynamic_security
@@ -21,7 +21,6 @@ from highway.matching import DOLLAR_TOPICS
 _MAX_PASSWORD_BYTES = 64 * 1024 * 1024
 _MAX_ACL_BYTES = 16 * 1024 * 1024
 _MAX_JSON_BYTES = 64 * 1024 * 1024
-_HASH = re.compile(r"\$(6|7\$[1-9][0-9]*)\$[A-Za-z0-9+/=]+\$[A-Za-z0-9+/]{86}==|\$argon2id\$[A-Za-z0-9+/=,$]+")
 _NAME_IN_LEVEL = re.compile(r"[^/]%[cu]|%[cu][^/]")
 
 # What mosquitto allows without rules. Without any, Highway would also allow replays.
@@ -31,7 +30,8 @@ _OPEN_RULES: list[Rule] = [
 _ROLE_DIFFERENCES = (
     "its users and roles are now a password file and rules, which `$CONTROL` can't change; see `highway users`",
     "a client may unsubscribe from everything, and join any `$share` group on the topics that it may subscribe to",
-    "as in mosquitto 2.1, %c and %u stand for names, and `#` leaves out the topics that begin with `$`",
+    "as in mosquitto 2.1, %c and %u stand for names; for 2.0 they were ordinary characters",
+    "as in mosquitto 2.1, a subscribePattern that begins with a wildcard neither allows nor denies `$` topics; 2.0 did",
     (
         "rules are about topics: a filter is also granted if it lies within an allowed subscribeLiteral, and may be refused if "
         "the client may receive none of its topics"
@@ -138,7 +138,7 @@ def _password_lines(draft: Draft, place: Line, security: DynamicSecurity) -> lis
             note(f"left out: the user {name!r}, which is disabled")
         elif user.password_hash is None:
             note(f"the user {name!r} has no password, and can log in only with a certificate")
-        elif fault := user_name_fault(name) or ("" if _HASH.fullmatch(user.password_hash) else "its hash is invalid"):
+        elif fault := user_name_fault(name) or hash_fault(user.password_hash):
             note(f"the user {name!r} CAN'T LOG IN with its password: {fault}")
         else:
             lines.append(f"{name}:{user.password_hash}")

@@ -59,6 +59,8 @@ def note_defaults(conf: ConfFile, sessions: Iterable[StoredSession]) -> None:
         shown = ", ".join(map(repr, names[:_SHOWN_SESSIONS])) + ", ..." * (len(names) > _SHOWN_SESSIONS)
         affected = f" ({counted(len(names), 'stored session')} subscribed with QoS 0: {shown})" if names else ""
         conf.report.note(conf.path, QOS_0_WAITS + affected)
+    if not conf.is_2_1 and "max_packet_size" not in conf.keywords:
+        conf.report.note(conf.path, "packets may exceed the 2,000,000 bytes of mosquitto 2.1; see `limits.max_packet`")
     for keyword, difference in _DIFFERENCES:
         if keyword not in conf.keywords:
             conf.report.note(conf.path, difference)

@@ -55,6 +55,8 @@ class Listeners:
             with_anonymous = self._anonymous.value or "listener_allow_anonymous" in conf.keywords
             common = translate_access(self._draft, self._chain, with_anonymous=with_anonymous)
         has_default = self._is_local_only or _opens_default_listener(conf.default_listener)
+        for plugin in () if has_default else conf.default_listener.plugins:
+            self._report.note(plugin.line, "left out: with `per_listener_settings`, it is above every `listener`")
         for block in [conf.default_listener] * has_default + conf.listeners:
             self._add_listener(block, common)
         auth: dict[str, Any] = {}

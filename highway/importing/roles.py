@@ -7,6 +7,7 @@ no topic that it couldn't get from mosquitto by some subscription.
 
 import re
 from collections.abc import Callable, Iterable, Iterator
+from itertools import product
 from typing import NamedTuple
 
 from highway.config.mosquitto_acl import Rule
@@ -34,6 +35,10 @@ def _for_all_names(topic: bytes) -> bytes:
 
 def _may_overlap(one: bytes, other: bytes) -> bool:
     return intersection(_for_all_names(one), _for_all_names(other)) is not None
+
+
+def _overlap_for_one_client(one: bytes, other: bytes) -> bool:
+    return intersection(one, other) is None and _may_overlap(one, other)
 
 
 def _deciding(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
@@ -82,6 +87,10 @@ class RoleRules:
         if self._count > MAX_RULES:
             raise ValueError(f"its roles make more than {MAX_RULES:,} rules; write an acl_file with %u in their place")
         self.needs_wide_subscriptions |= any(_is_wider(one.topic, receiving) for one in subscribing if one.allow)
+        for received, subscribed in product(receiving, subscribing):
+            if received.allow and subscribed.allow and _overlap_for_one_client(received.topic, subscribed.topic):
+                pair = f"{received.topic.decode()!r} and {subscribed.topic.decode()!r}"
+                self._note(f"{pair} overlap only for one client id; add a rule if that client needs these topics")
         for right, verdicts in ("publish", sending), ("subscribe", _needed(_both(receiving, subscribing))):
             self.rules += [
                 {"allow" if allow else "deny": right, "topic": topic.decode()} | clients for topic, allow in verdicts
@@ -171,7 +180,7 @@ def _both(receiving: list[_Verdict], subscribing: list[_Verdict]) -> Iterator[_V
         for subscribed in subscribing:
             if (common := intersection(received.topic, subscribed.topic)) is not None:
                 yield _Verdict(common, subscribed.allow)
-            elif not subscribed.allow and _may_overlap(received.topic, subscribed.topic):  # for some client id
+            elif not subscribed.allow and _overlap_for_one_client(received.topic, subscribed.topic):
                 yield subscribed
 
 

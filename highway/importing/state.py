@@ -109,7 +109,6 @@ class _State:
         await self._append([*log, *(message for message in unreleased if not is_reserved(message.topic))])
 
         latest = database.retained | {message.topic: message for message in unreleased if message.retain}
-        latest = {topic: message for topic, message in latest.items() if not topic.startswith(b"$SYS/")}  # out of date
         retained = [message for message in latest.values() if message.payload and self._is_alive(message)]
         await self._put(retained_put(self._message(message, retain=True)) for message in retained)
         positions = positions_of(sessions, log)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from highway.importing import bridges, defaults
 from highway.mqtt.topics import matches
-from tests.importing.sites import generate
+from tests.importing.sites import HAS_FILE_PLUGINS, generate
 from tests.importing.worlds import World
 
 # Parts of the notes about dynamic security.
@@ -23,6 +23,7 @@ _MORE_FILTERS = (
     "lies within an allowed subscribeLiteral",
 )
 _FEWER_FILTERS = "may be refused if the client may receive none"
+_DOLLAR_IN_2_0 = "neither allows nor denies `$` topics"
 _DENIED_ANYWHERE = "a role denies subscribing to "
 
 
@@ -58,6 +59,8 @@ class Comparison:
                 self._gained[name].append(question)
             if old != new:
                 reasons = {"granted": _MORE_FILTERS, "refused": [_FEWER_FILTERS]}.get(new, [])
+                if question[0].startswith("$") and not HAS_FILE_PLUGINS:
+                    reasons = [*reasons, _DOLLAR_IN_2_0]
                 if question == "connect":
                     reasons = [f"the session {name!r} is given to"] if new == "refused" else []
                 self._judge(f"{name}: {question}: {old} by mosquitto, {new} by Highway", reasons)
@@ -110,8 +113,11 @@ class Comparison:
             yield bridges.RETAINED_ONCE
         if len(own) > 1 and len(old) >= len(new) > 0:
             yield defaults.ONE_COPY
-        if len(new) >= len(old) and any(matches(one.encode(), message.topic.encode()) for one, _ in self._gained[name]):
+        gained = [qos for one, qos in self._gained[name] if matches(one.encode(), message.topic.encode())]
+        if len(new) >= len(old) and gained:
             yield from _MORE_FILTERS
+        if self._site.has_roles and message.topic.startswith("$") and not HAS_FILE_PLUGINS and own + gained:
+            yield _DOLLAR_IN_2_0
         for note in self._new.report.notes if len(new) < len(old) and receiver.startswith("client") else ():
             denied = note.partition(_DENIED_ANYWHERE)[2].split("'")[1:2]
             if denied and matches(denied[0].encode(), message.topic.encode()):

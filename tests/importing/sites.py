@@ -114,7 +114,8 @@ def _add_listeners(chance, site):
     site.has_roles = kind == "roles"
     is_per_listener = not site.has_roles and chance.random() < 0.4
     site.lines += ["per_listener_settings true"] * is_per_listener
-    site.lines += ["queue_qos0_messages true"] * (chance.random() < 0.2)
+    # With this line, mosquitto 2.0.11 itself drops some queued messages with QoS 1 and 2.
+    site.lines += ["queue_qos0_messages true"] * (chance.random() < 0.2 and HAS_FILE_PLUGINS)
     for number in range(site.listeners):
         site.lines.append(f"listener {{{number}}} 127.0.0.1")
         if is_per_listener or not number:

@@ -1,5 +1,6 @@
 """dynamic-security.json becomes passwords and rules."""
 
+import getpass
 import json
 import os
 import random
@@ -8,14 +9,28 @@ from itertools import product
 
 import pytest
 
+from highway.broker.access.authorisation import AclRule, Right, RuleIndex
 from highway.errors import ConfigError
 from highway.importing import mosquitto
 from highway.importing.dynamic_security import read_dynamic_security
 from highway.importing.roles import RoleRules
 from tests.harness import packets
+from tests.harness.broker_process import free_port
 from tests.harness.raw_client import CONNACK, RawClient
+from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation
-from tests.importing.sites import HASH, PASSWORD, random_roles
+from tests.importing.sites import (
+    FILTERS,
+    HAS_FILE_PLUGINS,
+    HASH,
+    PASSWORD,
+    PROBE,
+    PROGRAM,
+    ROLE_PLUGIN,
+    TOPICS,
+    random_roles,
+)
+from tests.importing.worlds import running
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "500"))
 LINES = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file roles.json"
@@ -131,6 +146,52 @@ def test_a_wrong_file_is_refused_with_the_place(tmp_path, content, expected):
     with pytest.raises(ConfigError, match=expected):
         site.run_import()
     assert not site.target.exists()
+
+
+def rights_in_mosquitto(port, name):
+    """Return the topics that a user may publish on, and those that it gets by any subscription."""
+    login = {} if name is None else {"username": name, "password": b"secret"}
+    with RawClient5.connected(port, "1", **login) as client:
+        published = {topic for topic in TOPICS if client.publish(topic, b"") < 0x80}
+        client.subscribe(*((topic, 0) for topic in (*FILTERS, *TOPICS, "+/" + (name or "x"))))
+        with RawClient5.connected(port, PROBE, username=PROBE, password=b"secret") as probe:
+            for topic in TOPICS:
+                probe.publish(topic, b"")
+        return published, {message.topic for message in client.waiting_messages()}
+
+
+@pytest.mark.skipif(ROLE_PLUGIN is None, reason="mosquitto's plugin for dynamic security is not installed")
+@pytest.mark.parametrize("seed", range(ROUNDS // 100))
+def test_random_roles_give_the_topics_that_the_plugin_gives(seed, tmp_path):
+    chance, port, notes = random.Random(seed), free_port(), []
+    content = random_roles(chance)
+    for one in content["roles"][2:] if HAS_FILE_PLUGINS else ():  # only 2.1 knows these
+        one["allowwildcardsubs"] = chance.random() < 0.8
+        chance.choice(one["acls"])["topic"] = chance.choice(["+/%u", "a/%c", "+/%c"])
+    (tmp_path / "roles.json").write_text(json.dumps(content))
+    lines = f"user {getpass.getuser()}\nlistener {port} 127.0.0.1\nallow_anonymous true\nplugin {ROLE_PLUGIN}"
+    (tmp_path / "m.conf").write_text(f"{lines}\nplugin_opt_config_file roles.json\nset_tcp_nodelay true\n")
+    found = RoleRules(read_dynamic_security(json.dumps(content)), notes.append, with_anonymous=True)
+    rules = RuleIndex(
+        AclRule(
+            "allow" in rule,
+            frozenset([Right[(rule.get("allow") or rule["deny"]).upper()]]),
+            rule["topic"].encode(),
+            rule.get("user"),
+            anonymous=rule.get("anonymous"),
+        )
+        for rule in found.rules
+    )
+    with running(PROGRAM, tmp_path / "m.conf", port):
+        for name in ("anna", "ben", None):
+            published, received = rights_in_mosquitto(port, name)
+            rights = rules.rights_of(name, "1")
+            assert {topic for topic in TOPICS if rights.may(Right.PUBLISH, topic.encode())} == published
+            readable = {topic for topic in TOPICS if rights.may(Right.SUBSCRIBE, topic.encode())}
+            if not HAS_FILE_PLUGINS:  # in 2.0, a subscribePattern `#` includes `$`, which the import says
+                readable, received = readable - {"$own/1"}, received - {"$own/1"}
+            assert readable <= received
+            assert readable == received or any("by a wider filter" in note or "one client id" in note for note in notes)
 
 
 def places_in(value):

@@ -1,14 +1,17 @@
 """Generated sites behave after an import as on mosquitto. For more seeds, see `comparison`."""
 
-import pytest
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.importing.comparison import compare
 from tests.importing.installation import needs_broker
 
+SEEDS = (1, 10)  # with dynamic security and with an ACL file; both have a chain of two bridges
+
 
 @needs_broker
-@pytest.mark.parametrize("seed", [2, 7])
-def test_every_difference_is_one_that_the_import_has_printed(seed, tmp_path):
-    result = compare(seed, tmp_path)
-    assert result.unexplained == []
-    assert result.deliveries > 20
+def test_every_difference_is_one_that_the_import_has_printed(tmp_path_factory):
+    folders = [tmp_path_factory.mktemp("site") for _ in SEEDS]
+    with ThreadPoolExecutor() as pool:  # a site mostly waits for the bridges of mosquitto
+        results = list(pool.map(compare, SEEDS, folders))
+    assert [result.unexplained for result in results] == [[]] * len(SEEDS)
+    assert all(result.deliveries > 20 for result in results)
