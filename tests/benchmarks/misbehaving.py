@@ -133,7 +133,7 @@ def unreleased(device: Device) -> None:
 def unacknowledged(device: Device) -> None:
     """Leave sessions with the copy of a large retained message."""
     device.visit(packets5.publish(f"{OWN}/large", os.urandom(900_000), qos=1, packet_id=1, retain=True))
-    device.visit(packets5.subscribe(1, (f"{OWN}/large", 1)), stays=True, **LASTING)
+    device.visit(packets5.subscribe(1, (f"{OWN}/large", 1)), **LASTING)
 
 
 _SINGLE = (bundles, wills, rights, devices, rate, subscriptions, aliases, unfinished, unreleased, unacknowledged)
