@@ -198,7 +198,7 @@ class Bridge(Forwarder):
             new_task(connection.keep_alive(keep_alive_s), name=f"bridge {self.name}: ping"),
         ]
         try:
-            await self._begin(connection, peer, outbound)
+            await self._begin(connection, peer)
             tasks.append(new_task(self._send(connection, outbound), name=f"bridge {self.name}: send"))
             await self._watch(tasks, connection, outbound, inbound)
         except ConnectionFailedError as error:
@@ -215,7 +215,7 @@ class Bridge(Forwarder):
                 task.cancel()
             if inbound is not None:
                 inbound.end()
-            self._publish_state(connection, peer, outbound, b"0")
+            self._publish_state(connection, peer, b"0", len(outbound.inflight))
             connection.close(ends_session=not self._needs_session())
             self._trim_queues()
             positions.store()
@@ -256,7 +256,7 @@ class Bridge(Forwarder):
                 packet.properties.session_expiry_interval = NEVER_EXPIRES
         return packet
 
-    async def _begin(self, connection: Connection, peer: Peer, outbound: Outbound) -> None:
+    async def _begin(self, connection: Connection, peer: Peer) -> None:
         """Subscribe on a new connection, and prepare the positions."""
         positions = self.positions
         self._subscriptions.begin(connection, peer, is_known=self.address in positions.memory.peers)
@@ -275,7 +275,7 @@ class Bridge(Forwarder):
         self.error = ""
         logger.info("bridge %s connected: %s", self.name, self.address, extra=about(client=self.client_id))
         self.state = "connected"
-        self._publish_state(connection, peer, outbound, b"1")
+        self._publish_state(connection, peer, b"1")
         self._own_values.queue_missed()  # those that have changed while the retained messages were examined
 
     def _check_ages(self, peer: Peer) -> None:
@@ -372,12 +372,12 @@ class Bridge(Forwarder):
     def _remote_state_topic(self) -> bytes:
         return _state_topic(self.client_id) if self.section.state_topic is None else self.section.state_topic.encode()
 
-    def _publish_state(self, connection: Connection, peer: Peer, outbound: Outbound, payload: bytes) -> None:
+    def _publish_state(self, connection: Connection, peer: Peer, payload: bytes, inflight: int = 0) -> None:
         """Publish the state on both brokers. It is never queued."""
         if self.section.notifications == "both":
             # Some brokers keep only QoS 1 for offline subscribers, which would get the will and never the 1.
             # The first message may follow before the answer, and needs room as well: 5.0 [MQTT-3.3.4-7].
-            has_room = len(outbound.inflight) + 1 < peer.receive_maximum
+            has_room = inflight + 1 < peer.receive_maximum
             qos = int(has_room and peer.max_qos > 0 and self.section.local_state_topic is not None)
             name, retain = self._remote_state_topic, peer.has_retain
             connection.write(
