@@ -35,6 +35,8 @@ from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, Durability, Engin
 T = TypeVar("T")
 _Put: TypeAlias = tuple[bytes, bytes | None]
 
+AS_RESENT = "gets some of its queued messages as resent ones: with DUP, at least QoS 1, and no expiry"
+
 _ORDINARY = b""  # the source of subscriptions that are neither shared nor replays
 _MAX_EXPIRY_S = 0xFFFF_FFFF
 # Of one write to the journal.
@@ -166,6 +168,8 @@ class _State:
     def _session_puts(self, session: StoredSession, position: int) -> Iterator[_Put]:
         client_id = session.client_id
         in_flight = self._in_flight(session, position)
+        if any(not item.is_sent for item in in_flight.values()):
+            self._note(f"{client_id!r} {AS_RESENT}")
         stored = {"owner": self._translation.owners[client_id], **self._expiry(session), "next_packet_id": 1}
         yield b"s/" + client_id.encode(), as_json(stored)
         for name, options in session.subscriptions.items():

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from highway.importing import bridges, defaults
+from highway.importing import bridges, defaults, state
 from highway.mqtt.topics import matches
 from tests.importing.sites import HAS_FILE_PLUGINS, generate
 from tests.importing.worlds import World
@@ -50,9 +50,11 @@ class Comparison:
             self.unexplained.append(difference)
 
     def _compare_answers(self):
-        for (name, question, old), (*asked, new) in zip(self._old.answers, self._new.answers, strict=False):
-            if asked != [name, question]:
-                break  # after a login that differs
+        answers = defaultdict(list)
+        for name, question, answer in self._new.answers:
+            answers[name, question].append(answer)
+        for name, question, old in self._old.answers:
+            new = answers[name, question].pop(0) if answers[name, question] else old  # not asked after a refused login
             if old == "granted":
                 self._filters[name].append(question)
             elif new == "granted":
@@ -102,6 +104,8 @@ class Comparison:
         flags = [sorted(retain for _, retain in copies) for copies in (old, new)]
         if crossed and flags[0] == flags[1]:
             yield bridges.OWN_QOS
+        if flags[0] == flags[1] and [qos for qos, _ in new] == [max(1, qos) for qos, _ in old]:
+            yield f"{name!r} {state.AS_RESENT}"
         was_away = name in message.offline or (message.retain and name in self._persistent)  # a bridge fetches it again
         if len(new) > len(old) and was_away and 0 in (message.qos, *lines, *own):
             yield defaults.QOS_0_WAITS
@@ -122,7 +126,7 @@ class Comparison:
             denied = note.partition(_DENIED_ANYWHERE)[2].split("'")[1:2]
             if denied and matches(denied[0].encode(), message.topic.encode()):
                 yield _DENIED_ANYWHERE
-        if not new and any(
+        if len(new) < len(old) and any(
             f"the session {one!r} is given to" in note
             for note in self._new.report.notes
             for one in self._refused() & {name, message.sender}
