@@ -5,7 +5,6 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from functools import partial
 
-from highway.broker.access.authentication import Identity, owns
 from highway.broker.core import Core
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bookmarks import (
@@ -102,7 +101,8 @@ class Resumption:
                 self._removed.setdefault(topic_filter, []).extend(self._removed_since(bookmark, part))
 
     def _owns(self, bookmark: Bookmark) -> bool:
-        return owns(bookmark.owner, Identity(owner=self._session.owner), anonymous=self._accepts_anonymous)
+        """Return whether the client may continue the session that a bookmark came from: see `ownership`."""
+        return bookmark.owner == self._session.owner or (bookmark.owner is None and not self._accepts_anonymous)
 
     def known_parts(self, topic_filter: bytes) -> list[bytes]:
         """Return the parts of a new subscription that only continue, and need no retained messages."""
