@@ -67,7 +67,7 @@ export class Chart {
         return last - first < 1 ? [first - 1, last + 1] : [first, last];
       },
     };
-    const y = seconds ? { range: (_, __, max) => [0, Math.max(10, max * 1.12)] } : {};
+    const y = seconds ? { range: (_, __, max) => [0, max * 1.12 || 1] } : {};
     const options = {
       ...this.size(),
       padding: [8, points ? 44 : 30, 0, 0], // half of the widest time label fits on the right

@@ -13,7 +13,15 @@ export function short(value) {
 }
 
 export function rate(value) {
+  if (value > 0 && value < 0.1) return String(+value.toPrecision(2));
   return value > 0 && value < 10 ? value.toFixed(1) : short(value);
+}
+
+// [number, unit], in the shortest unit of time that has a message.
+export function frequency(perSecond) {
+  const units = [["/s", 1], ["/min", 60], ["/h", 3600], ["/day", 86_400]];
+  const [unit, seconds] = units.find(([, length]) => !perSecond || perSecond * length >= 0.95) ?? units.at(-1);
+  return [rate(perSecond * seconds), unit];
 }
 
 // [number, unit]

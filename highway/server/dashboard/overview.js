@@ -2,10 +2,11 @@
 
 import { Chart } from "./chart.js";
 import { h, put, show, svg } from "./dom.js";
-import { number, rate, short, size, sizeText, span } from "./format.js";
+import { frequency, number, short, size, sizeText, span } from "./format.js";
 
 const WINDOW_S = 3600;
 const SPARK = 60; // samples of a log's rate
+const BUSY = 10; // messages in the last second from which that second tells the rate
 const MAX_BARS = 40;
 const KINDS = {
   "read-only": "Read-only", disk: "Disk", damaged: "Damaged", reload: "Reload", certificate: "Certificate",
@@ -48,6 +49,13 @@ function perSecond(samples, column) {
     values.push(Math.max(0, samples[at][column] - samples[at - 1][column]) / seconds);
   }
   return [times, values];
+}
+
+// The rate to show: that of the last second if it was busy, else the broker's mean over a longer time.
+function currentRate(lastSecond, mean) {
+  const isBusy = lastSecond >= BUSY;
+  const [value, unit] = frequency(isBusy ? lastSecond : mean.per_second || lastSecond);
+  return { value, unit, over: !isBusy && mean.per_second ? `mean of ${span(mean.seconds)}` : "" };
 }
 
 export class Overview {
@@ -93,9 +101,10 @@ export class Overview {
   chart(way) {
     const box = h("div", { class: "chart" });
     const now = h("span", { class: "now" });
+    const over = h("span", { class: "muted" });
     const title = way === "in" ? "Messages in, a second" : "Messages out, a second";
-    const card = h("section", { class: "card" }, h("div", { class: "head" }, h("h2", {}, title), now), box);
-    return { way, box, now, card, column: way === "in" ? 1 : 2 };
+    const card = h("section", { class: "card" }, h("div", { class: "head" }, h("h2", {}, title), now, over), box);
+    return { way, box, now, over, card, column: way === "in" ? 1 : 2 };
   }
 
   update({ samples, latest, state, rates: logRates }) {
@@ -106,8 +115,11 @@ export class Overview {
     const rates = {};
     for (const chart of this.charts) {
       chart.plot.set(...perSecond(samples, chart.column));
-      rates[chart.way] = perSecond(latest, chart.column)[1].at(-1) || 0;
-      put(chart.now, `${rate(rates[chart.way])} /s`);
+      const lastSecond = perSecond(latest, chart.column)[1].at(-1) || 0;
+      const current = currentRate(lastSecond, chart.way === "in" ? state.mean_received : state.mean_sent);
+      put(chart.now, `${current.value} ${current.unit}`);
+      put(chart.over, current.over);
+      rates[chart.way] = current;
     }
     this.updateTiles(state, rates, latest);
     this.updateCommands(state.commands_to_try);
@@ -127,8 +139,8 @@ export class Overview {
   updateTiles(state, rates, latest) {
     const { clients, in: incoming, out, dropped, sync, risk, disk } = this.tiles;
     clients.set(number(state.clients_connected), "", `${number(state.sessions)} ${state.sessions === 1 ? "session" : "sessions"}`);
-    incoming.set(rate(rates.in), "/s", `${short(state.publish_received)} since the start`);
-    out.set(rate(rates.out), "/s", `${short(state.publish_sent)} since the start`);
+    incoming.set(rates.in.value, rates.in.unit, `${short(state.publish_received)} since the start`);
+    out.set(rates.out.value, rates.out.unit, `${short(state.publish_sent)} since the start`);
     const now = latest.length > 1 ? latest[1][3] - latest[0][3] : 0;
     dropped.set(number(state.publish_dropped), "", now > 0 ? `${number(now)} in the last second` : "since the start", state.publish_dropped > 0 ? "bad" : "");
     if (state.sync_p99_ms === null) sync.set("–", "", "no sync for a minute");
@@ -150,7 +162,7 @@ export class Overview {
     for (const log of state.logs) {
       const rates = logRates.get(log.log) || [];
       if (!this.rows.has(log.log)) this.addRow(log);
-      this.rows.get(log.log).set(log, rates.at(-1) || 0, rates);
+      this.rows.get(log.log).set(log, currentRate(rates.at(-1) || 0, log.mean), rates);
     }
   }
 
@@ -167,14 +179,15 @@ export class Overview {
       cells.Retention, cells.Start, cells.End, cells.Rate,
       h("td", { "data-label": "Last minute" }, svg("svg", { class: "spark", viewBox: "0 0 92 22", preserveAspectRatio: "none" }, line)),
       cells.Bytes, cells.Compression, cells.Readers);
-    const set = (now, perSec, rates) => {
+    const set = (now, current, rates) => {
       put(filters, now.topics.join("  "));
       put(badge, now.durability);
       badge.className = `badge ${now.durability}`;
       put(cells.Retention, now.retention);
       put(cells.Start, number(now.log_start_offset));
       put(cells.End, number(now.high_watermark));
-      put(cells.Rate, `${rate(perSec)} /s`);
+      put(cells.Rate, `${current.value} ${current.unit}`);
+      cells.Rate.title = current.over;
       put(cells.Bytes, sizeText(now.bytes));
       put(cells.Compression, now.ratio === null ? "–" : `${now.ratio.toFixed(1)} : 1`);
       put(cells.Readers, now.catchup ? `${now.live} live, ${now.catchup} behind` : `${now.live} live`);

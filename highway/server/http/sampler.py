@@ -19,6 +19,7 @@ from highway.server.reloading import Reloader
 from highway.storage import LogTotals
 
 from .attention import FAR_BEHIND, attention, silent_topics
+from .meter import Meter
 
 COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # of the charts
 INTERVAL_S = 1.0
@@ -31,6 +32,7 @@ DISK_HISTORY = 360  # measurements: one hour
 MIN_TREND_S = 60.0  # a shorter time can't predict days
 _DAY_S = 86_400.0
 MAX_LOGS = 100  # logs to show, the busiest first; with `per_topic` there may be ten thousand
+MANY_LOGS_INTERVAL = 10  # samples between two looks at the mean rates of more logs than that
 FEW_MESSAGES = 10  # a broker is new while each log has fewer
 MAX_READERS = 40  # subscribers to show
 
@@ -46,6 +48,8 @@ class Sampler:
         # Points of the charts: time in ms, messages received, sent and dropped since the start.
         self.samples: deque[tuple[int, int, int, int]] = deque(maxlen=HISTORY)
         self._ends: deque[tuple[float, dict[str, int]]] = deque(maxlen=RATES + 1)  # (monotonic time, end of each log)
+        self._meters: dict[str, Meter] = {}  # of the COUNTERS
+        self._log_meters: dict[str, Meter] = {}
         self._syncs: deque[list[int]] = deque(maxlen=SYNC_WINDOW + 1)
         self._disk: deque[tuple[float, int]] = deque(maxlen=DISK_HISTORY)  # (monotonic time, bytes of all logs)
         self._sample_count = 0
@@ -83,12 +87,28 @@ class Sampler:
         if len(broker.logs.feeds) <= MAX_LOGS:  # with more, the rates are not shown
             ends = {name: feed.log.log_end_offset for name, feed in broker.logs.feeds.items()}
             self._ends.append((broker.core.clock.monotonic(), ends))
+        self._meters = self._metered(self._meters, {name: self._counted(name) for name in COUNTERS})
+        if len(broker.logs.feeds) <= MAX_LOGS or self._sample_count % MANY_LOGS_INTERVAL == 0:
+            ends = {name: feed.log.log_end_offset for name, feed in broker.logs.feeds.items()}
+            self._log_meters = self._metered(self._log_meters, ends)
         self._syncs.append(list(broker.core.storage.sync_seconds.counts))
         if self._sample_count % DISK_INTERVAL == 0:
             # In a thread, since a disk that hangs must not block the event loop.
             self._loop.run_in_executor(None, self._measure_disk, list(broker.logs.feeds.values()))
         self._sample_count += 1
         self._timer = self._loop.call_later(INTERVAL_S, self._take_sample)
+
+    def _metered(self, meters: dict[str, Meter], counts: dict[str, int]) -> dict[str, Meter]:
+        """Return a meter for each of `counts`, which has seen it."""
+        now = self._broker.core.clock.monotonic()
+        found = {name: meters.get(name) or Meter(now, count) for name, count in counts.items()}
+        for name, count in counts.items():
+            found[name].sample(now, count)
+        return found
+
+    def _mean(self, meter: Meter | None) -> dict[str, float]:
+        now = self._broker.core.clock.monotonic()
+        return (meter or Meter(now, 0)).mean(now)
 
     def _measure_disk(self, feeds: list[Feed]) -> None:
         self.free_bytes = self._broker.core.storage.free_bytes
@@ -167,6 +187,8 @@ class Sampler:
             **administration.status(broker),
             "time_ms": broker.core.clock.now_ms(),
             "connections": broker.core.counters.connections_open,
+            "mean_received": self._mean(self._meters.get("publish_received")),
+            "mean_sent": self._mean(self._meters.get("publish_sent")),
             "sync_p99_ms": None if p99 is None else p99 * 1000,
             "at_risk_bytes": storage.unsynced_bytes + storage.backlog_bytes,
             "at_risk_seconds": round(storage.oldest_unsynced_age_seconds, 3),
@@ -189,6 +211,7 @@ class Sampler:
 
     def _describe_log(self, feed: Feed, totals: LogTotals) -> dict[str, Any]:
         fields = describe_log(self._broker, feed, totals)
+        fields["mean"] = self._mean(self._log_meters.get(feed.log.name))
         fields["live"] = sum(cursor.live for cursor in feed.cursors)
         fields["catchup"] = len(feed.cursors) - fields["live"]
         del fields["gaps"]

@@ -1,0 +1,49 @@
+"""The mean rate of a counter, over a time that suits its messages.
+
+Most seconds of a sensor have no message, so the rate of the last second is 0. No fixed time suits both a busy broker
+and a sensor that sends once an hour. So the mean is taken over the last ten arrivals, which is at least a minute.
+"""
+
+from array import array
+from itertools import pairwise
+
+_ARRIVALS = 10
+_ARRIVAL_S = 6.0  # messages within this time are one arrival
+_STOPPED_PAUSES = 3  # the senders have stopped after so many of their longest pauses
+_YOUNG_PAUSE_S = 1200.0  # assumed until there were enough arrivals to know the pauses
+
+
+class Meter:
+    """Follows one counter. Times are monotonic seconds."""
+
+    __slots__ = ("_before", "_count", "_start", "_times")  # with `per_topic` there may be ten thousand
+
+    def __init__(self, now: float, count: int) -> None:
+        self._start = now
+        self._count = count
+        self._times = array("d")  # at which each arrival began
+        self._before = array("d")  # the count before each arrival
+
+    def sample(self, now: float, count: int) -> None:
+        """Note the value of the counter."""
+        if count > self._count and (not self._times or now - self._times[-1] >= _ARRIVAL_S):
+            self._times.append(now)
+            self._before.append(self._count)
+            del self._times[: -_ARRIVALS - 1], self._before[: -_ARRIVALS - 1]
+        self._count = count
+
+    def mean(self, now: float) -> dict[str, float]:
+        """Return the messages `per_second`, and the `seconds` of which that is the mean."""
+        times = self._times
+        if not times or now <= self._start:
+            return {"per_second": 0.0, "seconds": now - self._start}
+        pauses = [later - earlier for earlier, later in pairwise(times)]
+        if len(times) > _ARRIVALS:
+            messages, seconds = self._before[-1] - self._before[0], times[-1] - times[0]
+        else:
+            messages, seconds = self._count - self._before[0], now - self._start
+            pauses.append(_YOUNG_PAUSE_S)
+        silence_s = now - times[-1]
+        if silence_s > _STOPPED_PAUSES * max(pauses):
+            return {"per_second": 0.0, "seconds": silence_s}
+        return {"per_second": max(0.0, messages / seconds), "seconds": seconds}
