@@ -30,6 +30,8 @@ function route() {
   else if (kind === "topics") shown = new TreePage(page);
   else if (kind === "devices") shown = new DevicesPage(page);
   else shown = kind === "clients" ? new ClientsPage(page) : new Overview(page);
+  const current = shown instanceof Overview ? "#/" : `#/${kind}`;
+  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href") === current ? "page" : null;
   if (model.state) shown.update(model);
   scrollTo(0, 0);
 }

@@ -3,6 +3,7 @@
 import { request } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { number } from "./format.js";
+import { Guard, checkRights } from "./guard.js";
 
 const LIMIT = 100;
 const REFRESH_MS = 5000;
@@ -18,16 +19,17 @@ export class ClientsPage {
     this.problem = h("p", { class: "problem", role: "alert" });
     this.body = h("tbody");
     this.note = h("p", { class: "note", id: "note" });
+    const table = h("table", { class: "stacked clients" },
+      h("thead", {}, h("tr", {},
+        ["Client", "Address", "User"].map((name) => h("th", {}, name)),
+        ["Subscriptions", "Behind", ""].map((name) => h("th", { class: "right" }, name)))),
+      this.body);
+    const guard = new Guard("Disconnect needs", table, ["full token"]);
+    checkRights(guard); // only once, because the page asks for a token that has changed
     show(page,
       h("section", { class: "card" },
-        h("div", { class: "head" }, h("a", { href: "#/", class: "muted" }, "Overview"), h("strong", {}, "Clients"), h("div", { class: "group" }, this.connected, this.offline), h("span", { class: "spacer" }), this.search),
-        this.problem,
-        h("table", { class: "stacked clients" },
-          h("thead", {}, h("tr", {},
-            ["Client", "Address", "User"].map((name) => h("th", {}, name)),
-            ["Subscriptions", "Behind", ""].map((name) => h("th", { class: "right" }, name)))),
-          this.body),
-        this.note));
+        h("div", { class: "head" }, h("strong", {}, "Clients"), h("div", { class: "group" }, this.connected, this.offline), h("span", { class: "spacer" }), this.search),
+        this.problem, guard.note, guard.element, this.note));
     this.load();
     this.timer = setInterval(() => this.load(), REFRESH_MS);
   }

@@ -3,6 +3,7 @@
 import { request } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { day, number, span } from "./format.js";
+import { Guard, checkRights } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
 
 const ROWS = 50;
@@ -31,13 +32,17 @@ export class DevicesPage {
     this.body = h("tbody");
     this.previous = h("button", { type: "button", hidden: true, onclick: () => this.turn(this.skip - ROWS) }, "Previous");
     this.next = h("button", { type: "button", hidden: true, onclick: () => this.turn(this.skip + ROWS) }, "Next");
+    const guard = new Guard("Ban, Forget and Dismiss need",
+      h("table", { class: "stacked devices" }, h("thead", {}, h("tr", {}, COLUMNS.map((name) => h("th", {}, name)))), this.body));
+    const cards = [new PublishCard(), new RetainedCard()];
+    this.guards = [guard, ...cards.map((card) => card.guard)];
     show(page,
       h("section", { class: "card" },
-        h("div", { class: "head" }, h("a", { href: "#/", class: "muted" }, "Overview"), h("strong", {}, "Devices"), this.status, h("span", { class: "spacer" }), this.search),
+        h("div", { class: "head" }, h("strong", {}, "Devices"), this.status, h("span", { class: "spacer" }), this.search),
         this.problem, this.outcome,
-        h("table", { class: "stacked devices" }, h("thead", {}, h("tr", {}, COLUMNS.map((name) => h("th", {}, name)))), this.body),
+        guard.note, guard.element,
         h("div", { class: "group" }, this.previous, this.next)),
-      new PublishCard().element, new RetainedCard().element);
+      cards.map((card) => card.element));
     this.load();
   }
 
@@ -53,6 +58,7 @@ export class DevicesPage {
     this.close();
     this.reading = new AbortController();
     const { signal } = this.reading;
+    checkRights(...this.guards);
     try {
       const query = new URLSearchParams({ limit: ROWS, skip: this.skip, search: this.search.value.trim() });
       this.set(await (await request(`devices?${query}`, { signal })).json());

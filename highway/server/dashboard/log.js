@@ -38,7 +38,7 @@ export class LogPage {
     this.from = h("input", { value: "-100", id: "from", list: "starts", spellcheck: "false", autocomplete: "off" });
     this.offset = h("input", { inputmode: "numeric", placeholder: "offset", id: "offset", autocomplete: "off" });
     this.tail = h("button", { type: "button", id: "tail", onclick: () => (this.following ? this.pause() : this.follow()) }, "Live tail");
-    this.problem = h("p", { class: "problem", role: "alert" });
+    this.problem = h("p", { class: "problem", id: "problem", role: "alert" });
     this.state = h("span", { class: "muted", id: "state" });
     const starts = ["earliest", "-100", "15m", "1h", "1d", "7d", new Date().toISOString().replace(/^/, "@").slice(0, 17) + ":00Z"];
     const controls = h("section", { class: "card" },
@@ -222,6 +222,10 @@ export class LogPage {
   async fetchOne() {
     put(this.problem, "");
     const offset = this.offset.value.trim();
+    if (!/^\d+$/.test(offset)) {
+      put(this.problem, "Fetch needs the offset of a message: a number, as in the column Offset.");
+      return;
+    }
     try {
       this.choose(await get(`logs/${encodeURIComponent(this.name)}/records/${encodeURIComponent(offset)}`));
     } catch (error) {

@@ -3,6 +3,7 @@
 import { get, request } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { day, number } from "./format.js";
+import { Guard } from "./guard.js";
 
 const text = (attributes) => h("input", { class: "wide mono", spellcheck: "false", autocomplete: "off", ...attributes });
 const counted = (count) => `${number(count)} retained ${count === 1 ? "message" : "messages"}`;
@@ -29,12 +30,13 @@ export class PublishCard {
     this.qos = h("select", {}, ["0", "1", "2"].map((qos) => h("option", { selected: qos === "1" }, qos)));
     this.retain = h("select", {}, h("option", { value: "false" }, "no"), h("option", { value: "true" }, "yes"));
     const outcome = h("p", { class: "note", role: "status" });
+    this.guard = new Guard("Publish needs", h("button", { class: "main" }, "Publish"));
     this.element = h("section", { class: "card", id: "publish" },
       h("div", { class: "head" }, h("h2", {}, "Publish a message")),
       h("form", { class: "controls", onsubmit: reporting(outcome, () => this.publish()) },
         h("label", {}, "Topic", this.topic), h("label", {}, "Payload", this.payload), h("label", {}, "QoS", this.qos), h("label", {}, "Retain", this.retain),
-        h("button", { class: "main" }, "Publish")),
-      outcome);
+        this.guard.element),
+      this.guard.note, outcome);
   }
 
   async publish() {
@@ -51,12 +53,13 @@ export class RetainedCard {
     this.listed = null; // the filter and the number of the messages that are shown; only those can be deleted
     this.filter = text({ placeholder: "#", oninput: () => { this.remove.hidden = true; } });
     this.remove = h("button", { type: "button", hidden: true, onclick: reporting(outcome, () => this.delete()) }, "Delete");
+    this.guard = new Guard("Deleting them needs", this.remove);
     this.body = h("tbody");
     this.element = h("section", { class: "card", id: "retained" },
       h("div", { class: "head" }, h("h2", {}, "Retained messages")),
       h("form", { class: "controls", onsubmit: reporting(outcome, () => this.list()) },
-        h("label", {}, "Topic filter", this.filter), h("button", { class: "main" }, "List"), this.remove),
-      outcome, h("table", { class: "stacked retained" }, this.body));
+        h("label", {}, "Topic filter", this.filter), h("button", { class: "main" }, "List"), this.guard.element),
+      this.guard.note, outcome, h("table", { class: "stacked retained" }, this.body));
   }
 
   async list() {

@@ -138,7 +138,7 @@ export class TreePage {
     this.problem = h("p", { class: "problem", role: "alert" });
     this.tree = h("div", { class: "tree" });
     show(page, h("section", { class: "card" },
-      h("div", { class: "head" }, h("a", { href: "#/", class: "muted" }, "Overview"), h("strong", {}, "Topics"), this.status, h("span", { class: "spacer" }), this.search),
+      h("div", { class: "head" }, h("strong", {}, "Topics"), this.status, h("span", { class: "spacer" }), this.search),
       this.problem,
       h("div", { class: "row titles" }, h("span", {}, "Topic"), h("span", {}, "Last value"), h("span", { class: "age" }, "Age"), h("span", {}, "Last hour")),
       this.tree));

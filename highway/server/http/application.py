@@ -16,7 +16,7 @@ from aiohttp import web
 from highway.server.limits import max_http_connections
 from highway.server.reloading import Reloader
 
-from . import bans, configuration, devices, events, history, messages, metrics, records, sessions, status, tree  # noqa: F401  they fill ROUTES
+from . import bans, configuration, devices, events, history, messages, metrics, records, rights, sessions, status, tree  # noqa: F401  they fill ROUTES
 from .api import Api
 from .authorisation import authorise, is_over_tcp
 from .openapi import ROUTES

@@ -25,6 +25,8 @@ from .problems import Handler, HttpProtocol, Problem
 # Key of a request: whether it may see everything. Where aiohttp has RequestKey, it warns of a string, and the request
 # fails in a program that turns warnings into errors.
 AUTHORISED = web.RequestKey("authorised", bool) if hasattr(web, "RequestKey") else "authorised"
+# Key of a request: what it lacks to make every change, as in `models.Rights`. Without it, nothing.
+LACKS = web.RequestKey("lacks", str) if hasattr(web, "RequestKey") else "lacks"
 
 # Paths that need no token: the dashboard, which asks the user for it, and health checks for load balancers without one.
 _OPEN_PATHS = ("/dashboard/", "/livez", "/readyz")
@@ -57,8 +59,11 @@ def authorise(
         if over_tcp and tokens.full is None:
             _refuse_foreign_pages(request)
             if settings is not None and _restricts_clients(settings()):
+                request[LACKS] = "configured token"
                 _refuse_changes(request)
         may_change = not over_tcp or tokens.full is None or _has_token(request, tokens.full)
+        if not may_change:
+            request[LACKS] = "full token"
         is_allowed = request[AUTHORISED] = may_change or _has_token(request, tokens.read_only)
         cast("HttpProtocol", request.protocol).is_trusted |= is_allowed
         if not is_allowed and request.path != "/" and not request.path.startswith(_OPEN_PATHS):

@@ -229,6 +229,12 @@ class Devices(TypedDict):
     devices: list[Device]
 
 
+class Rights(TypedDict):
+    """`lacks` is null, `full token` with the read-only one, or `configured token` if changes need one to be set."""
+
+    lacks: str | None
+
+
 class RetainedMessage(_Payload):
     """A retained message, with the start of its payload."""
 

@@ -151,6 +151,8 @@ def test_page_of_a_log_follows_replays_and_fetches(broker: BrokerProcess, show: 
     assert page.locator("#field option").all_inner_texts() == ["speed", "gps.lat"]
     expect(page.locator("#last-value")).to_have_text("99.5")
 
+    page.click("#fetch button")
+    expect(page.locator("#problem")).to_contain_text("Fetch needs the offset")
     page.fill("#offset", "5")
     page.click("#fetch button")
     expect(page.locator("#payload")).to_have_text(json.dumps(json.loads(READINGS[5]), indent=2))
@@ -158,10 +160,10 @@ def test_page_of_a_log_follows_replays_and_fetches(broker: BrokerProcess, show: 
     expect(page.locator("#payload")).to_contain_text("000000  7b 22 73 70 65 65 64 22  3a 20")
     page.fill("#offset", "999999")
     page.click("#fetch button")
-    expect(page.locator(".problem")).to_contain_text("The log has offsets 0 to")
+    expect(page.locator("#problem")).to_contain_text("The log has offsets 0 to")
     page.fill("#from", "soon")
     page.click("#replay button")
-    expect(page.locator(".problem")).to_contain_text("soon")
+    expect(page.locator("#problem")).to_contain_text("soon")
 
 
 def test_chart_starts_with_the_first_field_that_is_not_a_time(broker: BrokerProcess, show: Callable[..., Page]) -> None:
@@ -439,3 +441,50 @@ def test_a_topic_opens_with_stored_messages_and_charts_a_whole_week(tmp_path, sh
         expect(page.locator("#plot .tip")).to_have_text(f"{oldest}.000 1,000")
         page.select_option("#field", "sim")
         expect(page.locator("#last-value")).to_have_text(str(sim))
+
+
+def test_the_navigation_leads_to_every_page(broker: BrokerProcess, show: Callable[..., Page]) -> None:
+    page = show("#/log/plant", width=360)
+    for name, content in (("Clients", "#offline"), ("Devices", "#publish"), ("Topics", ".tree"), ("Overview", "#in")):
+        page.locator("nav").get_by_role("link", name=name).press("Enter")
+        expect(page.locator(content)).to_be_visible()
+        expect(page.locator("nav [aria-current=page]")).to_have_text(name)
+
+
+def test_rates_are_not_zero_between_two_messages(broker: BrokerProcess, show: Callable[..., Page]) -> None:
+    publish_all(broker.port, "plant/rare", [b"1"])
+    page = show()
+    expect(page.locator(".charts .head").first).to_contain_text("mean of")
+    for rate in ("#in .value", "tr[data-log=plant] td[data-label=Rate]"):
+        expect(page.locator(rate)).to_have_text(re.compile(r"^[1-9].*/(s|min|h)$"))
+
+
+def test_buttons_say_which_token_they_need(tmp_path: Path, show: Callable[..., Page]) -> None:
+    port, tokens = free_port(), {"token": "f" * 24, "read_token": "r" * 24}
+    for name, token in tokens.items():
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_text(token)
+    rules = {"anonymous": True, "acl": [{"allow": "publish", "topic": "#"}]}
+    with BrokerProcess(tmp_path, http={"port": port}, auth=rules) as broker, broker.client("valve") as valve:
+        valve.publish("plant/valve", b"1")
+        page = show("#/devices", port=port)
+        publish = page.get_by_role("button", name="Publish")
+        expect(page.locator("#publish .needs")).to_contain_text("Publish needs a token, because this broker has logins")
+        expect(publish).to_be_disabled()
+        expect(page.locator(".devices button").first).to_be_disabled()
+        expect(page.get_by_role("button", name="List")).to_be_enabled()
+        page.click("nav >> text=Clients")
+        expect(page.get_by_role("button", name="Disconnect")).to_be_enabled()
+
+    http = {"port": port, **{name: {"file": name} for name in tokens}}
+    with BrokerProcess(tmp_path, http=http, auth=rules) as broker, broker.client("valve"):
+        page.fill("input[type=password]", tokens["read_token"])
+        page.keyboard.press("Enter")
+        expect(page.locator(".needs")).to_contain_text("Disconnect needs the token of http: token:")
+        expect(page.get_by_role("button", name="Disconnect")).to_be_disabled()
+        page.click("text=Enter another token")
+        page.fill("input[type=password]", tokens["token"])
+        page.keyboard.press("Enter")
+        page.once("dialog", lambda dialog: dialog.accept())
+        page.get_by_role("button", name="Disconnect").click()
+        expect(page.locator("#note")).to_have_text("No client is connected.")
