@@ -42,8 +42,12 @@
 #
 # Keys that `defaults:` doesn't have:
 #
-#   time_field          field of the payload with the time of the reading, as Unix time or ISO 8601: ts. Charts,
-#                       exports, queries and sinks use it. Default: when the message was first stored.
+#   fields              the values in the payloads: {speed: {path: speed_kmh, type: float, unit: km/h}}. Charts,
+#                       exports, queries and sinks use this and the next four keys.
+#   time_field          field of the payload with the time of the reading: ts.                  Default: when stored
+#   time_format         s, ms, us, ns, iso8601, or a pattern such as "%d.%m.%Y %H:%M:%S".       Default: all but a pattern
+#   time_zone           of a time that names none: Europe/Berlin.                               Default: UTC
+#   readings            for several readings in a message: the field with their list, . or senml.
 #   silent_after        a topic without a message for this long needs attention: 15m.           Default: unlimited
 
 # Sensor readings: many, and a power cut may take those of the last second.

@@ -12,6 +12,7 @@ from highway.storage import Durability, Engine, Times
 
 from .access.token_bucket import TokenBuckets
 from .client_caches import ClientCaches
+from .descriptions import Description
 from .devices import Devices, Refusal
 from .extensions.generations import Generations
 from .holdings import Holdings
@@ -103,3 +104,7 @@ class Core:
     def after(self, durability: Durability, served: Served, callback: Callable[[StorageError | None], None]) -> None:
         """Call `Storage.after` for one client; an exception in `callback` does not affect other callbacks."""
         self.storage.after(durability, partial(serve, served, callback))
+
+    def description_of(self, log: str) -> Description:
+        """Return what the messages of a log contain, by the settings that are in force now."""
+        return self.settings.description_of(log)

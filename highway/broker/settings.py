@@ -11,6 +11,7 @@ from highway.matching import DOLLAR_TOPICS
 from .access.authentication import Identity
 from .access.authorisation import AclRule, Right, Rights, RuleIndex
 from .access.token_bucket import Rate
+from .descriptions import Description, entry_of
 
 # Topic aliases that a client may set. A sensor has a handful of topics, and each alias keeps a name in memory.
 # mosquitto also allows ten, so devices that are configured for mosquitto work unchanged.
@@ -73,6 +74,7 @@ class BrokerSettings:
     max_retained_bytes: int = 128 * 1024 * 1024
     sys_interval_s: float = 10.0  # interval of the $SYS messages, the same as mosquitto's default
     plain_replays: bool = False  # new replays have the form of the first release: see `plain_replays`
+    descriptions: dict[str, Description] = field(default_factory=dict)  # by log; they override `time_fields`
     max_read_delay_ms: int = 2  # how long a busy broker may gather packets before it reads them; 0: not at all
     max_held_bytes: int = 128 * 1024 * 1024  # see `holdings`
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
@@ -98,6 +100,11 @@ class BrokerSettings:
     def rules(self) -> RuleIndex:
         """The rules of `acl`, by the clients that they name."""
         return self._rules
+
+    def description_of(self, log: str) -> Description:
+        """Return what the messages of a log contain."""
+        entry = entry_of(log)
+        return self.descriptions.get(entry) or Description(time_field=self.time_fields.get(entry))
 
     @property
     def rules_name_listeners(self) -> bool:

@@ -139,6 +139,4 @@ def selected_messages(log: RecoveredLog, selection: Selection, on_lost: Callable
     """Yield the selected messages of a log, a batch at a time. `on_lost` is called for each damaged range."""
     start = max(selection.offsets.start, log.state.log_start)
     for batch in iterate_batches(log, start, selection.offsets.stop, on_lost, selection.topic_filters):
-        messages = selection.pick(batch)
-        if messages.offsets:
-            yield messages
+        yield from selection.pick(batch)

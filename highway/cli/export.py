@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
 from highway.cli.admin import broker_options, check_topic_filter, parse_position
@@ -20,7 +21,7 @@ from highway.cli.directory import offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import json_option, print_object, progress, remark, wants_json
 from highway.cli.terminal import say, shown_data
-from highway.config.last_run import time_fields_of
+from highway.config.last_run import descriptions_of
 from highway.errors import HighwayError
 from highway.exporting.export import (
     Export,
@@ -32,7 +33,7 @@ from highway.exporting.export import (
     encode_jsonl,
     partial_of,
 )
-from highway.exporting.readings import COMMIT_TIME, FIELD_PATTERN, Column, Decoder
+from highway.exporting.readings import COMMIT_TIME, FIELD_PATTERN, Column, Decoder, described_columns
 from highway.exporting.rows import parse_columns
 from highway.exporting.selection import NO_END, Period, Selection, searched
 from highway.extras import install_command
@@ -123,7 +124,8 @@ def export(
     would take for a formula.
 
     The time is that of the reading: the time field, else the time at the gateway, else the commit time. Times in --from
-    and --until select by it.
+    and --until select by it. If the topic entry has `fields`, they are the default of --field. If it has `readings`,
+    each reading is a row.
 
     The command only reads the data directory, so a broker may be running. It doesn't see records that are still in the
     broker's memory. For a node of a cluster, it first copies the log from the NATS servers to a temporary folder.
@@ -136,8 +138,9 @@ def export(
     if wants_json() and output is None:
         raise click.UsageError("--json needs -o, because the records go to standard output without it")
     partial = None if output is None else partial_of(output)
-    entry = options["log"].partition("/")[0]
-    decoder = Decoder(columns, time_field or time_fields_of(options["data_dir"]).get(entry))
+    description = descriptions_of(options["data_dir"]).get(entry_of(options["log"]), UNDESCRIBED)
+    columns = described_columns(columns, description)
+    decoder = Decoder(columns, time_field, description)
     selected: dict[str, Any] = {"columns": decoder, "payload": payload}
     writer: Output
     if form == "jsonl":
@@ -159,6 +162,8 @@ def export(
     described = [form, [column[:2] if column.kind == "json" else column for column in columns], payload]
     if verbatim or decoder.time_field:
         described.append([verbatim, decoder.time_field])
+    if description != Description(time_field=description.time_field):
+        described.append(description)
     return _export_from_any_engine(
         functools.partial(export_records, output, writer, described, decoder=decoder), **options
     )
@@ -215,7 +220,7 @@ def export_records(
         state.lost.append((lost.from_offset, lost.to_offset, str(lost.error)))
 
     offsets, period = range(state.next_offset, state.end_offset), Period(state.from_ms, state.until_ms)
-    selection = Selection((topic or "").encode(), offsets, period, decoder.time_field, view.logs[log].calendar.wall_ms)
+    selection = Selection((topic or "").encode(), offsets, period, decoder.description, view.logs[log].calendar.wall_ms)
     stored = (
         record for messages in selected_messages(view.logs[log], selection, lose) for record in messages.records()
     )
@@ -272,9 +277,12 @@ def _print_result(
         }
         print_object(fields, [])
         later = done.until_offset if done.until_ms == NO_END else f"@{done.until_ms}"
+        # Readings that are selected by their time may be anywhere in the log.
+        is_range = done.records and Period(done.from_ms, done.until_ms) == Period()
+        offsets = f": offsets {done.from_offset} to {done.until_offset - 1}" if is_range else ""
         remark(
-            f"highway: exported {done.records:,} records of {log} to {target}: offsets {done.from_offset} "
-            f"to {done.until_offset - 1}; to export later records, use --from {later}"
+            f"highway: exported {done.records:,} records of {log} to {target}{offsets}; "
+            f"to export later records, use --from {later}"
         )
     if unconverted:
         remark(f"highway: {faults}")

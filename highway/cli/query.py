@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from highway.broker.descriptions import UNDESCRIBED, entry_of
 from highway.broker.extensions.replay_requests import From
 from highway.cli.admin import broker_options, check_topic_filter, parse_position
 from highway.cli.cluster import readable_directory
@@ -23,11 +24,12 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
 from highway.cli.tables import json_option, table, wants_json
 from highway.cli.terminal import print_data, say
-from highway.config.last_run import time_fields_of
+from highway.config.last_run import descriptions_of
 from highway.config.units import parse_size
 from highway.exporting.csv_text import encode_rows
-from highway.exporting.readings import Column, to_text
+from highway.exporting.readings import Column
 from highway.exporting.selection import Part, Period, Selection, searched
+from highway.exporting.values import to_text
 from highway.extras import install_command
 from highway.storage.log.reader import Lost
 
@@ -50,13 +52,15 @@ class _Logs:
     ) -> None:
         readable = readable_directory(data_dir, data_dir, dict.fromkeys(names, 0) or None)
         logs = view_of(click.get_current_context().with_resource(readable), names).logs
-        configured = time_fields_of(data_dir)
+        configured = descriptions_of(data_dir)
         self._logs = {name: logs[name] for name in names or sorted(logs)}
-        self._time_fields = {name: time_field or configured.get(name.partition("/")[0]) for name in self._logs}
+        self.descriptions = {
+            name: configured.get(entry_of(name), UNDESCRIBED).timed_by(time_field) for name in self._logs
+        }
         self._topic = topic
         self._period = Period.between(start, until)
         self._offsets = {
-            name: offsets_between(log, *searched(start, until, self._time_fields[name]), topic)
+            name: offsets_between(log, *searched(start, until, self.descriptions[name].time_field), topic)
             for name, log in self._logs.items()
         }
         self.lost: dict[tuple[str, int], Lost] = {}  # by log and first offset
@@ -102,10 +106,10 @@ class _Logs:
         def lose(lost: Lost) -> None:
             self.lost[name, lost.from_offset] = lost
 
-        log, time_field = self._logs[name], self._time_fields[name]
-        selection = Selection(self._topic.encode(), offsets, period, time_field, log.calendar.wall_ms)
+        log, description = self._logs[name], self.descriptions[name]
+        selection = Selection(self._topic.encode(), offsets, period, description, log.calendar.wall_ms)
         for messages in selected_messages(log, selection, lose):
-            yield Part(name, time_field, messages)
+            yield Part(name, description, messages)
 
 
 def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) -> int:

@@ -5,7 +5,8 @@ configuration file (null: built-in), and the settings that delete messages:
 
     {"file": "/etc/highway/highway.yaml", "max_bytes": null, "logs": {"other": [86400000, 268435456, "delete"]}}
 
-`time_fields` has the `time_field` of each log, for commands that read the directory, and for logs whose entry is gone.
+`descriptions` says what the payloads of each log contain, for commands that read the directory, and for logs whose entry
+is gone. Earlier releases have only the `time_field` of each log, in `time_fields`.
 
 Earlier releases wrote only last-good.yaml, which has the settings but not the name of their file. A backup of
 such a directory has a LAST_RUN with their `outline`.
@@ -19,6 +20,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from highway.broker.descriptions import Description
 from highway.config.loading import Source, find_data_dir
 from highway.config.rendering import to_tree
 from highway.config.settings import Settings
@@ -62,11 +64,13 @@ def record_run(settings: Settings, source: Source) -> None:
     """Store that these settings are in force. An error of the disk is only logged."""
     # The keys of a program have no file. Its copy stands for one, so that the built-in retention never replaces them.
     path = source.path if source.values is None else settings.data_dir / LAST_GOOD
+    descriptions = descriptions_after(descriptions_of(settings.data_dir), settings)
     content = {
         "file": None if path is None else str(path.absolute()),
         "max_bytes": settings.storage.max_bytes,
         "logs": {log.name: Kept(log.retention_ms, log.retention_bytes, log.cleanup) for log in settings.logs},
-        "time_fields": time_fields_after(time_fields_of(settings.data_dir), settings),
+        "descriptions": {log: description._asdict() for log, description in descriptions.items()},
+        "time_fields": {log: one.time_field for log, one in descriptions.items() if one.time_field},
     }
     write_if_changed(settings.data_dir / LAST_RUN, json.dumps(content).encode())
 
@@ -103,18 +107,20 @@ def read_last_run(data_dir: Path) -> LastRun | None:
     return None
 
 
-def time_fields_of(data_dir: Path) -> dict[str, str]:
-    """Return the `time_field` that each log of a data directory last ran with."""
+def descriptions_of(data_dir: Path) -> dict[str, Description]:
+    """Return the description that each log of a data directory last ran with."""
     with suppress(*_UNREADABLE):
-        return dict(json.loads(read_text(data_dir / LAST_RUN, _MAX_BYTES))["time_fields"])
+        content = json.loads(read_text(data_dir / LAST_RUN, _MAX_BYTES))
+        timed = {log: Description(time_field=field) for log, field in content["time_fields"].items()}
+        return timed | {log: Description.from_json(one) for log, one in content.get("descriptions", {}).items()}
     return {}
 
 
-def time_fields_after(earlier: dict[str, str], settings: Settings) -> dict[str, str]:
-    """Return the `time_field` of each log. A log whose entry is gone still has its readings, so it keeps its field."""
+def descriptions_after(earlier: dict[str, Description], settings: Settings) -> dict[str, Description]:
+    """Return the description of each log. A log whose entry is gone still has its readings, so it keeps its own."""
     configured = {log.name for log in settings.logs}
-    without_entry = {log: field for log, field in earlier.items() if log not in configured}
-    return without_entry | settings.broker.time_fields
+    without_entry = {log: description for log, description in earlier.items() if log not in configured}
+    return without_entry | settings.broker.descriptions
 
 
 def _kept_by(entry: dict[str, Any]) -> Kept:

@@ -22,6 +22,7 @@ from pydantic import ValidationError
 
 from highway.config.access import read_access
 from highway.config.bridges import check_bridges
+from highway.config.descriptions import check_description
 from highway.config.expansion import expand
 from highway.config.explain import add_model_problems
 from highway.config.likely_mistakes import warn_of_likely_mistakes
@@ -95,6 +96,8 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     # These check the document and not the model, which doesn't exist if there is an error anywhere.
     check_listeners(document)
     check_topic_entries(document)
+    for number, entry in enumerate(model.topics):
+        check_description(document, ("topics", number), entry)
     auth = read_access(document, model.auth)
     check_bridges(document, model.bridges)
     check_sinks(document, model.sinks, model.bridges)

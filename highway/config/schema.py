@@ -17,6 +17,7 @@ from highway.broker.access.authorisation import is_all_reserved
 from highway.broker.access.token_bucket import Rate
 from highway.broker.settings import BrokerSettings
 from highway.config.bridges import BridgeSection
+from highway.config.descriptions import DescriptionKeys
 from highway.config.sections import (
     FilePath,
     Host,
@@ -30,7 +31,7 @@ from highway.config.sections import (
     size,
     valid_filter,
 )
-from highway.config.sinks import PayloadField, SinkSection
+from highway.config.sinks import SinkSection
 from highway.config.units import format_address, is_loopback
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt import MAX_LEVELS
@@ -401,15 +402,13 @@ def _check_logged(text: str) -> str:
     return text
 
 
-class TopicSection(LogKeys):
+class TopicSection(DescriptionKeys, LogKeys):
     """An entry: a topic filter, and the log that stores the messages that match."""
 
     topic: Annotated[str, AfterValidator(_check_logged)] = Field(min_length=1)
     """MQTT topic filter; the first entry that matches a topic decides."""
     log: str = Field(default_factory=str, pattern=NAME_PATTERN)
     """Name of the log. Default: made from the topic filter."""
-    time_field: PayloadField | None = None
-    """Field of the payload with the time of the reading, as Unix time or ISO 8601. Default: when it was first stored."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
     """A topic without a message for this long needs attention."""
 

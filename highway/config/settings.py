@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from highway.broker.access.authorisation import AclRule
+from highway.broker.descriptions import UNDESCRIBED
 from highway.broker.settings import BrokerSettings, TopicEntry
 from highway.config.access import (
     AuthSettings,
@@ -145,6 +146,7 @@ def to_settings(
             ),
             plain_replays=file.replay_topics == "plain",
             time_fields={topic.log: topic.time_field for topic in file.topics if topic.time_field},
+            descriptions={topic.log: found for topic in file.topics if (found := topic.description()) != UNDESCRIBED},
             sparkplug_certificates=file.sparkplug_certificates,
             acl=acl,
             acl_denied_closes=file.auth.acl_denied == "close",

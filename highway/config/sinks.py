@@ -8,23 +8,18 @@ from urllib.parse import parse_qs, urlsplit
 from pydantic import AfterValidator, Field
 
 from highway.broker.access.authorisation import is_reserved
+from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
 from highway.config.problems import KeyPath
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
 from highway.config.yaml_loader import Document
-from highway.exporting.readings import FIELD_PATTERN
 from highway.exporting.rows import RESERVED_NAMES
 
 TARGETS = ("parquet", "postgresql", "influxdb")
-# Columns of a table in PostgreSQL that identify the message. `offset` would need quotes in each query.
-LOG_COLUMNS = ("log", "log_offset")
-_NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"
-_TABLE = rf"{_NAME}(\.{_NAME})?"
-
-PayloadField = Annotated[str, matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0")]
+_TABLE = rf"{NAME}(\.{NAME})?"
 
 
 def _check_column(name: str) -> str:
-    if not re.fullmatch(_NAME, name):
+    if not re.fullmatch(NAME, name):
         raise ValueError(f"{name!r} is not a column name: use up to 63 letters, digits and '_', the first not a digit")
     if name in RESERVED_NAMES or name in LOG_COLUMNS:
         raise ValueError(f"{name!r} is a column of every sink; choose another name, and write `field: {name}`")
@@ -52,7 +47,7 @@ def _url(example: str, *schemes: str) -> AfterValidator:
 class ColumnSection(Section):
     """A value in JSON payloads that becomes a column."""
 
-    type: Literal["float", "integer", "boolean", "text"]
+    type: ValueType
     """A value that doesn't convert counts as missing. text accepts all, and writes numbers and lists as JSON."""
     field: PayloadField | None = None
     """Field of the payload: speed_kmh, gps.lat, axles.0, or . for a bare value. Default: the name of the column."""

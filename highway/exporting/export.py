@@ -145,11 +145,12 @@ def _chunks(records: Iterable[Record], until_offset: int) -> Iterator[tuple[list
     chunk: list[Record] = []
     size = 0
     for record in records:
-        chunk.append(record)
-        size += len(record[5])
-        if len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES:
-            yield chunk, record[0] + 1
+        # The readings of a message share its offset, so an export can't continue between them.
+        if (len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES) and record[0] != chunk[-1][0]:
+            yield chunk, chunk[-1][0] + 1
             chunk, size = [], 0
+        chunk.append(record)
+        size += len(record[3]) + len(record[4]) + len(record[5])
     yield chunk, until_offset
 
 

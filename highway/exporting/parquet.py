@@ -20,8 +20,9 @@ from highway.storage import DISK
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
 
 from .export import incomplete
-from .readings import Column, Decoder, as_columns, to_text
+from .readings import Column, Decoder, as_columns
 from .rows import decoder_of
+from .values import is_nan, to_text
 
 # Readers skip row groups and read them in parallel. DuckDB writes the same size.
 ROW_GROUP = 122_880
@@ -162,10 +163,12 @@ def text_or_none(payload: bytes) -> str | None:
 
 def _array(values: Sequence[Any]) -> pa.Array:
     """Return the values of a field as an array, of text if they have no other common type."""
-    kinds = {type(value) for value in values if value is not None}
+    kinds = {type(value) for value in values if value is not None and not is_nan(value)}
     if kinds <= {int, float} or kinds == {bool}:
         try:
-            return pa.array(values, pa.float64() if float in kinds else None)
+            return pa.array(
+                [None if is_nan(value) else value for value in values], pa.float64() if float in kinds else None
+            )
         except (pa.ArrowInvalid, OverflowError):
             pass  # an integer has more than 64 bits
     return pa.array([to_text(value) for value in values], pa.string())

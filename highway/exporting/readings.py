@@ -9,18 +9,23 @@ Messages are decoded as columns. While the payloads are plain JSON, no Python fu
 import json
 import math
 import re
-import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from itertools import islice, repeat
 from typing import Any, NamedTuple, TypeAlias
 
 from pydantic_core import from_json
 
+from highway.broker.descriptions import UNDESCRIBED, Description
 from highway.broker.extensions.bridging import original_time_ms
 from highway.storage import Columns, Record
 
+from . import senml
+from .times import to_time_ms, zone_named
+from .values import CONVERTERS, EXACT_IN_FLOAT, is_long_integer, is_missing, is_nan, to_level, to_number
+
+Rank: TypeAlias = tuple[bool, ...]
 FieldPath: TypeAlias = tuple[str, ...]
 
 WHOLE = "."
@@ -28,19 +33,15 @@ COMMIT_TIME = "$commit_ms"  # a field that every message has
 BARE_OR_VALUE: FieldPath = ("$value",)  # a payload that is a single value, else its field `value`
 FIELD_PATTERN = r"\.|[^.]+(\.[^.]+)*"
 
-_MAX_DEPTH = 64  # of a value that is written as JSON; programs that read it have limits too
+MAX_FIELDS = 60  # that are offered for a topic
+_MAX_FIELD_CHARS = 200
 _MAX_LISTED_DEPTH = 6
 _MAX_LISTED_ITEMS = 16  # of a list; a waveform must not hide the fields behind it
-_MAX_NUMBER_CHARS = 400
-_EXACT_IN_FLOAT = 1 << 53
-_NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
-# What printf and Arduino write for a failed measurement. Strings match too, so that their content stays as it is.
-_STRING_OR_NO_NUMBER = re.compile(r'("(?:[^"\\]|\\.)*"?)|-?\b(?:nan|inf|ovf)\b', re.IGNORECASE | re.DOTALL)
-_SWITCHES = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
-
-# A time before 2000 is an uptime, or comes from a clock that was never set.
-_FIRST_MS = 946_684_800_000
-_LAST_MS = 7_258_118_400_000  # 2200; InfluxDB and pandas end in 2262
+# What printf and Arduino write, and JSON forbids: a failed measurement, and zeros in front of a number. Strings match too,
+# so that their content stays as it is.
+_STRING_OR_ODD_NUMBER = re.compile(
+    r'("(?:[^"\\]|\\.)*"?)|(?<=[:,\[\s])(-?)0+(?=\d)|-?\b(?:nan|inf|ovf)\b', re.IGNORECASE | re.DOTALL
+)
 _YEAR_MS = 365 * 86_400_000
 _TIME_NAMES = ("time", "timestamp", "ts")
 
@@ -52,6 +53,11 @@ class Column(NamedTuple):
     path: FieldPath
     kind: str = "json"  # a key of CONVERTERS
     is_guessed: bool = False  # the type comes from sample messages, so long integers must not be rounded
+
+    @property
+    def field(self) -> str:
+        """The path as a user writes it."""
+        return "value" if self.path == BARE_OR_VALUE else ".".join(self.path) or WHOLE
 
 
 def path_of(field: str) -> FieldPath:
@@ -86,7 +92,7 @@ def _parse_leniently(payload: bytes) -> Any:
     except UnicodeDecodeError:
         content, text = payload, payload.decode("latin-1")  # such as a degree sign in a unit
     if text.startswith(("{", "[")):
-        text = _STRING_OR_NO_NUMBER.sub(lambda found: found[1] or "NaN", text)
+        text = _STRING_OR_ODD_NUMBER.sub(lambda found: found[found.lastindex] if found.lastindex else "NaN", text)
     try:
         return json.loads(text, strict=False)
     except (ValueError, RecursionError):
@@ -106,7 +112,7 @@ def value_at(content: Any, path: FieldPath) -> Any:
         index = path[0]
         if index.isascii() and index.isdigit() and len(index) < 10 and int(index) < len(content):
             return value_at(content[int(index)], path[1:])
-        content = _senml(content)
+        content = senml.values_of(content)
     if isinstance(content, dict):
         for length in range(1, len(path) + 1):
             key = ".".join(path[:length])
@@ -115,38 +121,12 @@ def value_at(content: Any, path: FieldPath) -> Any:
     return None
 
 
-def _senml(pack: list[Any]) -> dict[str, Any]:
-    """Return the values of a SenML pack (RFC 8428) by name, with and without the base name; empty for another list.
-
-    If a name has several values, the last one counts. `bt` is the time of the last record, with its base time.
-    """
-    values: dict[str, Any] = {}
-    by_full_name: dict[str, Any] = {}
-    base: dict[str, Any] = {}
-    seconds = 0.0
-    for entry in pack:
-        if not isinstance(entry, dict):
-            return {}
-        base |= {key: entry[key] for key in ("bn", "bt", "bv") if key in entry}
-        base_name, name = base.get("bn", ""), entry.get("n", "")
-        value = next((entry[key] for key in ("v", "vb", "vs", "vd", "s") if key in entry), None)
-        if value is None or not isinstance(base_name, str) or not isinstance(name, str) or not (base_name or name):
-            continue
-        if (base_value := to_number(base.get("bv"))) and (number := to_number(entry.get("v"))) is not None:
-            value = base_value + number
-        if base_name + name in by_full_name or name not in values:  # else it is the same name of another device
-            values[name or base_name] = value
-        by_full_name[base_name + name] = value
-        seconds = (_to_float(base.get("bt")) or 0) + (_to_float(entry.get("t")) or 0)
-    if seconds:
-        values.setdefault("bt", seconds)
-    return values | by_full_name
-
-
 def fields_of(content: Any, path: FieldPath = ()) -> Iterator[tuple[str, Any]]:
     """Yield (field, value) for the single values in a payload, in their order, to offer them to a user."""
     if isinstance(content, list):
-        content = _senml(content) or {str(index): item for index, item in enumerate(content[:_MAX_LISTED_ITEMS])}
+        content = senml.values_of(content) or {
+            str(index): item for index, item in enumerate(content[:_MAX_LISTED_ITEMS])
+        }
     if not isinstance(content, dict):
         yield ".".join(path) or WHOLE, content
     elif len(path) < _MAX_LISTED_DEPTH:
@@ -155,119 +135,84 @@ def fields_of(content: Any, path: FieldPath = ()) -> Iterator[tuple[str, Any]]:
                 yield from fields_of(value, (*path, key))
 
 
-def main_field(content: Any, stored_ms: int) -> str | None:
-    """Return the field to chart if the user names none: the first number that isn't a time, else the first switch.
+def listed_fields(content: Any, description: Description) -> Iterator[tuple[str, Any]]:
+    """Yield some of `fields_of`, without the time and without those that are described."""
+    described = {description.time_field, *(text for field in description.fields for text in (field.name, field.path))}
+    for field, value in islice(fields_of(content), 4 * MAX_FIELDS):
+        if field not in described and len(field) <= _MAX_FIELD_CHARS:
+            yield field, value
 
-    Numbers at the top come before nested ones, and those before numbers in quotes, which often are ids.
+
+def charted_fields(description: Description) -> list[str]:
+    """Return the described fields that a chart can show: the numbers, then the switches."""
+    charted = [field for field in description.fields if field.kind != "text"]
+    return [field.name for field in sorted(charted, key=lambda field: field.kind == "boolean")]
+
+
+def units_of(content: Any, description: Description) -> dict[str, str]:
+    """Return the units by field: those of the description, else those in a SenML pack."""
+    sent = senml.by_name(content) if isinstance(content, list) else {}
+    units = {name: one.unit for name, one in sent.items() if one.unit and len(one.unit) <= _MAX_FIELD_CHARS}
+    described = {field.name: unit for field in description.fields if (unit := field.unit or units.get(field.path))}
+    return units | {field.path: field.unit for field in description.fields if field.unit} | described
+
+
+def rank_of(field: str, value: Any, stored_ms: int) -> Rank | None:
+    """Return a key that sorts the fields by how well they suit a chart; None for text and times.
+
+    Numbers at the top come before nested ones, those before numbers in quotes, which often are ids, and switches last.
     """
-    candidates: list[tuple[tuple[bool, ...], int, str]] = []
-    for field, value in fields_of(content):
-        if to_level(value) is None or field.rpartition(".")[2].lower() in _TIME_NAMES:
-            continue
-        time_ms = None if field == WHOLE else to_time_ms(value)
-        if time_ms is None or abs(time_ms - stored_ms) > _YEAR_MS:
-            rank = to_number(value) is None, isinstance(value, str), "." in field
-            candidates.append((rank, len(candidates), field))
-    return min(candidates)[-1] if candidates else None
-
-
-# Values. Each function returns None for a value that doesn't convert.
-
-
-def to_number(value: Any) -> int | float | None:
-    """Return a finite number, also for one in quotes. An integer keeps all its digits."""
-    if type(value) is str:
-        text = value.strip()
-        if len(text) > _MAX_NUMBER_CHARS or not _NUMBER.fullmatch(text):
-            return None
-        value = int(text) if text.lstrip("+-").isdigit() else float(text)
-    # The comparison is false for NaN, infinity, and integers that are too large for a float.
-    return value if type(value) in (int, float) and abs(value) <= sys.float_info.max else None
-
-
-def is_long_integer(value: Any) -> bool:
-    """Return whether a value is an integer, also in quotes, with more digits than a float keeps."""
-    number = to_number(value)
-    return type(number) is int and abs(number) > _EXACT_IN_FLOAT
-
-
-def to_level(value: Any) -> int | float | None:
-    """Return the number for a chart, in which a switch is 1 or 0."""
-    number = to_number(value)
-    if number is not None:
-        return number
-    is_on = _to_boolean(value)
-    return None if is_on is None else int(is_on)
-
-
-def _to_float(value: Any) -> float | None:
-    number = to_number(value)
-    return None if number is None else float(number)
-
-
-def _to_integer(value: Any) -> int | None:
-    number = to_number(value)
-    if type(number) is float and number.is_integer():
-        number = int(number)  # JavaScript doesn't distinguish 5 and 5.0
-    return number if type(number) is int and -(1 << 63) <= number < 1 << 63 else None
-
-
-def _to_boolean(value: Any) -> bool | None:
-    if isinstance(value, str):
-        return _SWITCHES.get(value.strip().lower())
-    return bool(value) if value in (0, 1) else None
-
-
-def to_json(value: Any) -> Any:
-    """Return a value as it is if JSON can express it. Within lists and objects, NaN and infinity become null."""
-    try:
-        return _finite(value, _MAX_DEPTH)
-    except RecursionError:
+    is_number = to_number(value) is not None or is_nan(value)
+    if (not is_number and to_level(value) is None) or field.rpartition(".")[2].lower() in _TIME_NAMES:
         return None
+    time_ms = None if field == WHOLE else to_time_ms(value)
+    if time_ms is not None and abs(time_ms - stored_ms) <= _YEAR_MS:
+        return None
+    return not is_number, isinstance(value, str), "." in field
 
 
-def _finite(value: Any, depth_left: int) -> Any:
-    if not depth_left:
-        raise RecursionError
-    if isinstance(value, dict):
-        return {key: _finite(item, depth_left - 1) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_finite(item, depth_left - 1) for item in value]
-    is_invalid = isinstance(value, bytes) or (isinstance(value, float) and not math.isfinite(value))
-    return None if is_invalid else value
+def main_field(content: Any, stored_ms: int, description: Description = UNDESCRIBED) -> str | None:
+    """Return the field to chart for one payload: the first described one, else the first with the best rank."""
+    if described := charted_fields(description):
+        return described[0]
+    fields = listed_fields(content, description)
+    ranks = {field: rank for field, value in fields if (rank := rank_of(field, value, stored_ms)) is not None}
+    return min(ranks, key=ranks.__getitem__, default=None)
 
 
-def to_text(value: Any) -> str | None:
-    """Return strings unchanged, and other values as JSON."""
-    if isinstance(value, str):
-        return value.encode(errors="replace").decode()  # JSON allows single surrogates, UTF-8 doesn't
-    valid = to_json(value)
-    return None if valid is None else json.dumps(valid)
+def described_path(column: Column, description: Description) -> FieldPath:
+    """Return where the values of a column are. Its field may be a name from the description."""
+    described = description.field(column.field)
+    if described is None or described.name != column.field:
+        return column.path
+    return BARE_OR_VALUE if described.path == "value" else path_of(described.path)
 
 
-def to_time_ms(value: Any) -> int | None:
-    """Return Unix milliseconds for ISO 8601 (UTC without a zone), or for Unix time in s, ms, µs or ns."""
-    number = to_number(value)
-    candidates: Sequence[float] = ()
-    if number is not None:
-        candidates = number * 1000, number, number // 1000, number // 1_000_000  # at most one of them is plausible
-    elif isinstance(value, str):
-        with suppress(ValueError):
-            moment = datetime.fromisoformat(value.strip().upper())
-            candidates = [moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000]
-    for time_ms in candidates:
-        if _FIRST_MS <= time_ms < _LAST_MS:
-            return round(time_ms)
-    return None
+def described_columns(chosen: Sequence[Column], description: Description) -> list[Column]:
+    """Return the `chosen` columns, with the described type where they have none; without any, the described fields."""
+    columns = []
+    for column in chosen or [Column(field.name, (field.name,)) for field in description.fields]:
+        described = description.field(column.field) if column.kind == "json" else None
+        columns.append(column if described is None else column._replace(kind=described.kind))
+    return columns
 
 
-CONVERTERS: dict[str, Callable[[Any], Any]] = {
-    "float": _to_float,
-    "integer": _to_integer,
-    "boolean": _to_boolean,
-    "text": to_text,
-    "json": to_json,
-}
+class FieldReader:
+    """Reads one field in single payloads, as `Decoder` does in many."""
+
+    def __init__(self, field: str, description: Description = UNDESCRIBED) -> None:
+        (column,) = described_columns([Column(field, path_of(field))], description)
+        self._path = described_path(column, description)
+        self.convert = CONVERTERS[column.kind]
+        self._is_typed = column.kind != "json"
+
+    def find(self, content: Any) -> Any:
+        """Return the value as it was sent."""
+        return value_at(content, self._path)
+
+    def level(self, found: Any) -> int | float | None:
+        """Return the number that a chart shows for a value."""
+        return to_level(self.convert(found) if self._is_typed else found)
 
 
 # Messages.
@@ -276,6 +221,13 @@ CONVERTERS: dict[str, Callable[[Any], Any]] = {
 def as_columns(records: Sequence[Record]) -> Columns:
     """Return records as columns."""
     return Columns(*zip(*records, strict=True)) if records else Columns((), (), (), (), (), ())
+
+
+def arrival_times(messages: Columns) -> Sequence[int]:
+    """Return when each message was first stored: at its gateway, else here."""
+    if any(messages.properties):
+        return _preferring(list(map(original_time_ms, messages.flags, messages.properties)), messages.times)
+    return messages.times
 
 
 class Readings(NamedTuple):
@@ -288,24 +240,29 @@ class Readings(NamedTuple):
 class Decoder:
     """Makes readings with the same columns, and counts what doesn't convert. One thread at a time may use it."""
 
-    def __init__(self, columns: Sequence[Column] = (), time_field: str | None = None) -> None:
+    def __init__(
+        self, columns: Sequence[Column] = (), time_field: str | None = None, description: Description = UNDESCRIBED
+    ) -> None:
+        """`time_field` overrides that of the description."""
         self.columns = columns
-        self.time_field = time_field
+        self.description = description.timed_by(time_field)
         self.unconverted: Counter[str] = Counter()  # values by column; "time" for the time field
         self.empty = 0  # messages that have none of the fields
         self._too_narrow: set[Column] = set()  # they were taken for floats, but have long integers
+
+    @property
+    def time_field(self) -> str | None:
+        return self.description.time_field
 
     @property
     def has_time_in_payload(self) -> bool:
         return self.time_field not in (None, COMMIT_TIME)
 
     def decode(self, messages: Columns) -> Readings:
-        """Return the readings of messages whose commit times are those of the wall clock."""
+        """Return the readings of messages whose commit times are those of the wall clock, after `split`."""
         contents = parse_payloads(messages.payloads) if self.columns or self.has_time_in_payload else []
-        found = [
-            messages.times if column.path == (COMMIT_TIME,) else _values_at(contents, column.path)
-            for column in self.columns
-        ]
+        paths = [described_path(column, self.description) for column in self.columns]
+        found = [messages.times if path == (COMMIT_TIME,) else _values_at(contents, path) for path in paths]
         in_payload = [values for values in found if values is not messages.times]
         if all(None in values for values in in_payload):
             self.empty += sum(row.count(None) == len(row) for row in zip(*in_payload, strict=True))
@@ -316,28 +273,28 @@ class Decoder:
         if (column.kind == "float" and kinds <= {int, float}) or (column.kind == "json" and kinds == {float}):
             with suppress(OverflowError):
                 numbers = list(map(float, found))
-                limit = _EXACT_IN_FLOAT if column.is_guessed and int in kinds else math.inf
+                limit = EXACT_IN_FLOAT if column.is_guessed and int in kinds else math.inf
                 if math.hypot(*numbers) < limit:  # at least as large as each number, and NaN if one is
                     return numbers
         values = list(map(CONVERTERS[column.kind], found))
         if column.kind == "float" and column.is_guessed:
             for index, number in enumerate(values):
-                if number and abs(number) >= _EXACT_IN_FLOAT and is_long_integer(found[index]):
+                if number and abs(number) >= EXACT_IN_FLOAT and is_long_integer(found[index]):
                     values[index] = None
                     self._too_narrow.add(column)
-        if failed := values.count(None) - found.count(None):
+        if values.count(None) > found.count(None) and (failed := _count_failed(found, values)):
             self.unconverted[column.name] += failed
         return values
 
     def _times(self, messages: Columns, contents: list[Any]) -> Sequence[int]:
         """Return the time in the chosen field, else the time at the gateway, else the commit time."""
-        times = messages.times
         if self.time_field == COMMIT_TIME:
-            return times
-        if any(messages.properties):
-            times = _preferring(list(map(original_time_ms, messages.flags, messages.properties)), times)
+            return messages.times
+        times, description = arrival_times(messages), self.description
         if self.time_field is not None:
-            chosen = list(map(to_time_ms, _values_at(contents, path_of(self.time_field))))
+            found = _values_at(contents, described_path(Column("time", path_of(self.time_field)), description))
+            form, zone = description.time_format, zone_named(description.time_zone)
+            chosen = list(map(to_time_ms, found, repeat(form), repeat(zone), times))
             if failed := chosen.count(None):
                 self.unconverted["time"] += failed
             times = _preferring(chosen, times)
@@ -350,8 +307,7 @@ class Decoder:
             counts = ", ".join(f"{count:,} of {name}" for name, count in self.unconverted.items())
             parts.append(f"values that don't convert: {counts}")
         for column in sorted(self._too_narrow):
-            field = column.name if column.path == BARE_OR_VALUE else ".".join(column.path) or WHOLE
-            option = field if field == column.name else f"{column.name}={field}"
+            option = column.name if column.field == column.name else f"{column.name}={column.field}"
             parts.append(f"{column.name} has integers too long for a float: use --field {option}:integer, or :text")
         self._too_narrow.clear()
         if self.empty:
@@ -359,6 +315,10 @@ class Decoder:
         total = self.unconverted.total() + self.empty
         self.unconverted, self.empty = Counter(), 0
         return total, "; ".join(parts)
+
+
+def _count_failed(found: Sequence[Any], values: Sequence[Any]) -> int:
+    return sum(value is None and not is_missing(sent) for sent, value in zip(found, values, strict=True))
 
 
 def _values_at(contents: list[Any], path: FieldPath) -> list[Any]:

@@ -9,7 +9,8 @@ from highway.errors import HighwayError
 from highway.log_lines import rfc3339
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
 
-from .readings import COMMIT_TIME, CONVERTERS, FIELD_PATTERN, WHOLE, Column, Decoder, as_columns, path_of, to_text
+from .readings import COMMIT_TIME, FIELD_PATTERN, WHOLE, Column, Decoder, as_columns, path_of
+from .values import CONVERTERS, to_text
 
 # The first columns of every row.
 RECORD_COLUMNS = ("offset", "time", "time_ms", "topic", "qos", "retain")

@@ -4,11 +4,12 @@ The index of a log has commit times. A reading can arrive any time after it was 
 the log. Outside of the period, it decodes only messages that may have another time than their commit time.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import compress
 from typing import NamedTuple
 
+from highway.broker.descriptions import Description
 from highway.broker.extensions.bridging import ORIGINAL_TIME
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.topic_tables import Remembered
@@ -16,6 +17,7 @@ from highway.mqtt.topics import has_wildcard, matches
 from highway.storage import Columns, RecordBatch
 
 from .readings import COMMIT_TIME, Decoder, as_columns
+from .splitting import split
 
 # How far the clock of a device or gateway may be ahead. Local time without a zone is up to 14 hours ahead.
 MAX_LEAD_MS = 86_400_000
@@ -25,10 +27,10 @@ _NOTHING = as_columns(())
 
 
 class Part(NamedTuple):
-    """Consecutive messages of a log."""
+    """Consecutive readings of a log."""
 
     log: str
-    time_field: str | None
+    description: Description
     messages: Columns
 
 
@@ -59,7 +61,12 @@ class Selection:
     """The wanted messages of one log. One thread at a time may use it."""
 
     def __init__(
-        self, topic_filter: bytes, offsets: range, period: Period, time_field: str | None, wall_ms: Callable[[int], int]
+        self,
+        topic_filter: bytes,
+        offsets: range,
+        period: Period,
+        description: Description,
+        wall_ms: Callable[[int], int],
     ) -> None:
         """An empty `topic_filter` selects all topics, also those that begin with `$`.
 
@@ -71,13 +78,14 @@ class Selection:
         self._name = None if has_wildcard(topic_filter) else topic_filter
         self._matches: Remembered[bool] = Remembered(_MAX_TOPICS, partial(matches, topic_filter))
         self._period = period
-        self._decoder = Decoder(time_field=time_field)
+        self._decoder = Decoder(description=description)
         self._wall_ms = wall_ms
 
-    def pick(self, batch: RecordBatch) -> Columns:
-        """Return the wanted messages of a batch, with their commit times as times of the wall clock."""
+    def pick(self, batch: RecordBatch) -> Iterator[Columns]:
+        """Yield the wanted readings of a batch, with their commit times as times of the wall clock."""
         messages = self.on_topics(batch)
-        return self.in_period(messages) if messages.offsets else messages
+        if messages.offsets:
+            yield from self.in_period(messages)
 
     def on_topics(self, batch: RecordBatch) -> Columns:
         """Return the messages of a batch whose topics match; none if the batch has no reading of the period."""
@@ -92,17 +100,19 @@ class Selection:
             _where(messages, list(map(self._matches.__getitem__, messages.topics))) if self._topic_filter else messages
         )
 
-    def in_period(self, messages: Columns) -> Columns:
-        """Return those of at least one message that are within the offsets and the period, dated by the wall clock."""
+    def in_period(self, messages: Columns) -> Iterator[Columns]:
+        """Yield the readings of at least one message that are within the offsets and the period, as `split` does."""
         first_ms, last_ms = messages.times[0], messages.times[-1]
         if (self._wall_ms(first_ms), self._wall_ms(last_ms)) != (first_ms, last_ms):
             messages = messages._replace(times=list(map(self._wall_ms, messages.times)))
         if messages.offsets[0] not in self.offsets or messages.offsets[-1] not in self.offsets:
             messages = _where(messages, [offset in self.offsets for offset in messages.offsets])
-        if self._period == Period():
-            return messages
         from_ms, until_ms = self._period
-        return _where(messages, [from_ms <= time_ms < until_ms for time_ms in self._decoder.decode(messages).times])
+        for readings in split(messages, self._decoder.description):
+            if self._period == Period():
+                yield readings
+            elif any(wanted := [from_ms <= time_ms < until_ms for time_ms in self._decoder.decode(readings).times]):
+                yield _where(readings, wanted)
 
 
 def _where(messages: Columns, wanted: list[bool]) -> Columns:

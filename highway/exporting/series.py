@@ -1,16 +1,19 @@
 """Reduce the readings of a topic to the points of a chart: few points, however many messages there were."""
 
-from dataclasses import dataclass
-from itertools import islice
+import sys
+from dataclasses import dataclass, field as dataclass_field
+from datetime import UTC, tzinfo
 from typing import Any, TypeAlias
 
-from .readings import fields_of, main_field, path_of, to_level, value_at
+from highway.broker.descriptions import UNDESCRIBED, Description
+
+from .readings import MAX_FIELDS, FieldReader, charted_fields, listed_fields, main_field, units_of
+from .times import step_start_ms
+from .values import is_missing, to_level
 
 Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
 
-AGGREGATES = ("mean", "min", "max", "last", "count")
-MAX_FIELDS = 60  # that a series offers
-_MAX_FIELD_CHARS = 200
+AGGREGATES = ("mean", "min", "max", "last", "count", "sum")
 _FIELDS_INTERVAL = 64  # the fields of the first so many messages are offered, and then those of one in so many
 
 
@@ -44,12 +47,13 @@ class Thinned:
 
 
 class Stepped:
-    """One of AGGREGATES for each step that has readings. Steps begin at multiples of their length in Unix time.
+    """One of AGGREGATES for each step that has readings. Steps begin at multiples of their length in a time zone.
 
     Without a step, there is one point for all readings, at the time of the newest.
     """
 
-    def __init__(self, step_ms: int | None, aggregate: str) -> None:
+    def __init__(self, step_ms: int | None, aggregate: str, zone: tzinfo = UTC) -> None:
+        self._zone = zone
         self._step_ms = step_ms
         self._aggregate = aggregate
         self._found: dict[int, tuple[float, int, int]] = {}  # start -> result, count, time of the newest reading
@@ -58,8 +62,8 @@ class Stepped:
         return len(self._found)
 
     def add(self, value: float, time_ms: int) -> None:
-        """Add a point. The order only matters for `last`, among points with the same time."""
-        start_ms = time_ms - time_ms % self._step_ms if self._step_ms else 0
+        """Add a point. The order only matters for `last`, among points with the same time. Raises OverflowError."""
+        start_ms = step_start_ms(time_ms, self._step_ms, self._zone) if self._step_ms else 0
         result, count, newest_ms = self._found.get(start_ms, (value, 0, time_ms))
         count += 1
         match self._aggregate:
@@ -73,6 +77,10 @@ class Stepped:
                 result = value if time_ms >= newest_ms else result
             case "count":
                 result = count
+            case "sum":
+                result = result + value if count > 1 else value
+                if abs(result) > sys.float_info.max:
+                    raise OverflowError
         self._found[start_ms] = result, count, max(newest_ms, time_ms)
 
     def points(self) -> list[Point]:
@@ -87,38 +95,49 @@ class Series:
     reduced: Thinned | Stepped
     field: str | None
     counts_messages: bool = False  # every message that isn't empty is a point
+    horizon_ms: int = sys.maxsize  # a later reading isn't the last one
     messages: int = 0
     missing: int = 0  # messages without the field
     unconverted: int = 0  # messages in which it is no number
     last: Point | None = None
     fields: tuple[str, ...] = ()  # that a user could choose instead
+    units: dict[str, str] = dataclass_field(default_factory=dict)  # by field
+    _description: Description = UNDESCRIBED  # of the last message
+    _reader: FieldReader | None = None
 
-    def add(self, content: Any, time_ms: int) -> None:
-        """Add the parsed payload of a message."""
-        if self.messages < _FIELDS_INTERVAL or not self.messages % _FIELDS_INTERVAL:
+    def add(self, content: Any, time_ms: int, description: Description = UNDESCRIBED) -> None:
+        """Add the parsed payload of a reading."""
+        is_other_log = description is not self._description
+        if is_other_log:
+            self._description, self._reader = description, None
+        value, is_there = self._find(content, time_ms)
+        if is_other_log or self.messages < _FIELDS_INTERVAL or not self.messages % _FIELDS_INTERVAL:
             self._offer_fields(content)
         self.messages += 1
-        found = self._find(content, time_ms)
-        value = to_level(found)
-        if found is None:
-            self.missing += 1
-        elif value is None:
+        if value is not None:
+            self.reduced.add(value, time_ms)
+            if time_ms <= self.horizon_ms and (self.last is None or time_ms >= self.last[1]):
+                self.last = value, time_ms
+        elif is_there:
             self.unconverted += 1
         else:
-            self.reduced.add(value, time_ms)
-            if self.last is None or time_ms >= self.last[1]:
-                self.last = value, time_ms
+            self.missing += 1
 
-    def _find(self, content: Any, time_ms: int) -> Any:
+    def _find(self, content: Any, time_ms: int) -> tuple[float | None, bool]:
+        """Return the number in a payload, and whether its field has any value."""
         if self.counts_messages:
-            return None if content is None else 1
-        if self.field is None:
-            self.field = main_field(content, time_ms)
-        return None if self.field is None else value_at(content, path_of(self.field))
+            return (None, False) if content is None else (1, True)
+        if self._reader is None:
+            self.field = self.field or main_field(content, time_ms, self._description)
+            if self.field is None:
+                return None, False
+            self._reader = FieldReader(self.field, self._description)
+        found = self._reader.find(content)
+        value = self._reader.level(found)
+        return value, value is not None or not is_missing(found)
 
     def _offer_fields(self, content: Any) -> None:
-        numbers = (name for name, value in fields_of(content) if to_level(value) is not None)
-        new = [
-            name for name in islice(numbers, MAX_FIELDS) if name not in self.fields and len(name) <= _MAX_FIELD_CHARS
-        ]
-        self.fields = (*self.fields, *new)[:MAX_FIELDS]
+        numbers = [name for name, value in listed_fields(content, self._description) if to_level(value) is not None]
+        self.fields = tuple(dict.fromkeys([*charted_fields(self._description), *self.fields, *numbers]))[:MAX_FIELDS]
+        units = units_of(content, self._description)
+        self.units |= {name: units[name] for name in (*self.fields, self.field) if name is not None and name in units}

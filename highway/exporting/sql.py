@@ -20,18 +20,16 @@ from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 from .parquet import ARROW_TYPES, text_or_none
 from .readings import (
     BARE_OR_VALUE,
-    CONVERTERS,
     WHOLE,
     Column,
     Decoder,
     fields_of,
-    is_long_integer,
     parse_payload,
     path_of,
-    to_number,
     value_at,
 )
 from .selection import Part
+from .values import CONVERTERS, is_long_integer, to_number
 
 TABLE = "readings"
 MAX_FOUND_COLUMNS = 500
@@ -145,7 +143,7 @@ class _Table:
         decoder = self._decoder = Decoder(self._columns)
         try:
             for part in self._read():
-                decoder.time_field = part.time_field
+                decoder.description = part.description
                 times, values = decoder.decode(part.messages)
                 fixed = [_MESSAGE_COLUMNS[name][1](part) for name in self._fixed]
                 yield pa.record_batch([_times(times), *fixed, *values], schema=self._schema)

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from highway.broker import Broker
 from highway.callbacks import result_of
 from highway.config import Settings
-from highway.config.last_run import LAST_GOOD, record_run, time_fields_after, write_if_changed
+from highway.config.last_run import LAST_GOOD, descriptions_after, record_run, write_if_changed
 from highway.config.loading import Source
 from highway.config.plan import Plan, exposed_listeners, in_force, make_plan
 from highway.config.rendering import to_yaml
@@ -209,9 +209,9 @@ class Reloader:
             await asyncio.to_thread(old.close)
 
     def _reconfigure_broker(self, settings: Settings) -> None:
-        time_fields = time_fields_after(self.broker.core.settings.time_fields, settings)
+        descriptions = descriptions_after(self.broker.core.settings.descriptions, settings)
         checks_names = self.authenticator.checks_names
-        self.broker.reconfigure(replace(settings.broker, checks_names=checks_names, time_fields=time_fields))
+        self.broker.reconfigure(replace(settings.broker, checks_names=checks_names, descriptions=descriptions))
 
     def _warn_of_removed_backlogs(self, settings: Settings) -> None:
         """Positions belong to a name, so a renamed bridge doesn't send the backlog of its old one."""

@@ -10,7 +10,7 @@ from functools import partial
 from highway.broker import Broker
 from highway.clock import SystemClock
 from highway.config import Settings, Source
-from highway.config.last_run import record_run, time_fields_after, time_fields_of
+from highway.config.last_run import descriptions_after, descriptions_of, record_run
 from highway.config.plan import unnamed_logs_warning
 from highway.config.topic_entries import OTHER_LOG
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
@@ -104,7 +104,7 @@ async def serving(
     broker_settings = replace(
         settings.broker,
         checks_names=authenticator.checks_names,
-        time_fields=time_fields_after(time_fields_of(settings.data_dir), settings),
+        descriptions=descriptions_after(descriptions_of(settings.data_dir), settings),
     )
     broker = Broker(broker_settings, storage, loop, clock, authenticator, generation, begins_generation=True)
     bridges = _bridges_for(storage)(broker, name, is_isolated=source.is_isolated)

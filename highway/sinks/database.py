@@ -13,7 +13,7 @@ Owner: the event loop.
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Container, Sequence
+from collections.abc import AsyncIterator, Container, Sequence
 
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
@@ -24,7 +24,7 @@ from highway.forwarding.window import Window
 from highway.storage import Record
 
 from .progress import Progress, Target
-from .rows import Row
+from .rows import Portion, Row, by_message
 from .sink import INCOMPLETE, RefusedError, Sink, TargetError
 
 logger = logging.getLogger("highway.bridge")
@@ -143,18 +143,27 @@ class DatabaseSink(Sink):
             written = await progress.written(log, records, were_refused=reader is track.retry)
             part = waiting if reader is track.retry else new
             part[log] = [record for record in records if record[0] not in written]
-        retried, incomplete = await asyncio.to_thread(self._rows.rows, waiting)
-        await self._put(progress, retried)
-        self._forget_rowless(batch, retried)
+        tried: set[tuple[str, int]] = set()
+        incomplete: list[tuple[str, int]] = []
+        async for portion in self._portions(waiting):
+            await self._put(progress, by_message(portion.rows))
+            tried.update((row.log, row.record[0]) for row in portion.rows)
+            incomplete += portion.incomplete
+        self._forget_rowless(batch, tried)
         await self._set_aside(incomplete)
-        rows, incomplete = await asyncio.to_thread(self._rows.rows, new)
-        await self._set_aside(incomplete)
-        await self._put(progress, rows)
+        async for portion in self._portions(new):
+            await self._set_aside(portion.incomplete)
+            await self._put(progress, by_message(portion.rows))
         await progress.finish(new)
         self._report_unconverted()
         for reader in batch:
             reader.release(self)
             self.positions.notify(reader)
+
+    async def _portions(self, records: dict[str, list[Record]]) -> AsyncIterator[Portion]:
+        portions = self._rows.portions(records)
+        while (portion := await asyncio.to_thread(lambda: next(portions, None))) is not None:
+            yield portion
 
     async def _set_aside(self, incomplete: Sequence[tuple[str, int]]) -> None:
         """Set messages without a required value aside, durably, before the position in the database passes them.
@@ -171,33 +180,32 @@ class DatabaseSink(Sink):
         await self.positions.store_durably([feed for feed in self.positions.logs if feed.log.name in logs])
 
     @staticmethod
-    def _forget_rowless(batch: dict[Reader, list[Record]], retried: Sequence[Row]) -> None:
+    def _forget_rowless(batch: dict[Reader, list[Record]], tried: set[tuple[str, int]]) -> None:
         """Stop waiting for messages that the database already has, or that the sink no longer wants."""
-        tried = {(row.log, row.record[0]) for row in retried}
         for reader, records in batch.items():
             for record in records if reader is reader.track.retry else ():
                 if (reader.track.source.name, record[0]) not in tried:
                     reader.track.refusals.done(record[0], record[3])
 
-    async def _put(self, progress: Progress, rows: Sequence[Row]) -> None:
-        """Write rows, except for those that the database refuses, and those that must wait behind them."""
-        troubled = {log for log in {row.log for row in rows} if self._tracks[log].refusals}
+    async def _put(self, progress: Progress, messages: Sequence[list[Row]]) -> None:
+        """Write the rows of messages, except for those that the database refuses, and those that must wait behind them."""
+        troubled = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
         if troubled:
-            rows = [row for row in rows if not self._holds_back(progress, row)]
-            progress.note_aside(row for row in rows if row.record[0] in self._tracks[row.log].refusals.aside)
-        if not rows:
+            messages = [rows for rows in messages if not self._holds_back(progress, rows[0])]
+            progress.note_aside(row for row, *_ in messages if row.record[0] in self._tracks[row.log].refusals.aside)
+        if not messages:
             return
-        refusal = await self._try(progress, rows)
+        refusal = await self._try(progress, [row for rows in messages for row in rows])
         if refusal is None:
-            self.counters.acknowledged += len(rows)
-            for row in rows if troubled else ():
+            self.counters.acknowledged += len(messages)
+            for row, *_ in messages if troubled else ():
                 self._tracks[row.log].refusals.accepted(row.record[0], row.record[3])
-        elif len(rows) > 1:
-            half = len(rows) // 2
-            await self._put(progress, rows[:half])
-            await self._put(progress, rows[half:])
+        elif len(messages) > 1:
+            half = len(messages) // 2
+            await self._put(progress, messages[:half])
+            await self._put(progress, messages[half:])
         else:
-            (row,) = rows
+            row = messages[0][0]
             progress.refuse(row)
             self.counters.skipped += self._tracks[row.log].refusals.refuse(row.record[0], row.record[3], *refusal)
 

@@ -2,7 +2,8 @@
 
 A point with the time, measurement and tags of an earlier one replaces it. So writing a message again changes nothing.
 For this, the time must be the same each time, and different for each message. Commit times have milliseconds, so the
-last six digits of the time in nanoseconds are those of the offset.
+last six digits of the time in nanoseconds are those of the offset. Further readings of a message with the same time add
+a large step to them.
 """
 
 import asyncio
@@ -28,6 +29,8 @@ _ABOUT_REQUEST = re.compile(r"database|bucket|\borg|\bdb\b|precision|header|http
 _CORRECTABLE = re.compile("type conflict|schema conflict|invalid column type|limit exceeded|exceed limit")
 _MAX_ANSWER_BYTES = 4096
 _MAX_REASON = 200
+# Its multiples modulo a million are all different, and the first ones are far apart, so they avoid neighbouring offsets.
+_READING_STEP_NS = 618_033
 # InfluxDB quotes lines that it can't parse, and the broker logs no payloads.
 _QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
 
@@ -114,6 +117,7 @@ def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
     tags = {number for number, name in enumerate(section.columns) if name in section.influxdb.tags}
     names = list(section.columns)
     lines = []
+    earlier: dict[tuple[str, int, int], int] = {}  # readings by log, offset and time
     for log, record, values, _ in rows:
         offset, _, time_ms, topic, _, payload = record
         series = [_measurement(section.influxdb.measurement or log), f"topic={_escape(topic.decode(errors='replace'))}"]
@@ -126,7 +130,9 @@ def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
                 fields.append(f"{names[number]}={_field(value)}")
         if section.has_payload:
             fields.append(_payload(payload))
-        lines.append(f"{','.join(series)} {','.join(fields)} {time_ms * 1_000_000 + offset % 1_000_000}\n")
+        repetition = earlier[log, offset, time_ms] = earlier.get((log, offset, time_ms), -1) + 1
+        time_ns = time_ms * 1_000_000 + (offset + repetition * _READING_STEP_NS) % 1_000_000
+        lines.append(f"{','.join(series)} {','.join(fields)} {time_ns}\n")
     return "".join(lines).encode(errors="replace")
 
 

@@ -42,7 +42,7 @@ from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import RangeReader
 from highway.storage import DISK, Record
 
-from .rows import Row
+from .rows import Row, by_message
 from .sink import Sink, TargetError
 
 if TYPE_CHECKING:
@@ -195,12 +195,13 @@ class ParquetSink(Sink):
         count = 0
         while chunk := await self._read_chunk(reader, end_ms, limit):
             records = await self._in_thread(self._uncovered, prefix, chunk, offsets)
-            rows, incomplete = await self._in_thread(self._rows.rows, {reader.track.source.name: records})
-            self._report_incomplete(incomplete, "skipped")  # a complete file can't take them later
-            self._report_unconverted()
-            if rows:
-                await self._in_thread(self._write, file, rows)
-                count += len(rows)
+            portions = self._rows.portions({reader.track.source.name: records})
+            while (portion := await self._in_thread(next, portions, None)) is not None:
+                self._report_incomplete(portion.incomplete, "skipped")  # a complete file can't take them later
+                self._report_unconverted()
+                if portion.rows:
+                    await self._in_thread(self._write, file, portion.rows)
+                    count += len(by_message(portion.rows))
         file.footer["highway"] = json.dumps({"sink": self.client_id, "offsets": offsets})
         return count
 

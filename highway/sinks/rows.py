@@ -1,25 +1,43 @@
 """Make the rows of a sink from stored messages."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
+from itertools import groupby
 from typing import Any, NamedTuple
 
+from highway.broker.descriptions import UNDESCRIBED, Description
 from highway.config.sinks import SinkSection
 from highway.exporting.readings import Column, Decoder, as_columns, path_of
+from highway.exporting.splitting import split
 from highway.mqtt.topics import matches
-from highway.storage import Record
+from highway.storage import Columns, Record
 
 MAX_TOPICS = 65_536  # topics that are remembered as wanted or not
 _STEP_RECORDS = 500  # decoded at once; the event loop gets no turn in the meantime
+# A batch of messages with one reading each is within these limits. Others may have millions of readings.
+PORTION_ROWS = 50_000
+_PORTION_BYTES = 32 * 1024 * 1024
 
 
 class Row(NamedTuple):
-    """A message, and the values of the configured columns; None for missing ones."""
+    """A reading, and the values of the configured columns; None for missing ones."""
 
     log: str
     record: Record  # with the time of the reading
     values: list[Any]
     commit_ms: int = 0
+
+
+class Portion(NamedTuple):
+    """The rows of some whole messages, and (log, offset) of those that lack a required value."""
+
+    rows: list[Row]
+    incomplete: list[tuple[str, int]]
+
+
+def by_message(rows: Iterable[Row]) -> list[list[Row]]:
+    """Return the rows of each message. A position has only an offset, so they are written or refused together."""
+    return [list(group) for _, group in groupby(rows, lambda row: (row.log, row.record[0]))]
 
 
 class RowMaker:
@@ -29,11 +47,11 @@ class RowMaker:
         self,
         section: SinkSection,
         dated: Callable[[Record], Record],
-        time_fields: Callable[[], Mapping[str, str]] = dict,
+        description_of: Callable[[str], Description] = lambda _: UNDESCRIBED,
     ) -> None:
         """`dated` returns a record with the time of the wall clock instead of its commit time.
 
-        `time_fields` returns the time field of each topic entry, which a reload may change.
+        `description_of` returns the description of a log, which a reload may change.
         """
         filters = [topic_filter.encode() for topic_filter in section.topics]
         self._is_wanted = lru_cache(MAX_TOPICS)(lambda topic: any(matches(each, topic) for each in filters))
@@ -41,31 +59,49 @@ class RowMaker:
             [Column(name, path_of(column.field or name), column.type) for name, column in section.columns.items()]
         )
         self._time_field = section.time_field
-        self._time_fields = time_fields
+        self._description_of = description_of
+        self._can_retry = section.parquet is None
         self._required = [number for number, column in enumerate(section.columns.values()) if column.required]
         # InfluxDB can't store a point without fields.
         tags = section.influxdb.tags if section.influxdb is not None and not section.has_payload else section.columns
         self._fields = [number for number, name in enumerate(section.columns) if name not in tags]
         self._dated = dated
 
-    def rows(self, records: Mapping[str, Iterable[Record]]) -> tuple[list[Row], list[tuple[str, int]]]:
-        """Return the rows of the records, by log; and (log, offset) of messages without a required value."""
-        rows: list[Row] = []
-        incomplete: list[tuple[str, int]] = []
+    def portions(self, records: Mapping[str, Iterable[Record]]) -> Iterator[Portion]:
+        """Yield the rows of the records, by log, in at least one portion."""
+        portion, size = Portion([], []), 0
         for log, part in records.items():
             wanted = [record for record in part if self._is_wanted(record[3])]
-            self.decoder.time_field = self._time_field or self._time_fields().get(log.partition("/")[0])
+            description = self.decoder.description = self._description_of(log).timed_by(self._time_field)
             for start in range(0, len(wanted), _STEP_RECORDS):
                 step = wanted[start : start + _STEP_RECORDS]
-                times, columns = self.decoder.decode(as_columns(list(map(self._dated, step))))
-                for record, time_ms, *values in zip(step, times, *columns, strict=True):
-                    offset, flags, commit_ms, topic, properties, payload = record
-                    if None in values and self._is_incomplete(values):
-                        incomplete.append((log, offset))
-                    else:
-                        rows.append(Row(log, (offset, flags, time_ms, topic, properties, payload), values, commit_ms))
-        return rows, incomplete
+                commit_times = {record[0]: record[2] for record in step}
+                for readings in split(as_columns(list(map(self._dated, step))), description):
+                    self._add(portion, log, readings, commit_times)
+                    size += sum(map(len, readings.payloads)) + sum(map(len, readings.topics))
+                    if len(portion.rows) >= PORTION_ROWS or size >= _PORTION_BYTES:
+                        yield portion
+                        portion, size = Portion([], []), 0
+        yield portion
 
-    def _is_incomplete(self, values: list[Any]) -> bool:
-        is_empty = bool(self._fields) and all(values[number] is None for number in self._fields)
-        return is_empty or any(values[number] is None for number in self._required)
+    def _add(self, portion: Portion, log: str, readings: Columns, commit_times: Mapping[int, int]) -> None:
+        times, columns = self.decoder.decode(readings)
+        rows: list[Row] = []
+        lacking: set[int] = set()
+        empty: set[int] = set()
+        for record, time_ms, *values in zip(readings.records(), times, *columns, strict=True):
+            offset, flags, _, topic, properties, payload = record
+            if None in values and any(values[number] is None for number in self._required):
+                lacking.add(offset)
+            elif None in values and self._fields and all(values[number] is None for number in self._fields):
+                empty.add(offset)
+            else:
+                rows.append(
+                    Row(log, (offset, flags, time_ms, topic, properties, payload), values, commit_times[offset])
+                )
+        if empty:
+            lacking |= empty - {row.record[0] for row in rows}
+        if lacking and self._can_retry:  # a retry writes all readings of a message
+            rows = [row for row in rows if row.record[0] not in lacking]
+        portion.rows.extend(rows)
+        portion.incomplete.extend((log, offset) for offset in sorted(lacking))

@@ -39,7 +39,7 @@ class Sink(Forwarder):
     def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, address: str) -> None:
         topic_filters = [topic_filter.encode() for topic_filter in section.topics]
         super().__init__(broker, name, section, client_id, [address], topic_filters)
-        self._rows = RowMaker(section, broker.core.storage.time.dated, lambda: broker.core.settings.time_fields)
+        self._rows = RowMaker(section, broker.core.storage.time.dated, broker.core.description_of)
         self._generations = broker.core.generations
 
     def sends(self, topic_name: bytes) -> bool:

@@ -120,11 +120,14 @@ def test_readings_keep_their_times_when_their_log_loses_its_entry(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("aggregate", "values"), [("min", [1, 11, 21]), ("max", [3, 18, 23]), ("last", [3, 18, 23]), ("count", [2, 3, 2])]
+    ("aggregate", "values"),
+    [("min", [1, 11, 21]), ("max", [3, 18, 23]), ("last", [3, 18, 23]), ("count", [2, 3, 2]), ("sum", [4, 42, 44])],
 )
 def test_history_has_one_value_for_each_step(broker, aggregate, values):
     points = get(broker, "history", topic="road/A1", field="speed", step="1h", aggregate=aggregate).json()
-    assert points == [{"time": BEGIN_MS + hour * HOUR_MS, "value": value} for hour, value in enumerate(values)]
+    assert points == [
+        {"time": BEGIN_MS + hour * HOUR_MS, "value": value, "field": "speed"} for hour, value in enumerate(values)
+    ]
 
 
 def test_a_series_keeps_to_one_field_and_counts_the_other_messages(broker):
@@ -133,7 +136,9 @@ def test_a_series_keeps_to_one_field_and_counts_the_other_messages(broker):
     assert (series["messages"], series["missing"], series["unconverted"]) == (9, 1, 1)
 
 
-@pytest.mark.parametrize("wrong", [{"step": "0s"}, {"step": "often"}, {"aggregate": "sum"}, {"field": "a..b"}])
+@pytest.mark.parametrize(
+    "wrong", [{"step": "0s"}, {"step": "often"}, {"aggregate": "total"}, {"time_zone": "Berlin"}, {"field": "a..b"}]
+)
 def test_history_names_a_wrong_parameter(broker, wrong):
     answer = get(broker, "history", topic="road/A1", **wrong)
     assert answer.status == 400
@@ -284,7 +289,7 @@ def test_the_history_of_one_sensor_among_many_has_each_reading_once(tmp_path):
     with process:
         points = get(process, "history", topic="road/77", until="90078").json()
     hours = [offset // 1000 for offset in range(77, 90_078, 1500)]
-    assert points == [{"time": BEGIN_MS + hour * HOUR_MS, "value": hour} for hour in hours]
+    assert points == [{"time": BEGIN_MS + hour * HOUR_MS, "value": hour, "field": "."} for hour in hours]
 
 
 def test_offsets_left_unused_by_a_crash_and_then_by_a_move_are_no_damage(tmp_path):

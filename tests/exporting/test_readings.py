@@ -11,8 +11,9 @@ from highway.broker.extensions.bridging import FLAG_COPIED_TRAIL, Trail
 from highway.broker.extensions.replay_requests import user_property
 from highway.exporting.csv_text import encode_rows
 from highway.exporting.export import encode_jsonl
-from highway.exporting.readings import CONVERTERS, Decoder, as_columns
+from highway.exporting.readings import Decoder, as_columns
 from highway.exporting.rows import parse_columns
+from highway.exporting.values import CONVERTERS
 from highway.storage.segment.records import RecordBatch, encode_record
 
 COMMIT_MS = 1_790_000_009_000
@@ -88,7 +89,7 @@ def test_properties_of_the_publisher_do_not_replace_the_time_of_the_gateway(flag
 def test_values_that_do_not_convert_are_counted():
     decoder = Decoder(parse_columns(["t:float", "h:float"]))
     decoder.decode(as_columns(records(b'{"t":1}', b'{"t":"hot"}', b'{"t":NaN,"h":2}', b"21.5")))
-    assert decoder.take_faults() == (3, "values that don't convert: 2 of t; messages with none of the fields: 1")
+    assert decoder.take_faults() == (2, "values that don't convert: 1 of t; messages with none of the fields: 1")
     assert decoder.take_faults() == (0, "")
 
 

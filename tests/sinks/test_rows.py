@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from highway.broker import BrokerSettings
 from highway.config.sinks import ColumnSection, SinkSection
 from highway.sinks.rows import RowMaker
 from tests.harness.packets5 import properties
@@ -14,7 +15,7 @@ from tests.harness.packets5 import properties
 def rows(*payloads: bytes, raw: bytes = b"", topic: bytes = b"plant/a", **columns: Any) -> tuple[Any, Any]:
     section = SinkSection(topics=["plant/#"], columns={name: ColumnSection(**one) for name, one in columns.items()})
     records = [(offset, 1, 1000, topic, raw, payload) for offset, payload in enumerate(payloads)]
-    return RowMaker(section, lambda record: record).rows({"plant": records})
+    return next(RowMaker(section, lambda record: record).portions({"plant": records}))
 
 
 @pytest.mark.parametrize(
@@ -66,7 +67,7 @@ def test_a_message_from_a_bridge_has_its_original_time(value: str, expected: int
 
 def test_a_row_has_the_time_in_the_field_of_its_topic_entry_and_can_have_its_commit_time():
     section = SinkSection(topics=["#"], columns={"stored": ColumnSection(type="integer", field="$commit_ms")})
-    maker = RowMaker(section, lambda record: record, lambda: {"plant": "ts"})
+    maker = RowMaker(section, lambda record: record, BrokerSettings(time_fields={"plant": "ts"}).description_of)
     records = [(0, 1, 1000, b"a", b"", b'{"ts": 1790000000}')]
-    found, _ = maker.rows({"plant/a": records, "other": records})
+    ((found, _),) = maker.portions({"plant/a": records, "other": records})
     assert [(row.record[2], row.values) for row in found] == [(1_790_000_000_000, [1000]), (1000, [1000])]

@@ -4,7 +4,6 @@ A query has limits for its memory and its time, ends when its client disconnects
 clients after each millisecond.
 """
 
-import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
@@ -13,28 +12,22 @@ from typing import Any
 
 from aiohttp import web
 
+from highway.broker.descriptions import Description
 from highway.broker.extensions.replay_requests import parse_from
 from highway.broker.logs.feed import Feed
 from highway.callbacks import scan
 from highway.config.units import parse_duration
-from highway.exporting.readings import (
-    FIELD_PATTERN,
-    Decoder,
-    as_columns,
-    main_field,
-    parse_payload,
-    path_of,
-    to_level,
-    value_at,
-)
+from highway.exporting.readings import FIELD_PATTERN, Decoder, as_columns, parse_payload
 from highway.exporting.selection import MAX_LEAD_MS, NO_END, Period, Selection, searched
 from highway.exporting.series import AGGREGATES, Series, Stepped, Thinned
+from highway.exporting.times import CLOCK_TOLERANCE_MS, zone_named
 from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
 from .api import Api, topic_filter_in
 from .openapi import COUNT, FROM, json_of, list_of, operation, query
 from .problems import Problem
+from .recent import RecentSearch, limited
 from .records import parse_number
 from .turns import Turns, in_turns
 
@@ -51,11 +44,15 @@ _ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower 
 
 _PARAMETERS = (
     query("topic", "Topic name, or a filter with wildcards: each topic is a series of its own", required=True),
-    query("field", "Field of the payload, such as `gps.lat`, or `.` for a bare value; default: its first number"),
+    query(
+        "field",
+        "Field of the payload, such as `gps.lat`, or `.` for a bare value; default: the first number of the topic",
+    ),
     query("from", f"{FROM}; default `earliest`"),
-    query("until", "End, exclusive, in the same form; default: the current end"),
+    query("until", "End, exclusive, in the same form; default: the current end, without readings dated in the future"),
     query("points", "Without `step` and `aggregate`: maximum number of points of a series; default 1000", COUNT),
     query("step", "One point for each such time, such as `15m`"),
+    query("time_zone", "Zone in which steps begin at midnight, such as `Europe/Berlin`; default UTC"),
     query("aggregate", "Value of a step, or of the whole range; default `mean`", {"enum": list(AGGREGATES)}),
     query("time_field", "Field with the time of a reading, or `$commit_ms`; default: that of the topic entry"),
 )
@@ -78,41 +75,62 @@ class _Query:
         self._aggregate = options.get("aggregate") or ("mean" if self._step_ms else None)
         if self._aggregate not in (None, *AGGREGATES):
             raise Problem(400, "no aggregate", f"aggregate={self._aggregate!r} is none of {', '.join(AGGREGATES)}")
+        try:
+            self._zone = zone_named(options.get("time_zone") or None)
+        except ValueError as error:
+            raise Problem(400, "no time zone", f"time_zone: {error}") from None
+        self._counts_messages = self._aggregate == "count" and self._field is None
+        self._horizon_ms = now_ms + CLOCK_TOLERANCE_MS
+        self._default_fields: dict[bytes, str | None] = {}
+        self._turns = Turns()
+        self._start_over()
+
+    def _start_over(self) -> None:
         self.series: dict[bytes, Series] = {}
+        self.future = 0  # readings that are dated in the future
         self.undated = 0  # messages without a valid time in the time field
         self._intervals = 0
         self._topic_bytes = 0
-        self._turns = Turns()
 
     async def run(self) -> None:
         """Read the logs. Raises Problem at a limit, and if the client has disconnected."""
-        try:
-            async with asyncio.timeout(MAX_QUERY_S), self._api.queries:
-                await self._read_logs()
-        except TimeoutError:
-            raise Problem(422, "too much", f"the query takes more than {MAX_QUERY_S:g} s; {_ASK_FOR_LESS}") from None
-        except ConnectionError:
-            raise Problem(400, "cancelled", "the client has disconnected") from None
+        async with limited(self._api, MAX_QUERY_S, _ASK_FOR_LESS):
+            logs = self._api.broker.logs
+            feeds = sorted(logs.holding([self.topic_filter]), key=lambda feed: feed.log.log_start_offset)
+            await self._read_logs(feeds)
+            if self._field is None and not self._counts_messages and await self._has_wrong_fields(feeds):
+                self._start_over()
+                await self._read_logs(feeds)
 
-    async def _read_logs(self) -> None:
+    async def _has_wrong_fields(self, feeds: list[Feed]) -> bool:
+        """Find the default field of each topic, and return whether a series has taken another one.
+
+        Only reading the range tells its topics. So a series begins with the field of its first message, which mostly is
+        the same.
+        """
+        guessed = {topic: found.field for topic, found in self.series.items() if found.field is not None}
+        recent = await RecentSearch(self._api, self._request, with_numbers=guessed).run(feeds, self.series)
+        async for topic, readings in in_turns(recent.items()):
+            self._default_fields[topic] = self.series[topic].field = readings.default_field
+        return any(self.series[topic].field != field for topic, field in guessed.items())
+
+    async def _read_logs(self, feeds: list[Feed]) -> None:
         api, core = self._api, self._api.broker.core
-        feeds = sorted(api.broker.logs.holding([self.topic_filter]), key=lambda feed: feed.log.log_start_offset)
-        configured = core.settings.time_fields
-        time_fields = [self._time_field or configured.get(feed.log.name.partition("/")[0]) for feed in feeds]
-        lead_ms = MAX_LEAD_MS if any(time_fields) else _GATEWAY_LEAD_MS
+        descriptions = [core.settings.description_of(feed.log.name).timed_by(self._time_field) for feed in feeds]
+        lead_ms = MAX_LEAD_MS if any(one.time_field for one in descriptions) else _GATEWAY_LEAD_MS
         start, end = searched(self._start, self._end, self._time_field, lead_ms)
         starts = await api.starts(self._request, feeds, start, self.topic_filter)
         ends = await api.starts(self._request, feeds, end, self.topic_filter)
-        for feed, time_field in zip(feeds, time_fields, strict=True):
+        for feed, description in zip(feeds, descriptions, strict=True):
             offsets = range(max(starts[feed], feed.log.log_start_offset), ends[feed])
-            selection = Selection(self.topic_filter, offsets, self.period, time_field, core.storage.time.wall_ms)
-            decoder = Decoder(time_field=time_field)
+            selection = Selection(self.topic_filter, offsets, self.period, description, core.storage.time.wall_ms)
+            decoder = Decoder(description=description)
             async for records in self._steps(feed, selection):
-                messages = selection.in_period(as_columns(records))
-                times = decoder.decode(messages).times
-                for topic, payload, time_ms in zip(messages.topics, messages.payloads, times, strict=True):
-                    self._add(topic, payload, time_ms)
-                    await self._turns.give_way()
+                for readings in selection.in_period(as_columns(records)):
+                    times = decoder.decode(readings).times
+                    for topic, payload, time_ms in zip(readings.topics, readings.payloads, times, strict=True):
+                        self._add(topic, payload, time_ms, description)
+                        await self._turns.give_way()
             self.undated += decoder.unconverted["time"]
 
     async def _steps(self, feed: Feed, selection: Selection) -> AsyncIterator[list[Record]]:
@@ -135,10 +153,17 @@ class _Query:
         if step:
             yield step
 
-    def _add(self, topic: bytes, payload: bytes, time_ms: int) -> None:
+    def _add(self, topic: bytes, payload: bytes, time_ms: int, description: Description) -> None:
+        if time_ms > self._horizon_ms:
+            self.future += 1
+            if self.period.until_ms == NO_END:  # who asks for a forecast names its end
+                return
         found = self.series.get(topic) or self._begin_series(topic)
         before = len(found.reduced)
-        found.add(parse_payload(payload), time_ms)
+        try:
+            found.add(parse_payload(payload), time_ms, description)
+        except OverflowError:
+            raise Problem(422, "too much", f"a sum of {topic.decode()} is beyond 1e308; ask for `max`") from None
         added = len(found.reduced) - before
         self._intervals += added
         self._topic_bytes += added * (len(topic) + len(found.field or ""))
@@ -148,8 +173,10 @@ class _Query:
     def _begin_series(self, topic: bytes) -> Series:
         if len(self.series) >= MAX_SERIES:
             raise Problem(422, "too much", f"more than {MAX_SERIES:,} topics match; use a narrower filter")
-        reduced = Stepped(self._step_ms, self._aggregate) if self._aggregate else Thinned(max(1, self._most // 2))
-        self.series[topic] = Series(reduced, self._field, self._aggregate == "count" and self._field is None)
+        most = max(1, self._most // 2)
+        reduced = Stepped(self._step_ms, self._aggregate, self._zone) if self._aggregate else Thinned(most)
+        field = self._field or self._default_fields.get(topic)
+        self.series[topic] = Series(reduced, field, self._counts_messages, self._horizon_ms)
         self._topic_bytes += len(topic)
         return self.series[topic]
 
@@ -195,7 +222,10 @@ async def history(api: Api, request: web.Request) -> web.Response:
     parts = []
     for topic in sorted(asked.series):
         found = asked.series[topic]
-        names = {"topic": topic.decode(), "field": found.field} if has_wildcard(asked.topic_filter) else {}
+        names: dict[str, str | None] = {"topic": topic.decode()} if has_wildcard(asked.topic_filter) else {}
+        names["field"] = found.field
+        if found.field in found.units:
+            names["unit"] = found.units[found.field]
         parts += await _encoded_points(found, names)
     unconverted = asked.undated + sum(found.unconverted for found in asked.series.values())
     return web.json_response(text=f"[{', '.join(parts)}]", headers={"Highway-Unconverted": str(unconverted)})
@@ -212,7 +242,9 @@ async def series(api: Api, request: web.Request) -> web.Response:
         members = {
             "topic": topic.decode(),
             "field": found.field,
+            "unit": found.units.get(found.field or ""),
             "fields": found.fields,
+            "units": found.units,
             "messages": found.messages,
             "missing": found.missing,
             "unconverted": found.unconverted,
@@ -221,12 +253,5 @@ async def series(api: Api, request: web.Request) -> web.Response:
         parts.append(_with_list(members, "points", await _encoded_points(found, {})))
     from_ms, until_ms = asked.period
     until_ms = api.broker.core.clock.now_ms() if until_ms == NO_END else until_ms
-    whole = {"from_ms": from_ms or None, "until_ms": until_ms, "undated": asked.undated}
+    whole = {"from_ms": from_ms or None, "until_ms": until_ms, "undated": asked.undated, "future": asked.future}
     return web.json_response(text=_with_list(whole, "series", parts))
-
-
-def number_in(payload: bytes, field: str) -> float | None:
-    """Return the number that a chart shows for a field of a payload; without a field, for its first number."""
-    content = parse_payload(payload)
-    chosen = field or main_field(content, 0)
-    return None if chosen is None else to_level(value_at(content, path_of(chosen)))

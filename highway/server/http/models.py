@@ -126,12 +126,13 @@ class Record(_Payload):
 
 
 class Point(TypedDict):
-    """A number at a time. In the history of a filter with wildcards, it names its topic and field."""
+    """A number at a time. In the history of a filter with wildcards, it names its topic."""
 
     time: int
     value: float
     topic: NotRequired[str]
     field: NotRequired[str | None]
+    unit: NotRequired[str]
 
 
 class Series(TypedDict):
@@ -139,7 +140,9 @@ class Series(TypedDict):
 
     topic: str
     field: str | None
+    unit: str | None
     fields: list[str]
+    units: dict[str, str]
     messages: int
     missing: int
     unconverted: int
@@ -148,12 +151,33 @@ class Series(TypedDict):
 
 
 class History(TypedDict):
-    """The series of a range. `undated` counts the messages without a valid time in the time field."""
+    """The series of a range. `undated` counts the messages without a valid time, `future` those dated ahead."""
 
     from_ms: int | None
     until_ms: int
     undated: int
+    future: int
     series: list[Series]
+
+
+class LastValue(TypedDict):
+    """The newest value of a field, and the time of its reading. `number` is what a chart shows for it."""
+
+    field: str
+    value: float | bool | str
+    text: str
+    number: float | None
+    unit: str | None
+    time: int
+
+
+class LastValues(TypedDict):
+    """The last values of a topic, and its default field. `future` counts the readings left out as dated ahead."""
+
+    topic: str
+    field: str | None
+    future: int
+    values: list[LastValue]
 
 
 class Latest(_Payload):

@@ -37,6 +37,11 @@ class _Generator(GenerateJsonSchema):
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002  pydantic's signature
         return False
 
+    def union_schema(self, schema: Any) -> Schema:
+        choices = [self.generate_inner(choice) for choice in schema["choices"]]
+        is_plain = all(choice.keys() == {"type"} for choice in choices)
+        return {"type": [choice["type"] for choice in choices]} if is_plain else super().union_schema(schema)
+
     def nullable_schema(self, schema: Any) -> Schema:
         inner = self.generate_inner(schema["schema"])
         return inner | {"type": [inner["type"], "null"]} if "type" in inner else super().nullable_schema(schema)

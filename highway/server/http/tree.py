@@ -15,14 +15,16 @@ from typing import Any
 from aiohttp import web
 
 from highway.broker import Broker
+from highway.broker.descriptions import UNDESCRIBED, Description
 from highway.broker.logs.feed import Feed
 from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetError, StorageError
-from highway.exporting.readings import main_field, parse_payload
+from highway.exporting.readings import Decoder, FieldReader, as_columns, main_field, parse_payload
+from highway.exporting.splitting import split
+from highway.exporting.times import CLOCK_TOLERANCE_MS
 from highway.storage import RecordBatch, pick
 
 from .api import Api
-from .history import number_in
 from .openapi import COUNT, json_of, operation, query
 from .records import PREVIEW_BYTES, parse_number, preview_members
 from .turns import in_turns
@@ -36,7 +38,10 @@ _AFTER_SLASH = b"0"  # the character after "/"
 class TopicTable:
     """The newest message of every topic. `wall_ms` returns the wall-clock time of a commit time."""
 
-    def __init__(self, wall_ms: Callable[[int], int]) -> None:
+    def __init__(
+        self, wall_ms: Callable[[int], int], description_of: Callable[[str], Description] = lambda _: UNDESCRIBED
+    ) -> None:
+        self._description_of = description_of
         self._wall_ms = wall_ms
         # Commit time in ms, offset, log, size of the payload, and its start. The first two have the order of the
         # messages. The garbage collector needs 30 ms for 100,000 objects, but skips plain tuples of such values.
@@ -97,9 +102,8 @@ class TopicTable:
         stored = self._latest.get(path)
         if stored is not None:
             commit_ms, offset, log, size, payload = stored
-            content = parse_payload(payload) if size == len(payload) else None
-            field = main_field(content, self._wall_ms(commit_ms))
-            number = None if field is None else number_in(payload, field)
+            whole = payload if size == len(payload) else b""
+            field, number = _current_number(whole, self._wall_ms(commit_ms), self._description_of(log))
             latest = {"log": log, "offset": offset, "timestamp": self._wall_ms(commit_ms)}
             row["latest"] = latest | {"bytes": size, "number": number, "field": field}
             row["latest"] |= preview_members(payload, size)
@@ -121,6 +125,20 @@ class TopicTable:
         return found, None
 
 
+def _current_number(payload: bytes, stored_ms: int, description: Description) -> tuple[str | None, float | None]:
+    """Return the main field of a message's newest reading, and its number. One that is dated ahead doesn't count."""
+    decoder, current = Decoder(description=description), []
+    for readings in split(as_columns([(0, 0, stored_ms, b"", b"", payload)]), description):
+        timed = zip(decoder.decode(readings).times, readings.payloads, strict=True)
+        current += [reading for reading in timed if reading[0] <= stored_ms + CLOCK_TOLERANCE_MS]
+    content = parse_payload(max(reversed(current), key=lambda reading: reading[0])[1]) if current else None
+    field = main_field(content, stored_ms, description)
+    if field is None:
+        return None, None
+    reader = FieldReader(field, description)
+    return field, reader.level(reader.find(content))
+
+
 KEEP_S = 60.0  # after the last request
 INTERVAL_S = 0.5  # between two looks for new messages
 FIRST_ANSWER_S = 0.5  # the first request waits for the newest messages of each log, but no longer than this
@@ -131,7 +149,7 @@ class _Reader:
     """Reads the logs into a table, until there was no request for KEEP_S."""
 
     def __init__(self, broker: Broker) -> None:
-        self.table = TopicTable(broker.core.storage.time.wall_ms)
+        self.table = TopicTable(broker.core.storage.time.wall_ms, broker.core.description_of)
         self.is_complete = False
         self.has_begun = asyncio.Event()
         self.requested_at = 0.0

@@ -7,6 +7,8 @@ import math
 import random
 import socket
 import threading
+import time
+from datetime import datetime
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -37,7 +39,6 @@ from tests.harness.publisher import publish_all
     ],
 )
 def test_the_number_of_a_payload(payload: str, field: str, number: float | None) -> None:
-    assert handlers.number_in(payload.encode(), field) == number
     series = Series(Thinned(1), field or None)
     series.add(parse_payload(payload.encode()), 5)
     assert series.reduced.points() == ([] if number is None else [(number, 5)])
@@ -153,3 +154,76 @@ def test_count_leaves_out_empty_messages():
             "series"
         ]
     assert (series["points"][0]["value"], series["missing"]) == (2, 1)
+
+
+@pytest.fixture(scope="module")
+def sensors():
+    """Yield a function that publishes readings, which have their time in `ts`, and one that asks the API."""
+    with Broker({"topics": [{"topic": "#", "log": "all", "time_field": "ts"}]}) as broker:
+
+        def publish(topic, *readings):
+            publish_all(broker.port, topic, [json.dumps(reading).encode() for reading in readings])
+
+        def ask(path, **query):
+            return request(broker.data_dir / "admin.sock", f"/api/v1/{path}?{urlencode(query)}").json()
+
+        yield publish, ask
+
+
+@pytest.mark.parametrize("failed", [{"temp": None}, {"temp": "nan"}, {"temp": "defect"}, {}])
+def test_the_default_field_is_the_same_in_every_range(sensors, failed):
+    publish, ask = sensors
+    level, start_ms = f"weather{failed.get('temp', '')}", int(time.time() - 600) * 1000
+    temperatures = [failed if minute % 4 == 1 else {"temp": 20} for minute in range(6)]
+    publish(f"{level}/a", *({"ts": start_ms + n * 60_000, **one, "hpa": 1000} for n, one in enumerate(temperatures)))
+    for topic in (f"{level}/a", f"{level}/+"):
+        for minute in range(3):
+            (point,) = ask("history", topic=topic, aggregate="mean", **{"from": f"@{start_ms + minute * 60_000}"})
+            assert (point["field"], point["value"]) == ("temp", 20)
+    assert ask("values", topic=f"{level}/a")["field"] == "temp"
+
+
+def test_a_sensor_that_has_failed_long_ago_still_has_its_chart(sensors):
+    publish, ask = sensors
+    publish("broken", 7, *["unavailable"] * 300)
+    assert [point["value"] for point in ask("history", topic="broken")] == [7]
+
+
+def test_a_reading_dated_in_the_future_is_not_current_and_does_not_stretch_a_chart(sensors):
+    publish, ask = sensors
+    now_ms = int(time.time()) * 1000
+    ahead_ms = now_ms + 86_400_000
+    publish("clock", {"ts": now_ms, "v": 2}, {"ts": now_ms - 9000, "v": 1, "mode": "eco"}, {"ts": ahead_ms, "v": 99})
+    history = ask("series", topic="clock")
+    assert [point["value"] for point in history["series"][0]["points"]] == [1, 2]
+    assert (history["future"], history["series"][0]["last"]) == (1, "2")
+    (forecast,) = ask("series", topic="clock", until=f"@{ahead_ms + 1}")["series"]
+    assert (forecast["points"][-1]["value"], forecast["last"]) == (99, "2")
+    last = [(one["field"], one["value"], one["time"]) for one in ask("values", topic="clock")["values"]]
+    assert last == [("v", 2, now_ms), ("mode", "eco", now_ms - 9000)]
+    assert ask("tree", search="clock")["rows"][0]["latest"]["number"] is None
+
+
+@pytest.mark.parametrize(
+    ("zone", "step", "first", "sums"),
+    [
+        ("Europe/Berlin", "1d", "2025-03-29T00:00+01:00", [24, 23, 3]),
+        ("Europe/Berlin", "1d", "2025-10-25T00:00+02:00", [24, 25, 1]),
+        ("America/Santiago", "1d", "2025-09-06T00:00-04:00", [24, 23, 3]),  # a day without midnight
+        ("Europe/Berlin", "1h", "2025-10-26T00:00+02:00", [1] * 50),
+        ("Asia/Kolkata", "12h", "2025-01-01T00:00+05:30", [12, 12, 12, 12, 2]),
+    ],
+)
+def test_steps_follow_the_clocks_of_a_time_zone(sensors, zone, step, first, sums):
+    publish, ask = sensors
+    topic, first_ms = f"meter/{first[:10]}", int(datetime.fromisoformat(first).timestamp()) * 1000
+    publish(topic, *({"ts": first_ms + hour * 3_600_000, "kwh": 1} for hour in range(50)))
+    points = ask("history", topic=topic, step=step, aggregate="sum", time_zone=zone)
+    assert [point["value"] for point in points] == sums
+    assert [point["time"] for point in points] == [first_ms + sum(sums[:n]) * 3_600_000 for n in range(len(sums))]
+
+
+def test_a_sum_that_json_can_not_hold_is_refused(sensors):
+    publish, ask = sensors
+    publish("huge", 1e308, 1e308)
+    assert "beyond 1e308" in ask("history", topic="huge", aggregate="sum")["detail"]

@@ -59,7 +59,18 @@ def test_answers_match_the_document_for_generated_requests(path: str, broker: Br
 def test_the_models_have_exactly_the_members_of_real_answers(tmp_path):
     closed = {name: {**one, "additionalProperties": False} for name, one in document()["components"]["schemas"].items()}
     bridges = {"up": {"addresses": [f"127.0.0.1:{free_port()}"], "topics": [{"from": "a"}]}}
-    paths = ["status", "topics", "sessions", "sessions/{client}", "bridges", "devices", "retained", "tree", "series"]
+    paths = [
+        "status",
+        "topics",
+        "sessions",
+        "sessions/{client}",
+        "bridges",
+        "devices",
+        "retained",
+        "tree",
+        "series",
+        "values",
+    ]
     paths += ["rights"]
     with BrokerProcess(tmp_path, bridges=bridges) as broker, broker.client("probe", clean=False) as probe:
         probe.subscribe(("a", 1), ("$share/group/a", 1), ("$replay/soon/a", 0))

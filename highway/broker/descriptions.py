@@ -1,0 +1,49 @@
+"""What the operator says that the topics of an entry send. `highway.exporting` reads payloads accordingly."""
+
+from typing import Any, NamedTuple
+
+SENML = "senml"  # as `readings`: the payload is a pack of RFC 8428
+SENML_TIME = "bt"
+
+
+class DescribedField(NamedTuple):
+    """A value in the payloads, under the operator's name."""
+
+    name: str
+    path: str
+    kind: str  # float, integer, boolean or text
+    unit: str | None = None
+
+
+class Description(NamedTuple):
+    """The keys of a topic entry that describe its payloads. By default nothing is known about them."""
+
+    fields: tuple[DescribedField, ...] = ()
+    time_field: str | None = None
+    time_format: str | None = None
+    time_zone: str | None = None
+    readings: str | None = None  # the path of the list in a message with several readings, or SENML
+
+    @classmethod
+    def from_json(cls, members: dict[str, Any]) -> "Description":
+        """Return the description whose `_asdict` was stored as JSON. Raises TypeError or KeyError for other values."""
+        return cls(**members)._replace(fields=tuple(DescribedField(*field) for field in members["fields"]))
+
+    def timed_by(self, time_field: str | None) -> "Description":
+        """Return the description with the time field of a request, if any. The format is that of one field only."""
+        if time_field in (None, self.time_field):
+            return self
+        return self._replace(time_field=time_field, time_format=None)
+
+    def field(self, name: str) -> DescribedField | None:
+        """Return the field with this name, or else with this path."""
+        named = [field for field in self.fields if field.name == name]
+        return next(iter(named or (field for field in self.fields if field.path == name)), None)
+
+
+UNDESCRIBED = Description()
+
+
+def entry_of(log: str) -> str:
+    """Return the name under which a log is described. The logs of a `per_topic` entry share it."""
+    return log.partition("/")[0]

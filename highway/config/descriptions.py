@@ -1,0 +1,108 @@
+"""The keys of a topic entry that say what its topics send."""
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Annotated, Literal, TypeAlias
+
+from pydantic import AfterValidator, Field
+
+from highway.broker.descriptions import SENML, SENML_TIME, DescribedField, Description
+from highway.config.problems import KeyPath
+from highway.config.sections import Section, matching
+from highway.config.yaml_loader import Document
+from highway.exporting.readings import COMMIT_TIME, FIELD_PATTERN
+from highway.exporting.rows import RESERVED_NAMES
+from highway.exporting.times import ISO_8601, UNITS_PER_S, zone_named
+
+NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # of a column; PostgreSQL cuts off longer ones
+# Columns of a table in PostgreSQL that identify the message. `offset` would need quotes in each query.
+LOG_COLUMNS = ("log", "log_offset")
+_TAKEN_NAMES = {*RESERVED_NAMES, *LOG_COLUMNS, "commit_time"}
+_EXAMPLE_TIME = datetime(2031, 11, 23, 17, tzinfo=UTC)
+
+PayloadField = Annotated[str, matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0")]
+ValueType: TypeAlias = Literal["float", "integer", "boolean", "text"]
+
+
+def _check_name(name: str) -> str:
+    remedy = f"choose another name, and write `path: {name}`"
+    if not re.fullmatch(NAME, name):
+        raise ValueError(f"{name!r} is not a name of up to 63 letters, digits and '_', the first not a digit; {remedy}")
+    if name.lower() in _TAKEN_NAMES:
+        raise ValueError(f"{name!r} is a column of every table; {remedy}")
+    return name
+
+
+def _check_format(text: str) -> str:
+    if text.lower() in (*UNITS_PER_S, ISO_8601):
+        return text.lower()
+    if "%Z" in text:
+        raise ValueError("%Z doesn't tell a zone: use %z for an offset such as +0100, or `time_zone`")
+    with suppress(ValueError, re.error):
+        written = _EXAMPLE_TIME.strftime(text)
+        read = datetime.strptime(written, text)  # noqa: DTZ007  only the date is compared
+        if read.date() == _EXAMPLE_TIME.date() and read.hour in (0, _EXAMPLE_TIME.hour):
+            return text
+    forms = ", ".join([*UNITS_PER_S, ISO_8601])
+    raise ValueError(f'{text!r} is none of {forms}, nor a pattern for a whole date such as "%d.%m.%Y %H:%M:%S"')
+
+
+def _check_zone(name: str) -> str:
+    zone_named(name)
+    return name
+
+
+class FieldSection(Section):
+    """A value in the payloads. Queries, charts, exports and sinks know it by this name."""
+
+    path: PayloadField | None = None
+    """Where the value is in a reading: gps.lat, axles.0, or . for a bare value. Default: the name."""
+    type: ValueType = "float"
+    """A value that doesn't convert is left empty, and counted."""
+    unit: str | None = Field(None, min_length=1, max_length=32)
+    """Shown with the value, such as km/h. Nothing is converted."""
+
+
+class DescriptionKeys(Section):
+    """What the topics of an entry send."""
+
+    fields: dict[Annotated[str, AfterValidator(_check_name)], FieldSection] | None = None
+    """The values in the payloads, by name. A chart shows the first number by default."""
+    time_field: PayloadField | None = None
+    """Field of the payload with the time of the reading. Default: when it was first stored."""
+    time_format: Annotated[str, AfterValidator(_check_format)] | None = None
+    """How `time_field` is written: s, ms, us or ns since 1970, iso8601, or a pattern such as "%d.%m.%Y %H:%M:%S".
+    Default: any of the first five."""
+    time_zone: Annotated[str, AfterValidator(_check_zone)] | None = None
+    """Zone of a `time_field` that names none, such as Europe/Berlin. Default: UTC."""
+    readings: PayloadField | None = None
+    """For several readings in one message: the field with their list, . if the payload is the list, or senml."""
+
+    def description(self) -> Description:
+        """Return the keys as the readers of payloads take them."""
+        sections = (self.fields or {}).items()
+        fields = tuple(DescribedField(name, field.path or name, field.type, field.unit) for name, field in sections)
+        if self.readings == SENML:
+            return Description(fields, SENML_TIME, "s", None, SENML)
+        return Description(fields, self.time_field, self.time_format, self.time_zone, self.readings)
+
+
+def check_description(document: Document, path: KeyPath, entry: DescriptionKeys) -> None:
+    """Add to the problems of `document` the keys of an entry that contradict each other, or would have no effect."""
+    time_keys = [key for key in ("time_field", "time_format", "time_zone") if getattr(entry, key) is not None]
+    if entry.readings == SENML:
+        for key in time_keys:
+            document.add((*path, key), "SenML has its own times: remove this key")
+    elif entry.time_field in (None, COMMIT_TIME):
+        for key in set(time_keys) - {"time_field"}:
+            document.add((*path, key), "this describes `time_field`: name the field of the payload there")
+    elif entry.time_zone is not None and entry.time_format in UNITS_PER_S:
+        document.add((*path, "time_zone"), "a time since 1970 is the same in every zone: remove this key")
+    if entry.readings != SENML and (entry.readings or "").lower() == SENML:
+        document.add((*path, "readings"), f"write {SENML} in lower case")
+    names: dict[str, str] = {}
+    for name in entry.fields or ():
+        if (other := names.setdefault(name.lower(), name)) != name:
+            text = f"SQL can't tell this from {other!r}; choose another name, and write `path: {name}`"
+            document.add((*path, "fields", name), text, document.key_mark_of((*path, "fields", name)))

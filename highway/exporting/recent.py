@@ -1,0 +1,94 @@
+"""What the newest readings of a topic say: the last value of each field, and the field to chart by default."""
+
+from collections import defaultdict
+from statistics import median_low
+from typing import Any, NamedTuple
+
+from highway.broker.descriptions import Description
+
+from .readings import FieldReader, Rank, charted_fields, listed_fields, rank_of, units_of
+from .values import is_missing
+
+_DECIDING_READINGS = 16  # with numbers; they choose the default field
+_RECENT_READINGS = 100
+_MAX_VALUES = 200
+_USUAL_SHARE = 4  # a field that is so many times rarer than another one isn't the default
+
+
+class LastValue(NamedTuple):
+    """The newest value of a field."""
+
+    value: Any
+    number: float | None  # for a chart
+    unit: str | None
+    time_ms: int
+
+
+class Recent:
+    """Collects the readings of a topic in one log, from the newest message backwards, until `has_enough`."""
+
+    def __init__(self, description: Description, *, horizon_ms: int | None, needs_field: bool) -> None:
+        """With `horizon_ms`, keep the last values up to that time. `needs_field`: don't stop before there is a number."""
+        self.description = description
+        self.values: dict[str, LastValue] = {}
+        self.future = 0  # readings after the horizon
+        self._horizon_ms = horizon_ms
+        self._needs_field = needs_field
+        self._described = next(iter(charted_fields(description)), None)
+        self._readings = 0
+        self._deciding = 0
+        self._places: defaultdict[str, list[int]] = defaultdict(list)  # of a field in each deciding payload
+        self._ranks: dict[str, Rank] = {}
+
+    @property
+    def has_enough(self) -> bool:
+        if self._readings - self.future >= _RECENT_READINGS or self.future >= _RECENT_READINGS**2:
+            return bool(self._described or self._ranks) or not self._needs_field
+        return self._horizon_ms is None and (self._described is not None or self._deciding >= _DECIDING_READINGS)
+
+    def add(self, content: Any, time_ms: int) -> None:
+        """Add the parsed payload of the next older reading."""
+        self._readings += 1
+        if self._described is None and self._deciding < _DECIDING_READINGS:
+            self._note_places(content, time_ms)
+        if self._horizon_ms is None:
+            return
+        if time_ms > self._horizon_ms:
+            self.future += 1
+        else:
+            self._note_values(content, time_ms)
+
+    def _note_places(self, content: Any, time_ms: int) -> None:
+        fields = list(listed_fields(content, self.description))
+        ranks = {field: rank for field, value in fields if (rank := rank_of(field, value, time_ms)) is not None}
+        if not ranks:
+            return
+        self._deciding += 1
+        # A field keeps its place while its value is null.
+        for place, (field, _) in enumerate(fields):
+            self._places[field].append(place)
+        for field, rank in ranks.items():
+            self._ranks[field] = min(rank, self._ranks.get(field, rank))
+
+    def _note_values(self, content: Any, time_ms: int) -> None:
+        units = units_of(content, self.description)
+        names = [field.name for field in self.description.fields]
+        names += [field for field, _ in listed_fields(content, self.description)]
+        for name in names:
+            known = self.values.get(name)
+            if len(self.values) >= _MAX_VALUES if known is None else known.time_ms >= time_ms:
+                continue
+            reader = FieldReader(name, self.description)
+            found = reader.find(content)
+            value = reader.convert(found)
+            if not is_missing(value):
+                self.values[name] = LastValue(value, reader.level(found), units.get(name), time_ms)
+
+    @property
+    def default_field(self) -> str | None:
+        """The first described number, else the number that usually comes first in the payloads."""
+        if self._described is not None or not self._ranks:
+            return self._described
+        most = max(len(self._places[field]) for field in self._ranks)
+        usual = [field for field in self._ranks if len(self._places[field]) * _USUAL_SHARE >= most]
+        return min(usual, key=lambda field: (self._ranks[field], median_low(self._places[field]), field))

@@ -1,0 +1,94 @@
+"""Read a SenML pack in JSON (RFC 8428): a list of records, whose base fields also apply to the records after them."""
+
+from typing import Any, NamedTuple
+
+from highway.broker.descriptions import SENML_TIME
+
+from .values import to_float, to_number
+
+_VERSION = 10
+_FIRST_ABSOLUTE_S = 1 << 28  # section 4.5.3: a smaller time counts from now
+_BASE_LABELS = ("bn", "bt", "bu", "bv", "bs", "bver")
+_VALUE_LABELS = ("v", "vb", "vs", "vd", "s")
+_BASE_OF = {"v": "bv", "s": "bs"}
+
+
+class Measurement(NamedTuple):
+    """A record with its base fields applied."""
+
+    base_name: str
+    name: str
+    label: str  # one of _VALUE_LABELS
+    value: Any
+    unit: str | None
+    seconds: float
+
+
+def measurements_of(pack: list[Any]) -> list[Measurement]:
+    """Return the records that have a name and a value; none for another list, or for a pack that we must not use."""
+    found = []
+    base: dict[str, Any] = {}
+    for record in pack:
+        if not isinstance(record, dict):
+            return []
+        base |= {label: record[label] for label in _BASE_LABELS if label in record}
+        # Section 4.4: a later version, and a label that ends in "_", may change the meaning of the values.
+        if (to_number(base.get("bver")) or 0) > _VERSION or any(label.endswith("_") for label in record):
+            return []
+        base_name, name = base.get("bn", ""), record.get("n", "")
+        label = next((label for label in _VALUE_LABELS if label in record), None)
+        if label is None or not isinstance(base_name, str) or not isinstance(name, str) or not (base_name or name):
+            continue
+        value = record[label]
+        base_value = to_number(base.get(_BASE_OF.get(label, "")))
+        if base_value and (number := to_number(value)) is not None:
+            value = base_value + number
+        unit = record.get("u", base.get("bu"))
+        seconds = (to_float(base.get("bt")) or 0) + (to_float(record.get("t")) or 0)
+        found.append(Measurement(base_name, name, label, value, unit if isinstance(unit, str) else None, seconds))
+    return found
+
+
+def by_name(pack: list[Any]) -> dict[str, Measurement]:
+    """Return the measurements by name, with and without the base name. Of several with one name, the last counts."""
+    return _named(measurements_of(pack))
+
+
+def _named(measurements: list[Measurement]) -> dict[str, Measurement]:
+    short: dict[str, Measurement] = {}
+    full: dict[str, Measurement] = {}
+    for one in measurements:
+        if one.value is None:
+            continue
+        if one.base_name + one.name in full or one.name not in short:  # else it is the same name of another device
+            short[one.name or one.base_name] = one
+        full[one.base_name + one.name] = one
+    return short | full
+
+
+def values_of(pack: list[Any]) -> dict[str, Any]:
+    """Return the values of a pack as the fields of one reading. `bt` is the time of the last record."""
+    measurements = measurements_of(pack)
+    values = {name: one.value for name, one in _named(measurements).items()}
+    if measurements and measurements[-1].seconds:
+        values.setdefault(SENML_TIME, measurements[-1].seconds)
+    return values
+
+
+def readings_of(pack: list[Any], arrival_ms: int) -> list[list[dict[str, Any]]]:
+    """Return a pack for each time and base name, with an absolute time. No name is twice in one of them."""
+    readings: dict[tuple[float, str, int], list[dict[str, Any]]] = {}
+    repetitions: dict[tuple[float, str, str], int] = {}
+    units: dict[tuple[str, str], str | None] = {}
+    for one in measurements_of(pack):
+        name = one.name
+        # Section 5.1.3 has a sensor with one name, whose humidity and position differ only in their units.
+        if units.setdefault((one.base_name, name), one.unit) != one.unit and one.unit:
+            name = f"{name}_{one.unit}" if name else one.unit
+        seconds = one.seconds if one.seconds >= _FIRST_ABSOLUTE_S else arrival_ms / 1000 + one.seconds
+        repetition = repetitions[seconds, one.base_name, name] = repetitions.get((seconds, one.base_name, name), 0) + 1
+        records = readings.setdefault((seconds, one.base_name, repetition), [])
+        base = {} if records else {"bn": one.base_name, "bt": seconds}
+        unit = {} if one.unit is None else {"u": one.unit}
+        records.append({**base, "n": name, **unit, one.label: one.value})
+    return list(readings.values())

@@ -1,0 +1,79 @@
+"""Read the times that devices write, and find the step of a chart to which a time belongs."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, tzinfo
+from typing import Any
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from .values import to_number
+
+ISO_8601 = "iso8601"
+UNITS_PER_S = {"s": 1, "ms": 1000, "us": 1_000_000, "ns": 1_000_000_000}
+# Clocks that are set differ by less. A reading that is further ahead is dated in the future.
+CLOCK_TOLERANCE_MS = 60_000
+
+# A time before 2000 is an uptime, or comes from a clock that was never set.
+_FIRST_MS = 946_684_800_000
+_LAST_MS = 7_258_118_400_000  # 2200; InfluxDB and pandas end in 2262
+_HOUR_MS = 3_600_000
+
+
+def zone_named(name: str | None) -> tzinfo:
+    """Return a time zone; UTC without a name. Raises ValueError for an unknown one."""
+    if name in (None, "UTC"):
+        return UTC
+    try:
+        return ZoneInfo(str(name))
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        advice = "write it as Europe/Berlin or UTC; the names come from the system's package tzdata"
+        raise ValueError(f"{name!r} is not a known time zone: {advice}") from None
+
+
+def to_time_ms(value: Any, form: str | None = None, zone: tzinfo = UTC, arrival_ms: int = 0) -> int | None:
+    """Return Unix milliseconds, or None if the value is no plausible time.
+
+    `form` is a key of UNITS_PER_S, ISO_8601, or a pattern of strptime; without it, any but a pattern is accepted. `zone`
+    is for a time that names none.
+    """
+    candidates: Sequence[float] = ()
+    number = to_number(value) if form is None or form in UNITS_PER_S else None
+    if number is not None and form is not None:
+        candidates = [number * 1000 if form == "s" else number // (UNITS_PER_S[form] // 1000)]
+    elif number is not None:
+        candidates = number * 1000, number, number // 1000, number // 1_000_000  # at most one of them is plausible
+    elif type(value) in (str, int) and form not in UNITS_PER_S:
+        with suppress(ValueError, OverflowError):
+            candidates = [_calendar_ms(str(value).strip(), form, zone, arrival_ms)]
+    for time_ms in candidates:
+        if _FIRST_MS <= time_ms < _LAST_MS:
+            return round(time_ms)
+    return None
+
+
+def _calendar_ms(text: str, form: str | None, zone: tzinfo, arrival_ms: int) -> float:
+    pattern = None if form == ISO_8601 else form
+    moment = datetime.strptime(text, pattern) if pattern else datetime.fromisoformat(text.upper())  # noqa: DTZ007  see below
+    if moment.tzinfo is not None or zone is UTC:
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000
+    # When summer time ends, the clock shows an hour twice. Only a prompt arrival tells that it is the second one.
+    first_ms, second_ms = (moment.replace(tzinfo=zone, fold=fold).timestamp() * 1000 for fold in (0, 1))
+    is_second = first_ms < second_ms and -CLOCK_TOLERANCE_MS <= arrival_ms - second_ms < _HOUR_MS
+    return second_ms if is_second else first_ms
+
+
+def step_start_ms(time_ms: int, step_ms: int, zone: tzinfo = UTC) -> int:
+    """Return when the step of a time begins: at a multiple of its length on the clocks of a zone.
+
+    So a day has 23 or 25 hours when the clocks change. Steps of up to an hour keep their length.
+    """
+    if zone is UTC or time_ms >= _LAST_MS:
+        return time_ms - time_ms % step_ms
+    offset = datetime.fromtimestamp(time_ms // 1000, zone).utcoffset()
+    assert offset is not None
+    local_ms = time_ms + int(offset.total_seconds()) * 1000
+    elapsed_ms = local_ms % step_ms
+    if step_ms <= _HOUR_MS:
+        return time_ms - elapsed_ms
+    local_start = datetime.fromtimestamp((local_ms - elapsed_ms) / 1000, UTC)
+    return round(local_start.replace(tzinfo=zone).timestamp() * 1000)

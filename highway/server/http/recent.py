@@ -1,0 +1,132 @@
+"""Read the newest messages of topics: for their last values, and for the field that a chart shows by default."""
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from functools import partial
+
+from aiohttp import web
+
+from highway.broker.logs.feed import Feed
+from highway.callbacks import result_of
+from highway.errors import OffsetError
+from highway.exporting.readings import Decoder, as_columns, parse_payload
+from highway.exporting.recent import Recent
+from highway.exporting.splitting import split
+from highway.exporting.times import CLOCK_TOLERANCE_MS
+from highway.exporting.values import to_text
+from highway.mqtt.topics import has_wildcard
+from highway.storage import Record, RecordBatch
+
+from .api import Api, topic_filter_in
+from .openapi import json_of, operation, query
+from .problems import Problem
+from .turns import Turns
+
+_MAX_SEARCH_S = 60.0
+_BATCHES_PER_FILTER = 8  # the index resolves each new set of topics, which takes time
+
+
+@asynccontextmanager
+async def limited(api: Api, seconds: float, advice: str) -> AsyncIterator[None]:
+    """Run a search of the logs when it has its turn. Raises Problem after `seconds`, and if the client has gone."""
+    try:
+        async with asyncio.timeout(seconds), api.queries:
+            yield
+    except TimeoutError:
+        raise Problem(422, "too much", f"the query takes more than {seconds:g} s; {advice}") from None
+    except ConnectionError:
+        raise Problem(400, "cancelled", "the client has disconnected") from None
+
+
+class RecentSearch:
+    """Finds the newest readings of some topics. Of a topic that has moved, those in its latest log count."""
+
+    def __init__(
+        self, api: Api, request: web.Request, *, horizon_ms: int | None = None, with_numbers: Collection[bytes] = ()
+    ) -> None:
+        """`horizon_ms` is that of `Recent`. The topics `with_numbers` are known to have one, however long ago."""
+        self._core, self._request = api.broker.core, request
+        self._horizon_ms, self._with_numbers = horizon_ms, with_numbers
+        self._turns = Turns()
+
+    async def run(self, feeds: Collection[Feed], topics: Collection[bytes]) -> dict[bytes, Recent]:
+        """Return the readings of those topics that have messages. Raises ConnectionError if the client has gone."""
+        newest: dict[bytes, tuple[tuple[int, int], Recent]] = {}
+        for feed in feeds:
+            wanted = {feed.topic_name} if feed.topic_name else set(topics)
+            if not feed.topic_name or feed.topic_name in topics:
+                for topic, (order, recent) in (await self._in_log(feed, wanted)).items():
+                    if topic not in newest or newest[topic][0] < order:
+                        newest[topic] = order, recent
+        return {topic: recent for topic, (_, recent) in newest.items()}
+
+    async def _in_log(self, feed: Feed, wanted: set[bytes]) -> dict[bytes, tuple[tuple[int, int], Recent]]:
+        """Return the commit time and offset of each topic's newest message, and its readings."""
+        description = self._core.settings.description_of(feed.log.name)
+        decoder = Decoder(description=description)
+        found: dict[bytes, tuple[tuple[int, int], Recent]] = {}
+        async for record in self._backwards(feed, wanted):
+            offset, _, commit_ms, topic, _, _ = record
+            if topic not in found:
+                recent = Recent(description, horizon_ms=self._horizon_ms, needs_field=topic in self._with_numbers)
+                found[topic] = (commit_ms, offset), recent
+            _, recent = found[topic]
+            for readings in split(as_columns([self._core.storage.time.dated(record)]), description):
+                times = decoder.decode(readings).times
+                for payload, time_ms in zip(reversed(readings.payloads), reversed(times), strict=True):
+                    recent.add(parse_payload(payload), time_ms)
+                    await self._turns.give_way()
+            if recent.has_enough:
+                wanted.discard(topic)
+        return found
+
+    async def _backwards(self, feed: Feed, wanted: set[bytes]) -> AsyncIterator[Record]:
+        """Yield the messages of some topics, the newest first. The caller removes those that it no longer wants."""
+        log, before, batches = feed.log, feed.visible, 0
+        names = frozenset(wanted)
+        while wanted and before > log.log_start_offset:
+            await self._turns.give_way()
+            if self._request.transport is None:
+                raise ConnectionError
+            batches += 1
+            if len(wanted) < len(names) and not batches % _BATCHES_PER_FILTER:
+                names = frozenset(wanted)
+            try:
+                batch: RecordBatch | None = log.read_before(before)
+                if batch is None:
+                    batch = await result_of(partial(log.load_before, before, topics=names))
+            except OffsetError:
+                return
+            assert batch is not None
+            messages = batch.of_topic(next(iter(wanted))) if len(wanted) == 1 else batch.columns()
+            for record in reversed(messages.records()):
+                if record[3] in wanted and log.log_start_offset <= record[0] < before:
+                    yield record
+            before = min(before - 1, batch.base_offset)
+
+
+@operation("get", "/api/v1/values", json_of("LastValues"), query("topic", "Topic name", required=True))
+async def values(api: Api, request: web.Request) -> web.Response:
+    """Return the last value of each field in the newest 100 readings of a topic, except those dated in the future."""
+    topic = topic_filter_in(request)
+    if has_wildcard(topic):
+        raise Problem(400, "no topic name", "topic has a wildcard: name one topic, or ask history for aggregate=last")
+    search = RecentSearch(api, request, horizon_ms=api.broker.core.clock.now_ms() + CLOCK_TOLERANCE_MS)
+    async with limited(api, _MAX_SEARCH_S, "try again when the broker is less busy"):
+        recent = (await search.run(list(api.broker.logs.holding([topic])), {topic})).get(topic)
+    if recent is None:
+        return web.json_response({"topic": topic.decode(), "field": None, "future": 0, "values": []})
+    found = [
+        {
+            "field": field,
+            "value": last.value,
+            "text": to_text(last.value),
+            "number": last.number,
+            "unit": last.unit,
+            "time": last.time_ms,
+        }
+        for field, last in recent.values.items()
+    ]
+    answer = {"topic": topic.decode(), "field": recent.default_field, "future": recent.future, "values": found}
+    return web.json_response(answer)
