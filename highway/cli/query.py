@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from highway.broker.descriptions import UNDESCRIBED, entry_of
+from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import From
 from highway.cli.admin import broker_options, check_topic_filter, parse_position
 from highway.cli.cluster import readable_directory
@@ -59,6 +59,7 @@ class _Logs:
         }
         self._topic = topic
         self._period = Period.between(start, until)
+        self.has_period = self._period != Period()
         self._offsets = {
             name: offsets_between(log, *searched(start, until, self.descriptions[name].time_field), topic)
             for name, log in self._logs.items()
@@ -70,7 +71,7 @@ class _Logs:
         for name, offsets in self._offsets.items():
             yield from self._read(name, offsets, self._period)
 
-    def sample(self) -> Iterator[bytes]:
+    def sample(self) -> Iterator[tuple[Description, bytes]]:
         """Yield the first payloads of each log, and its last ones, which have the fields of today's firmware."""
         filled = {name: offsets for name, offsets in self._offsets.items() if offsets}
         count = max(_MIN_SAMPLE_MESSAGES, _SAMPLE_MESSAGES // max(1, len(filled)))
@@ -88,7 +89,7 @@ class _Logs:
             for name, log in self._logs.items():
                 yield from self._last_payloads(name, range(log.state.log_start, log.end), count)
 
-    def _last_payloads(self, name: str, offsets: range, count: int) -> Iterator[bytes]:
+    def _last_payloads(self, name: str, offsets: range, count: int) -> Iterator[tuple[Description, bytes]]:
         """Yield at most `count` payloads from near the end. Look further back if other topics fill the end."""
         for factor in _LOOK_BACK:
             window = offsets[-count * factor :]
@@ -99,8 +100,9 @@ class _Logs:
             if last or window == offsets:
                 return
 
-    def _payloads(self, name: str, offsets: range, period: Period) -> Iterator[bytes]:
-        return chain.from_iterable(part.messages.payloads for part in self._read(name, offsets, period))
+    def _payloads(self, name: str, offsets: range, period: Period) -> Iterator[tuple[Description, bytes]]:
+        parts = self._read(name, offsets, period)
+        return ((part.description, payload) for part in parts for payload in part.messages.payloads)
 
     def _read(self, name: str, offsets: range, period: Period) -> Iterator[Part]:
         def lose(lost: Lost) -> None:
@@ -148,8 +150,9 @@ def query(
 ) -> int:
     """Run SQL over the stored messages, in the dialect of DuckDB.
 
-    The table `readings` has a row for each message: time (UTC), topic, payload, commit_time, log, log_offset, qos,
-    retain, and a column for each field in the first and last payloads. A bare number is in the column `value`.
+    The table `readings` has a row for each reading: time (UTC), topic, payload, commit_time, log, log_offset, qos,
+    retain, and a column for each field in the topic entries, and in the first and last payloads.
+    A bare number is in the column `value`.
     `describe readings` lists them, and --field adds another. --topic, --from and --until are faster than WHERE.
 
     The command only reads the data directory, so a broker may be running. It doesn't see messages that are still in
@@ -158,7 +161,7 @@ def query(
     Exit code 5 when something couldn't be read; the result lacks those messages.
     """
     try:
-        from highway.exporting import sql  # noqa: PLC0415  optional, and slow to import
+        from highway.exporting import columns as table_columns, sql  # noqa: PLC0415  optional, and slow to import
     except ImportError as error:
         raise CommandError(f"queries need duckdb and pyarrow: {install_command('query')} ({error})") from error
     if not statement.strip().encode():
@@ -166,14 +169,14 @@ def query(
     check_topic_filter(topic)
     logs = _Logs(data_dir, names, topic, parse_position(start, "--from"), parse_position(until, "--until"), time_field)
     try:
-        with sql.run_query(statement, logs.read, sql.find_columns(columns, logs.sample()), memory) as result:
+        with sql.run_query(statement, logs, columns, memory) as result:
             if result.names:
                 _PRINTERS["json" if wants_json() else form](result)
-            count, faults = result.take_faults()
-    except sql.SqlError as error:
+            warnings = result.take_warnings()
+    except table_columns.SqlError as error:
         raise CommandError(str(error), Exit.USAGE) from error
-    if count:
-        say(f"highway: {faults}", err=True)
+    for warning in warnings:
+        say(f"highway: {warning}", err=True)
     for (name, first), lost in logs.lost.items():
         say(f"highway: log {name}: offsets {first}..{lost.to_offset - 1} can't be read: {lost.error}", err=True)
     return Exit.DAMAGED if logs.lost else Exit.SUCCESS

@@ -31,7 +31,7 @@ from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
 from highway.config.schema import ConfigFile, LogKeys
 from highway.config.secret_files import find_secret_file
 from highway.config.settings import Settings, load_settings
-from highway.config.sinks import check_sinks
+from highway.config.sinks import Entry, check_sinks, with_described_columns
 from highway.config.spelling import respell
 from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import check_topic_entries
@@ -100,6 +100,11 @@ def load_document(source: Source) -> tuple[Settings, Document]:
         check_description(document, ("topics", number), entry)
     auth = read_access(document, model.auth)
     check_bridges(document, model.bridges)
+    entries = [
+        Entry(entry.topic, entry.description(), not (entry.per_topic or model.defaults.per_topic))
+        for entry in model.topics
+    ]
+    model = model.model_copy(update={"sinks": with_described_columns(document, model.sinks, entries)})
     check_sinks(document, model.sinks, model.bridges)
     check_cluster(document, model)
     document.fail_if_wrong()

@@ -1,18 +1,21 @@
 """`sinks:` of the configuration: databases and files that get the messages of some topics."""
 
 import re
-from collections.abc import Container
-from typing import Annotated, Literal
+from collections.abc import Container, Mapping, Sequence
+from typing import Annotated, Literal, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from pydantic import AfterValidator, Field
 
 from highway.broker.access.authorisation import is_reserved
+from highway.broker.descriptions import Description
 from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
 from highway.config.problems import KeyPath
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
+from highway.config.topic_entries import Coverage
 from highway.config.yaml_loader import Document
 from highway.exporting.rows import RESERVED_NAMES
+from highway.mqtt.topics import intersection
 
 TARGETS = ("parquet", "postgresql", "influxdb")
 _TABLE = rf"{NAME}(\.{NAME})?"
@@ -47,12 +50,20 @@ def _url(example: str, *schemes: str) -> AfterValidator:
 class ColumnSection(Section):
     """A value in JSON payloads that becomes a column."""
 
-    type: ValueType
-    """A value that doesn't convert counts as missing. text accepts all, and writes numbers and lists as JSON."""
+    type: ValueType | None = None
+    """float, integer, boolean or text. A value that doesn't convert counts as missing. text accepts all, and writes
+    numbers and lists as JSON. Default: the type in `fields` of the topic entry."""
     field: PayloadField | None = None
-    """Field of the payload: speed_kmh, gps.lat, axles.0, or . for a bare value. Default: the name of the column."""
+    """A name in `fields` of the topic entry, or a field of the payload: gps.lat, axles.0, or . for a bare value.
+    Default: the name of the column."""
     required: bool = False
     """Set messages without this value aside; Parquet skips them. Otherwise the column is empty for them."""
+
+    @property
+    def kind(self) -> str:
+        """The type, which every column of a valid configuration has."""
+        assert self.type is not None
+        return self.type
 
 
 class ParquetSection(Section):
@@ -94,11 +105,11 @@ class SinkSection(Section):
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
     columns: dict[Annotated[str, AfterValidator(_check_column)], ColumnSection] = Field(default_factory=dict)
-    """Values of JSON payloads to write as columns, by name of the column."""
+    """Values of JSON payloads to write as columns, by name of the column. Default: `fields` of the topic entries."""
     time_field: PayloadField | None = None
     """Field of the payload with the time of the reading. Default: that of the topic entry."""
     payload: bool | None = None
-    """Write the whole payload, too. Default: only without columns."""
+    """Write the whole payload, too. Default: only if the sink names no columns."""
     start: Literal["earliest", "latest"] = "earliest"
     """Where a new sink starts: with the oldest stored message, or with the next one."""
     backoff: Backoff = (1000, 60_000)
@@ -112,6 +123,52 @@ class SinkSection(Section):
     @property
     def has_payload(self) -> bool:
         return not self.columns if self.payload is None else self.payload
+
+
+class Entry(NamedTuple):
+    """What a sink needs to know of a topic entry."""
+
+    topic_filter: str
+    description: Description
+    takes_all: bool  # no topic that matches goes on to a later entry
+
+
+def with_described_columns(
+    document: Document, sinks: Mapping[str, SinkSection], entries: Sequence[Entry]
+) -> dict[str, SinkSection]:
+    """Return the sinks with the columns and types that the topic entries give them. Add problems to `document`."""
+    completed = {}
+    for name, section in sinks.items():
+        descriptions = _descriptions_for(section.topics, entries)
+        chosen = section.columns
+        if "columns" not in section.model_fields_set:
+            chosen = {field.name: ColumnSection() for one in descriptions for field in one.fields}
+        columns = {}
+        for column_name, column in chosen.items():
+            fields = [one.field(column.field or column_name) for one in descriptions]
+            kinds = {column.type} if column.type else {field.kind for field in fields if field is not None}
+            if len(kinds) != 1:
+                reason = f"the types {' and '.join(sorted(kinds))}" if kinds else "no type"
+                place = ("sinks", name, "columns", column_name) if section.columns else ("sinks", name)
+                remedy = f"write `{column_name}: {{type: float}}` in `columns`, or integer, boolean or text"
+                document.add(place, f"the topic entries give {column_name} {reason}: {remedy}")
+            columns[column_name] = column.model_copy(update={"type": min(kinds, default=None)})
+        payload = section.payload if columns.keys() == section.columns.keys() else section.has_payload
+        completed[name] = section.model_copy(update={"columns": columns, "payload": payload})
+    return completed
+
+
+def _descriptions_for(topic_filters: Sequence[str], entries: Sequence[Entry]) -> list[Description]:
+    """Return the descriptions of the entries that can get a topic of these filters."""
+    found = []
+    earlier = Coverage()
+    for entry in entries if any(entry.description.fields for entry in entries) else ():
+        shared = (intersection(entry.topic_filter.encode(), one.encode()) for one in topic_filters)
+        if entry.description.fields and any(both and earlier.find(both.decode()) is None for both in shared):
+            found.append(entry.description)
+        if entry.takes_all:
+            earlier.add(entry.topic_filter)
+    return found
 
 
 def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Container[str]) -> None:

@@ -59,6 +59,11 @@ class Column(NamedTuple):
         """The path as a user writes it."""
         return "value" if self.path == BARE_OR_VALUE else ".".join(self.path) or WHOLE
 
+    @property
+    def option(self) -> str:
+        """The column as the value of `--field`, without its type."""
+        return self.name if self.field == self.name else f"{self.name}={self.field}"
+
 
 def path_of(field: str) -> FieldPath:
     """Return the parts of a field."""
@@ -306,9 +311,10 @@ class Decoder:
         if self.unconverted:
             counts = ", ".join(f"{count:,} of {name}" for name, count in self.unconverted.items())
             parts.append(f"values that don't convert: {counts}")
-        for column in sorted(self._too_narrow):
-            option = column.name if column.field == column.name else f"{column.name}={column.field}"
-            parts.append(f"{column.name} has integers too long for a float: use --field {option}:integer, or :text")
+        parts += [
+            f"{column.name} has integers too long for a float: use --field {column.option}:integer, or :text"
+            for column in sorted(self._too_narrow)
+        ]
         self._too_narrow.clear()
         if self.empty:
             parts.append(f"messages with none of the fields: {self.empty:,}")

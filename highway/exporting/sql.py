@@ -4,41 +4,25 @@ DuckDB reads the table `readings` as a stream of Arrow batches, so the memory do
 takes longer than anything that DuckDB does with it, so the table has only the columns that the statement can mean.
 """
 
-import re
 import tempfile
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import duckdb
 import pyarrow as pa
 
+from highway.broker.descriptions import Description
 from highway.errors import HighwayError
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 
+from .columns import SqlError, TableColumns
 from .parquet import ARROW_TYPES, text_or_none
-from .readings import (
-    BARE_OR_VALUE,
-    WHOLE,
-    Column,
-    Decoder,
-    fields_of,
-    parse_payload,
-    path_of,
-    value_at,
-)
+from .readings import COMMIT_TIME, Column, Decoder
 from .selection import Part
-from .values import CONVERTERS, is_long_integer, to_number
+from .statements import TABLE, Uses
 
-TABLE = "readings"
-MAX_FOUND_COLUMNS = 500
-_ID = re.compile(r"0\d+")  # as a number, it would lose its zeros
 _RESULT_ROWS = 2048
-# Parts of a parsed statement that use columns without naming them. Statements other than SELECT are an "error".
-_ALL_COLUMNS = re.compile(
-    rf'"(STAR|POSITIONAL_REFERENCE|NATURAL|SHOW_REF|PIVOT)"|"error":true|"column_name_alias":\["|"column_names":\["{TABLE}"\]'
-)
 
 
 def _texts(items: Sequence[bytes]) -> pa.Array:
@@ -71,58 +55,30 @@ _MESSAGE_COLUMNS: dict[str, tuple[pa.DataType, Callable[[Part], Any]]] = {
 FIXED_NAMES = ("time", *_MESSAGE_COLUMNS)
 
 
-class SqlError(HighwayError):
-    """A statement is invalid, or has failed."""
+class Source(Protocol):
+    """The readings that a statement is about."""
 
+    descriptions: dict[str, Description]  # by log
+    has_period: bool  # they are selected by their time
 
-def find_columns(chosen: Sequence[Column], payloads: Iterable[bytes]) -> list[Column]:
-    """Return the `chosen` columns and one for each other field of some payloads, all with a type."""
-    chosen = [
-        one._replace(path=BARE_OR_VALUE) if one.name == "value" and one.path == ("value",) else one for one in chosen
-    ]
-    examples: defaultdict[Column, list[Any]] = defaultdict(list, {column: [] for column in chosen})
-    for content in map(parse_payload, payloads):
-        for column in chosen:
-            examples[column].append(value_at(content, column.path))
-        for field, value in fields_of(content):
-            name = f"payload_{field}" if field.lower() in FIXED_NAMES else field
-            column = Column("value", BARE_OR_VALUE) if field in (WHOLE, "value") else Column(name, path_of(field))
-            if column in examples or len(examples) < MAX_FOUND_COLUMNS:
-                examples[column].append(value)
-    columns: dict[str, Column] = {}  # by name in lower case, because SQL ignores the case
-    for column, values in examples.items():
-        name = "value" if column.name == WHOLE else column.name
-        if name.lower() in FIXED_NAMES:
-            raise SqlError(f"column name {name!r} is reserved", f"give the field another name: payload_{name}={name}")
-        while name.lower() in columns and columns[name.lower()].path != column.path:
-            name += "_"
-        is_guessed = column.kind == "json"
-        kind = _kind_of(values) if is_guessed else column.kind
-        columns.setdefault(name.lower(), Column(name, column.path, kind, is_guessed))
-    return list(columns.values())
+    def read(self) -> Iterator[Part]:
+        """Yield all of them."""
 
-
-def _kind_of(examples: list[Any]) -> str:
-    """Return the type that most values have. A sensor that sometimes says "unavailable" still has numbers."""
-    values = [value for value in examples if value is not None]
-    numbers = [number for number in map(to_number, values) if number is not None]
-    if 2 * len(numbers) < len(values):
-        switches = sum(CONVERTERS["boolean"](value) is not None for value in values)
-        return "boolean" if 2 * switches > len(values) else "text"
-    if any(isinstance(value, str) and _ID.fullmatch(value) for value in values):
-        return "text"
-    if any(map(is_long_integer, numbers)):
-        return "text" if None in map(CONVERTERS["integer"], numbers) else "integer"
-    return "float"  # also for integers: the next reading may have a fraction
+    def sample(self) -> Iterable[tuple[Description, bytes]]:
+        """Yield the payloads in which to look for fields."""
 
 
 class _Table:
     """The readings as DuckDB takes them. Each use of the table in a statement reads the logs anew."""
 
-    def __init__(self, read: Callable[[], Iterator[Part]], columns: Sequence[Column], names: Sequence[str]) -> None:
-        self._read = read
-        self._columns = [column for column in columns if column.name in names]
-        self._fixed = [name for name in _MESSAGE_COLUMNS if name in names]
+    def __init__(self, source: Source, found: TableColumns, uses: Uses) -> None:
+        self._source = source
+        self._found = found
+        # A column that is there only for a `*` in a subquery stays empty.
+        self._columns = [column for column in found.columns if uses.sees_all or column.name.lower() in uses.spellings]
+        self._used = [column for column in self._columns if uses.of(column.name)]
+        self._fixed = [name for name in _MESSAGE_COLUMNS if uses.sees_all or name in uses.spellings]
+        self._time_field = None if uses.of("time") or source.has_period else COMMIT_TIME
         self._schema = pa.schema(
             [
                 ("time", _TIME),
@@ -136,17 +92,22 @@ class _Table:
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return pa.RecordBatchReader.from_batches(self._schema, self._batches()).__arrow_c_stream__(requested_schema)
 
-    def take_faults(self) -> tuple[int, str]:
-        return self._decoder.take_faults()
+    def take_warnings(self) -> list[str]:
+        count, faults = self._decoder.take_faults()
+        return [*self._found.notes, faults] if count else self._found.notes
 
     def _batches(self) -> Iterator[pa.RecordBatch]:
-        decoder = self._decoder = Decoder(self._columns)
+        decoder = self._decoder = Decoder([*self._used, *self._found.unseen])
         try:
-            for part in self._read():
-                decoder.description = part.description
+            for part in self._source.read():
+                decoder.description = part.description.timed_by(self._time_field)
                 times, values = decoder.decode(part.messages)
+                by_column = dict(zip(decoder.columns, values, strict=True))
+                for column, found in by_column.items():
+                    self._found.check(column, found)
                 fixed = [_MESSAGE_COLUMNS[name][1](part) for name in self._fixed]
-                yield pa.record_batch([_times(times), *fixed, *values], schema=self._schema)
+                fields = [by_column.get(one) or pa.nulls(len(times), ARROW_TYPES[one.kind]) for one in self._columns]
+                yield pa.record_batch([_times(times), *fixed, *fields], schema=self._schema)
         except (HighwayError, OSError, KeyboardInterrupt) as error:
             self.error = error
             raise
@@ -157,15 +118,12 @@ class Result(NamedTuple):
 
     names: list[str]
     batches: Iterator[list[tuple[Any, ...]]]  # of rows; intervals are seconds
-    take_faults: Callable[[], tuple[int, str]]  # as in `Decoder`, after the last batch
+    take_warnings: Callable[[], list[str]]  # about the columns in use, after the last batch
 
 
 @contextmanager
-def run_query(
-    statement: str, read: Callable[[], Iterator[Part]], columns: Sequence[Column], memory_bytes: int
-) -> Iterator[Result]:
-    """Run a statement over the messages that `read` yields. Raises SqlError, also while the result is read."""
-    names = [*FIXED_NAMES, *(column.name for column in columns)]
+def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_bytes: int) -> Iterator[Result]:
+    """Run a statement, with the `chosen` columns among others. Raises SqlError, also while the result is read."""
     with tempfile.TemporaryDirectory(prefix="highway-query-") as spill:
         settings: dict[str, Any] = {
             "memory_limit": f"{memory_bytes}B",
@@ -175,36 +133,34 @@ def run_query(
             "python_enable_replacements": False,
         }
         with duckdb.connect(config=settings) as connection:
-            table = _Table(read, columns, _used_names(connection, statement, names))
+            try:
+                uses = Uses(connection, statement)
+            except duckdb.Error as error:
+                raise SqlError(str(error)) from error
+            except RecursionError:
+                raise SqlError("the statement is nested too deeply", "divide it with WITH") from None
+            found = TableColumns(uses, FIXED_NAMES)
+            found.find(chosen, source.sample(), source.descriptions.values())
+            table = _Table(source, found, uses)
             try:
                 connection.execute("set TimeZone = 'UTC'; set enable_progress_bar = false")
                 connection.register(TABLE, table)
                 relation: Any = connection.sql(statement)
                 if relation is None:  # such as COPY
-                    yield Result([], iter(()), table.take_faults)
+                    yield Result([], iter(()), table.take_warnings)
                 else:
                     with relation.to_arrow_reader(_RESULT_ROWS) as reader:
-                        yield Result(relation.columns, _rows(reader), table.take_faults)
+                        yield Result(relation.columns, _rows(reader), table.take_warnings)
             except duckdb.BinderException as error:
+                names = [*FIXED_NAMES, *(column.name for column in found.columns)]
                 hint = f"\nThe columns are: {', '.join(names)}. --field adds another field of the payloads."
-                if not columns:
+                if not found.columns:
                     hint += "\nNo message with a field was found; check --topic and --log."
                 raise SqlError(str(error) + hint) from error
             except duckdb.CatalogException as error:
                 raise SqlError(f"{error}\nThe messages of all logs are in the table {TABLE}.") from error
             except duckdb.Error as error:
                 raise table.error or SqlError(str(error)) from error
-
-
-def _used_names(connection: duckdb.DuckDBPyConnection, statement: str, names: list[str]) -> list[str]:
-    """Return the columns that a statement may use."""
-    ((parsed,),) = connection.execute("select json_serialize_sql(?::varchar)", [statement]).fetchall()
-    # An alias of the table stands for a whole row.
-    aliases = re.findall(r'"type":"BASE_TABLE","alias":("[^"]+")', parsed)
-    if _ALL_COLUMNS.search(parsed) or any(f'"column_names":[{alias}]' in parsed for alias in aliases):
-        return names
-    quoted = {name: re.escape(name.replace('"', '""')) for name in names}
-    return [name for name in names if re.search(rf"(?<!\w){quoted[name]}(?!\w)", statement, re.IGNORECASE)]
 
 
 def _rows(reader: pa.RecordBatchReader) -> Iterator[list[tuple[Any, ...]]]:

@@ -239,7 +239,7 @@ class ParquetSink(Sink):
         from highway.exporting.parquet import ARROW_TYPES, record_table  # noqa: PLC0415  see above
 
         columns = {
-            name: pa.array([row.values[number] for row in rows], ARROW_TYPES[column.type])
+            name: pa.array([row.values[number] for row in rows], ARROW_TYPES[column.kind])
             for number, (name, column) in enumerate(self.section.columns.items())
         }
         file.write(record_table([row.record for row in rows], columns, payload=self.section.has_payload))

@@ -88,7 +88,7 @@ class PostgresqlTarget:
             "topic": "text",
             "log": "text",
             "log_offset": "bigint",
-            **{name: _TYPES[column.type] for name, column in section.columns.items()},
+            **{name: _TYPES[column.kind] for name, column in section.columns.items()},
         }
         self._has_payload = section.has_payload
         if self._has_payload:

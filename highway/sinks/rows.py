@@ -56,7 +56,7 @@ class RowMaker:
         filters = [topic_filter.encode() for topic_filter in section.topics]
         self._is_wanted = lru_cache(MAX_TOPICS)(lambda topic: any(matches(each, topic) for each in filters))
         self.decoder = Decoder(
-            [Column(name, path_of(column.field or name), column.type) for name, column in section.columns.items()]
+            [Column(name, path_of(column.field or name), column.kind) for name, column in section.columns.items()]
         )
         self._time_field = section.time_field
         self._description_of = description_of

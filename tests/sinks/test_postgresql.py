@@ -307,3 +307,18 @@ def test_a_table_that_is_slower_than_its_time_limits_gets_smaller_batches_and_mo
     assert sink.wait_until_sent()["skipped"] == 0
     assert speeds(database) == list(range(100))
     assert sink.process.lines("no progress for 0.1 s")
+
+
+def test_the_readings_of_a_message_are_written_or_set_aside_together(
+    new_sink: Callable[..., Sinking], database: Postgresql, target: dict[str, Any]
+):
+    database.query(f"CREATE TABLE readings ({TABLE}, CONSTRAINT slow CHECK (speed < 100))")
+    entry = {**TOPICS[0], "readings": ".", "fields": {"speed": {"path": "v"}}}
+    sink = new_sink({"topics": [entry]}, postgresql=target["postgresql"], payload=False)
+    sink.publish("plant/a", *([{"v": speed} for speed in speeds] for speeds in ((1, 2), (3, 400, 5), (6, 7))))
+    wait_until(lambda: database.query("SELECT 1 FROM readings WHERE speed = 7"))
+    assert database.query("SELECT log_offset, speed FROM readings ORDER BY 2") == [(0, 1), (0, 2), (2, 6), (2, 7)]
+    database.query("ALTER TABLE readings DROP CONSTRAINT slow")
+    sink.command("retry", "up")
+    wait_until(lambda: database.query("SELECT 1 FROM readings WHERE speed = 400"))
+    assert database.query("SELECT count(*), count(DISTINCT speed) FROM readings") == [(7, 7)]

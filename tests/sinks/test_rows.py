@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from highway.broker import BrokerSettings
-from highway.config.sinks import ColumnSection, SinkSection
+from highway.broker.descriptions import Description
+from highway.config.sinks import ColumnSection, InfluxdbSection, ParquetSection, SinkSection
+from highway.sinks.influxdb import encode_lines
 from highway.sinks.rows import RowMaker
 from tests.harness.packets5 import properties
 
@@ -71,3 +73,27 @@ def test_a_row_has_the_time_in_the_field_of_its_topic_entry_and_can_have_its_com
     records = [(0, 1, 1000, b"a", b"", b'{"ts": 1790000000}')]
     ((found, _),) = maker.portions({"plant/a": records, "other": records})
     assert [(row.record[2], row.values) for row in found] == [(1_790_000_000_000, [1000]), (1000, [1000])]
+
+
+def portions(section, *payloads):
+    records = [(offset, 1, 1000, b"a", b"", payload) for offset, payload in enumerate(payloads)]
+    return list(RowMaker(section, lambda record: record, lambda _: Description(readings=".")).portions({"a": records}))
+
+
+@pytest.mark.parametrize(("parquet", "values"), [(None, [3]), (ParquetSection(directory="files"), [1, 3])])
+def test_a_message_that_can_be_retried_gets_all_its_rows_or_none(parquet, values):
+    section = SinkSection(topics=["#"], columns={"value": ColumnSection(type="float", required=True)}, parquet=parquet)
+    ((found, incomplete),) = portions(section, b"[1, nan]", b"[3]")
+    assert ([row.values[0] for row in found], incomplete) == (values, [("a", 0)])
+
+
+def test_many_readings_come_in_portions_of_whole_messages(monkeypatch):
+    monkeypatch.setattr("highway.sinks.rows.PORTION_ROWS", 1500)
+    found = portions(SinkSection(topics=["#"]), *[b"[%b1]" % (b"1," * 999)] * 3)
+    assert [len(portion.rows) for portion in found] == [2000, 1000]
+
+
+def test_readings_with_the_same_time_are_different_points_in_influxdb():
+    section = SinkSection(topics=["#"], influxdb=InfluxdbSection(url="http://localhost/write"))
+    ((found, _),) = portions(section, b"[1, 1, 1]", b"[1, 1]")
+    assert len(set(encode_lines(found, section).splitlines())) == 5

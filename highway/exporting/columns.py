@@ -1,0 +1,189 @@
+"""Choose the columns of the table `readings`: which field each name in a statement means, and its type.
+
+A type comes from the user, else from the topic entry, else from sample messages and what the statement does with them.
+Where a guess could change the answer, the statement is refused.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+from highway.broker.descriptions import Description
+from highway.errors import HighwayError
+
+from .readings import BARE_OR_VALUE, WHOLE, Column, described_path, fields_of, parse_payload, path_of, value_at
+from .statements import Use, Uses
+from .values import CONVERTERS, is_long_integer, is_missing, to_number
+
+MAX_FOUND_COLUMNS = 500
+_PADDED = re.compile(r"0\d+")  # as a number, it loses its zeros
+_AS_NUMBER = Use.SORTED | Use.COMPUTED
+
+
+class SqlError(HighwayError):
+    """A statement is invalid, or has failed."""
+
+
+class TableColumns:
+    """The columns with fields of the payloads, for one statement."""
+
+    def __init__(self, uses: Uses, fixed_names: Collection[str]) -> None:
+        self.columns: list[Column] = []
+        self.notes: list[str] = []  # for the user
+        # Fields that the statement spells, and that the sample has only in another case. No message may have them.
+        self.unseen: list[Column] = []
+        self._uses = uses
+        self._fixed_names = fixed_names
+
+    def find(
+        self, chosen: Sequence[Column], sample: Iterable[tuple[Description, bytes]], others: Iterable[Description]
+    ) -> None:
+        """Add the `chosen` columns, the described fields, and the other fields of the sample. Raises SqlError.
+
+        `others` are the descriptions to use if the sample is empty.
+        """
+        examples, descriptions = self._examples([_with_bare_value(column) for column in chosen], sample)
+        descriptions = descriptions or list(others)
+        described = [Column(field.name, (field.name,)) for one in descriptions for field in one.fields]
+        candidates = [*map(_with_bare_value, [*chosen, *described]), *examples]
+        for column in self._named(candidates):
+            kind = column.kind if column.kind != "json" else self._described_kind(column, descriptions)
+            if kind is None:
+                sent = [one for key, values in examples.items() if key.path == column.path for one in values]
+                self.columns.append(column._replace(kind=self._guessed_kind(column, sent), is_guessed=True))
+            else:
+                self.columns.append(column._replace(kind=kind))
+
+    def _examples(
+        self, chosen: list[Column], sample: Iterable[tuple[Description, bytes]]
+    ) -> tuple[dict[Column, list[Any]], list[Description]]:
+        """Return the values of each field in the sample, and the descriptions of its messages."""
+        examples: defaultdict[Column, list[Any]] = defaultdict(list)
+        descriptions: dict[Description, None] = {}
+        for description, payload in sample:
+            descriptions[description] = None
+            content = parse_payload(payload)
+            for column in chosen:
+                examples[column].append(value_at(content, described_path(column, description)))
+            for field, value in fields_of(content):
+                name = f"payload_{field}" if field.lower() in self._fixed_names else field
+                column = Column("value", BARE_OR_VALUE) if field in (WHOLE, "value") else Column(name, path_of(field))
+                if column in examples or len(examples) < MAX_FOUND_COLUMNS:
+                    examples[column].append(value)
+        return examples, list(descriptions)
+
+    def _named(self, candidates: list[Column]) -> list[Column]:
+        """Return the columns under names that SQL, which ignores the case, can tell apart."""
+        namesakes: defaultdict[str, list[Column]] = defaultdict(list)
+        for column in candidates:
+            if (name := column.name.lower()) in self._fixed_names:
+                remedy = f"give the field another name: payload_{column.name}={column.name}"
+                raise SqlError(f"column name {column.name!r} is reserved", remedy)
+            if all(column.path != other.path for other in namesakes[name]):
+                namesakes[name].append(column)
+        named, taken = [], set(namesakes)
+        for columns in namesakes.values():
+            first = self._meant(columns)
+            named.append(first)
+            if first.field in self._uses.spellings.get(first.field.lower(), ()) and self._hides(first):
+                self.notes.append(f"{first.field} is the column {first.field.lower()}; the field is {first.name}")
+            for column in columns:
+                if column is not first:
+                    name = column.name
+                    while name.lower() in taken:
+                        name += "_"
+                    taken.add(name.lower())
+                    named.append(column._replace(name=name))
+                    if self._uses.of(name) and name.lower() not in self._uses.spellings:
+                        self.notes.append(f"the column {name} has the field {column.field}")
+        return named
+
+    def _hides(self, column: Column) -> bool:
+        """Return whether a fixed column has the name of this field in another case."""
+        return column.field not in self._fixed_names and column.field.lower() in self._fixed_names
+
+    def _meant(self, namesakes: list[Column]) -> Column:
+        """Return the column that is spelled as in the statement, of some whose names differ only in case."""
+        first = namesakes[0]
+        spellings = self._uses.spellings.get(first.name.lower(), set())
+        if len(namesakes) == 1 or not spellings:
+            if first.name == first.field:
+                self.unseen += [Column(name, path_of(name)) for name in sorted(spellings - {first.name})]
+            return first
+        meant = next((column for column in namesakes if {column.name} == spellings), None)
+        if meant is None or (meant is not first and f"{first.name.lower()}_" in self._uses.spellings):
+            raise _case_clash([column.field for column in namesakes])
+        return meant
+
+    def _described_kind(self, column: Column, descriptions: list[Description]) -> str | None:
+        fields = [field for one in descriptions if (field := one.field(column.field)) is not None]
+        kinds, units = {field.kind for field in fields}, sorted({field.unit for field in fields if field.unit})
+        if len(units) > 1 and self._uses.of(column.name):
+            self.notes.append(f"{column.name} mixes the units {' and '.join(units)}; select one with --topic")
+        if len(kinds) < 2:
+            return next(iter(kinds), None)
+        if kinds == {"float", "integer"} or not self._uses.of(column.name):
+            return "float"
+        if not self._uses.of(column.name) & _AS_NUMBER:
+            return "text"
+        detail = f"the topic entries give {column.name} the types {' and '.join(sorted(kinds))}"
+        raise SqlError(detail, f"select one with --topic, or add --field {column.option}:float")
+
+    def _guessed_kind(self, column: Column, examples: list[Any]) -> str:
+        """Return the type that most values have, but that of the numbers if the statement computes or sorts by them."""
+        values = [value for value in examples if not is_missing(value)]
+        numbers = [number for number in map(to_number, values) if number is not None]
+        kind, use = _usual_kind(values, numbers), self._uses.of(column.name)
+        if not values and "" in examples and not use & _AS_NUMBER:
+            return "text"
+        is_switch = kind == "boolean" and set(numbers) <= {0, 1}
+        if kind in ("float", "integer") or is_switch or not numbers or not use & _AS_NUMBER:
+            return kind
+        would_hide_text = len(numbers) < len(values) and Use.SHOWN in use and Use.COMPUTED not in use
+        if Use.TEXT in use or would_hide_text or _number_kind(numbers) == "text":
+            raise _mixed_values(column)
+        return _number_kind(numbers)
+
+    def check(self, column: Column, values: Sequence[Any]) -> None:
+        """Raise SqlError if the values of a column show that the sample has misled."""
+        if column in self.unseen and values.count(None) < len(values):
+            raise _case_clash(
+                [column.name, *(one.field for one in self.columns if one.name.lower() == column.name.lower())]
+            )
+        is_sorted_text = column.is_guessed and column.kind == "text" and self._uses.of(column.name) & _AS_NUMBER
+        if is_sorted_text and any(to_number(value) is not None for value in set(values)):
+            raise _mixed_values(column)
+
+
+def _case_clash(fields: list[str]) -> SqlError:
+    """Return the error for a name that could mean each of these fields."""
+    options = " ".join(f"--field f{number}={field}" for number, field in enumerate(fields, 1))
+    return SqlError(f"SQL can't tell the fields {' and '.join(fields)} apart", f"give them other names: {options}")
+
+
+def _mixed_values(column: Column) -> SqlError:
+    """Return the error for a statement that would put numbers in the order of their digits."""
+    return SqlError(
+        f"the statement can't compute or sort by {column.name}, which has both numbers and text",
+        f"add --field {column.option}:float for its numbers, or --field {column.option}:text",
+    )
+
+
+def _with_bare_value(column: Column) -> Column:
+    return column._replace(path=BARE_OR_VALUE) if column.name == "value" and column.path == ("value",) else column
+
+
+def _usual_kind(values: list[Any], numbers: list[int | float]) -> str:
+    """Return the type that most values have. A sensor that sometimes says "unavailable" still has numbers."""
+    if 2 * len(numbers) < len(values):
+        switches = sum(CONVERTERS["boolean"](value) is not None for value in values)
+        return "boolean" if 2 * switches > len(values) else "text"
+    is_padded = any(isinstance(value, str) and _PADDED.fullmatch(value) for value in values)
+    return "text" if is_padded else _number_kind(numbers)
+
+
+def _number_kind(numbers: list[int | float]) -> str:
+    if any(map(is_long_integer, numbers)):
+        return "text" if None in map(CONVERTERS["integer"], numbers) else "integer"
+    return "float"  # also for integers: the next reading may have a fraction

@@ -1,0 +1,82 @@
+"""The keys with which a topic entry says what its topics send, and the columns that sinks take from them."""
+
+import pytest
+
+from highway.config.last_run import LAST_RUN, descriptions_of, record_run
+from highway.config.loading import Source
+from highway.config.rendering import to_yaml
+from highway.errors import ConfigError
+
+EVERY_KEY = """\
+data_dir: .
+topics:
+  - topic: air/+
+    log: air
+    fields:
+      temp: {path: sensors.t, unit: °C}
+      mode: {type: text}
+    time_field: at
+    time_format: "%d.%m.%Y %H:%M"
+    time_zone: Europe/Berlin
+    readings: samples
+  - {topic: "#", log: rest, fields: {temp: {type: text}}}
+"""
+
+
+@pytest.fixture
+def load(tmp_path):
+    def load(text):
+        (tmp_path / "c.yaml").write_text(text, encoding="utf-8")
+        return Source(tmp_path / "c.yaml", environ={}).load()
+
+    return load
+
+
+def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
+    settings = load(EVERY_KEY)
+    fields = ("temp", "sensors.t", "float", "°C"), ("mode", "mode", "text", None)
+    assert settings.broker.description_of("air/x") == (fields, "at", "%d.%m.%Y %H:%M", "Europe/Berlin", "samples")
+    assert load(to_yaml(settings)).broker.descriptions == settings.broker.descriptions
+    (tmp_path / LAST_RUN).write_text('{"time_fields": {"gone": "ts"}}')  # as an earlier release wrote it
+    record_run(settings, Source(tmp_path / "c.yaml", environ={}))
+    remembered = descriptions_of(tmp_path)
+    assert remembered.pop("gone").time_field == "ts"
+    assert remembered == settings.broker.descriptions
+
+
+@pytest.mark.parametrize(
+    ("keys", "advice"),
+    [
+        ("fields: {PM2.5: {}}", "`path: PM2.5`"),
+        ("fields: {Time: {}}", "`path: Time`"),
+        ("fields: {temp: {}, Temp: {}}", "SQL can't tell"),
+        ("time_format: ms", "describes `time_field`"),
+        ("time_field: t, time_format: DD.MM.YYYY", "%d.%m.%Y"),
+        ("time_field: t, time_format: '%H:%M'", "whole date"),
+        ("time_field: t, time_format: '%Y-%m-%d %I:%M'", "whole date"),
+        ("time_field: t, time_format: '%Y-%m-%d %Z'", "%z"),
+        ("time_field: t, time_zone: Berlin", "Europe/Berlin"),
+        ("time_field: t, time_format: s, time_zone: UTC", "same in every zone"),
+        ("time_field: t, readings: senml", "own times"),
+    ],
+)
+def test_a_mistake_gets_its_place_and_advice(load, keys, advice):
+    with pytest.raises(ConfigError, match=r"c\.yaml:2:\d+: topics") as refused:
+        load(f"topics:\n  - {{topic: a, {keys}}}\n")
+    assert advice in str(refused.value)
+
+
+def test_a_sink_takes_columns_and_types_from_the_entries_of_its_topics(load):
+    def sink(keys):
+        settings = load(f"{EVERY_KEY}sinks:\n  up: {{parquet: {{directory: files}}, {keys}}}\n")
+        assert load(to_yaml(settings)).file.sinks == settings.file.sinks
+        found = settings.file.sinks["up"]
+        return {name: column.type for name, column in found.columns.items()}, found.has_payload
+
+    assert sink("topics: [air/+]") == ({"temp": "float", "mode": "text"}, True)
+    assert sink("topics: [air/+], columns: {celsius: {field: temp}}") == ({"celsius": "float"}, False)
+    assert sink("topics: ['#'], columns: {}") == ({}, True)
+    with pytest.raises(ConfigError, match="temp the types float and text"):
+        sink("topics: ['#']")
+    with pytest.raises(ConfigError, match="other no type"):
+        sink("topics: [air/+], columns: {other: {}}")
