@@ -92,6 +92,9 @@ def measure_history(broker, port, messages):
         with measured("history of one sensor", broker):
             (series,) = request(port, f"/api/v1/series?topic={name.decode()}").json()["series"]
         assert series["messages"] == messages // SENSORS
+        last_day = f"from=@{series['points'][-1]['time'] - 86_400_000}"  # the files may be days old
+        with measured("  its last day", broker):
+            assert request(port, f"/api/v1/series?topic={name.decode()}&{last_day}").json()["series"]
     with browser_page() as page:
         page.goto(f"http://127.0.0.1:{port}/#/log/telemetry/{quote(NAMES[11], safe='')}")
         page.get_by_text("100 messages").wait_for()
