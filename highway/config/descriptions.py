@@ -5,7 +5,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated, Literal, TypeAlias
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field
 
 from highway.broker.descriptions import SENML, SENML_TIME, DescribedField, Description
 from highway.config.problems import KeyPath
@@ -20,8 +20,13 @@ NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # of a column; PostgreSQL cuts off longer 
 LOG_COLUMNS = ("log", "log_offset")
 _TAKEN_NAMES = {*RESERVED_NAMES, *LOG_COLUMNS, "commit_time"}
 _EXAMPLE_TIME = datetime(2031, 11, 23, 17, tzinfo=UTC)
+_JSON_PATH = re.compile(r"^\$\.|\[\d+\]")
 
-PayloadField = Annotated[str, matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0")]
+PayloadField = Annotated[
+    str,
+    BeforeValidator(lambda value: str(value) if type(value) is int else value),  # an index of a list
+    matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0"),
+]
 ValueType: TypeAlias = Literal["float", "integer", "boolean", "text"]
 
 
@@ -101,6 +106,11 @@ def check_description(document: Document, path: KeyPath, entry: DescriptionKeys)
         document.add((*path, "time_zone"), "a time since 1970 is the same in every zone: remove this key")
     if entry.readings != SENML and (entry.readings or "").lower() == SENML:
         document.add((*path, "readings"), f"write {SENML} in lower case")
+    paths: dict[KeyPath, str | None] = {("time_field",): entry.time_field, ("readings",): entry.readings}
+    paths |= {("fields", name, "path"): field.path for name, field in (entry.fields or {}).items()}
+    for keys, text in paths.items():
+        if _JSON_PATH.search(text or ""):
+            document.warn((*path, *keys), "this is no JSONPath: write gps.lat for $.gps.lat, and axles.0 for axles[0]")
     names: dict[str, str] = {}
     for name in entry.fields or ():
         if (other := names.setdefault(name.lower(), name)) != name:

@@ -66,6 +66,12 @@ def test_a_mistake_gets_its_place_and_advice(load, keys, advice):
     assert advice in str(refused.value)
 
 
+def test_an_index_needs_no_quotes_and_jsonpath_gets_a_warning(load):
+    settings = load("topics: [{topic: a, time_field: 0, fields: {v: {path: $.v}}}]")
+    assert settings.broker.description_of("a").time_field == "0"
+    assert any("no JSONPath" in warning for warning in settings.warnings)
+
+
 def test_a_sink_takes_columns_and_types_from_the_entries_of_its_topics(load):
     def sink(keys):
         settings = load(f"{EVERY_KEY}sinks:\n  up: {{parquet: {{directory: files}}, {keys}}}\n")
