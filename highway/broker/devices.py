@@ -22,10 +22,17 @@ MAX_TOPICS = 200_000
 MAX_TOPIC_BYTES = 256
 MAX_REFUSALS = 10_000
 _MAX_TEXT_CHARS = 512
-# Messages within this time make one sample of the interval, so that a burst has little weight.
+# Messages within this time make one sample of the interval, so that a burst has little weight. After a pause, a sample
+# takes a quarter of that pause, or the samples of a long batch would push out those of the pauses between the batches.
 _SAMPLE_MS = 5000
+_SPANS_OF_A_PAUSE = 4
 SAMPLES = 5
 _INTERVAL = struct.Struct("q")
+_ALL_BUT_THE_OLDEST = slice((1 - SAMPLES) * _INTERVAL.size, None)
+# A topic has a rhythm if so many samples differ from their median by at most this share. Commands rarely have one.
+_STEADY_SAMPLES, _JITTER = 3, 0.15
+_OVERDUE_INTERVALS = 3
+MIN_OVERDUE_MS = 60_000
 _BACKLOG_MS = 10_000
 MAX_BUNDLED_BYTES = 32 * 1024 * 1024  # of the topics and properties that wait to be noted
 _WAITING_BYTES = 200  # of each such topic, in addition
@@ -55,21 +62,24 @@ class Device:
     count: int = 0  # messages since then
     packed_intervals: bytes = b""  # a third of the memory of a tuple
     user: str | None = None  # of the last publisher, if a login has checked it; its client id may be used only once
+    span_ms: int = _SAMPLE_MS  # the current sample ends with the first message after this time
 
     def take(self, other: "Device") -> None:
         """Copy what another record of the topic knows about its messages."""
         self.last_ms, self.client_id, self.sample_ms = other.last_ms, other.client_id, other.sample_ms
         self.count, self.packed_intervals = other.count, other.packed_intervals
         self.user = other.user
+        self.span_ms = other.span_ms
 
     @property
     def intervals_ms(self) -> tuple[int, ...]:
-        """The mean interval in each of the last samples."""
+        """For each of the last samples its length if it ended with a pause, or else its mean interval."""
         return tuple(memoryview(self.packed_intervals).cast("q"))
 
     @intervals_ms.setter
     def intervals_ms(self, intervals_ms: Iterable[int]) -> None:
         self.packed_intervals = array("q", intervals_ms).tobytes()
+        self.span_ms = max([_SAMPLE_MS, *(last_ms // _SPANS_OF_A_PAUSE for last_ms in self.intervals_ms[-1:])])
 
     @property
     def samples_ms(self) -> tuple[int, ...]:
@@ -80,9 +90,26 @@ class Device:
 
     @property
     def interval_ms(self) -> int | None:
-        """The usual time between two messages: a median, which an outage doesn't change. None after one message."""
+        """The usual time between two messages or batches: a median, which an outage doesn't change. None after one."""
         samples = self.samples_ms
         return sorted(samples)[(len(samples) - 1) // 2] if samples else None
+
+    @property
+    def overdue_after_ms(self) -> int | None:
+        """The time without a message that is unusual for the topic; None if its messages have no rhythm."""
+        usual_ms, samples = self.interval_ms or 0, sorted(self.intervals_ms)
+        if sum(abs(sample - usual_ms) <= usual_ms * _JITTER for sample in samples) < _STEADY_SAMPLES:
+            return None
+        # The longest one may have been an outage. A pause that came twice is a habit.
+        return max(MIN_OVERDUE_MS, _OVERDUE_INTERVALS * samples[-2])
+
+
+def _pause_between(older: Device, newer: Device) -> tuple[int, ...]:
+    """Return the sample between two periods of a topic; none if they overlap, or the start of the newer one is unknown."""
+    samples = newer.intervals_ms
+    first_ms = newer.sample_ms - sum(samples)  # unless one of them is the mean of many messages
+    is_pause = min(samples) >= _SAMPLE_MS and first_ms - older.last_ms >= _SAMPLE_MS
+    return (first_ms - older.sample_ms,) if is_pause else ()
 
 
 class Refusal(NamedTuple):
@@ -126,17 +153,22 @@ class Devices:
                 self._begin(device, client_id, time_ms)
                 device.user = user
                 continue
-            device.count += 1
             device.client_id = client_id
             device.user = user
             device.last_ms = time_ms
             elapsed_ms = time_ms - device.sample_ms
-            if elapsed_ms >= _SAMPLE_MS:
-                earlier = device.packed_intervals[(1 - SAMPLES) * _INTERVAL.size :]
-                device.packed_intervals = earlier + _INTERVAL.pack(elapsed_ms // device.count)
-                device.sample_ms, device.count = time_ms, 0
-            elif elapsed_ms < 0:  # the clock was set back
-                device.sample_ms, device.count = time_ms, 0
+            if elapsed_ms < device.span_ms:
+                device.count += 1
+                if elapsed_ms < 0:  # the clock was set back
+                    device.sample_ms, device.count = time_ms, 0
+                continue
+            if elapsed_ms < 2 * device.span_ms:
+                elapsed_ms //= device.count + 1
+                device.span_ms = _SAMPLE_MS
+            else:  # most of it was one pause, however many messages came before
+                device.span_ms = elapsed_ms // _SPANS_OF_A_PAUSE
+            device.packed_intervals = device.packed_intervals[_ALL_BUT_THE_OLDEST] + _INTERVAL.pack(elapsed_ms)
+            device.sample_ms, device.count = time_ms, 0
 
     def _take_over(self, device: Device) -> bool:
         """Put a record in the place of another one of its topic; return False if there is none."""
@@ -152,6 +184,7 @@ class Devices:
             self.topics[device.topic_name] = device
             device.last_ms = device.sample_ms = time_ms
             device.client_id, device.count, device.packed_intervals = client_id, 0, b""
+            device.span_ms = _SAMPLE_MS
 
     def note_dated(
         self, topic_name: bytes, client_id: str, time_ms: int, count: int = 1, user: str | None = None
@@ -220,12 +253,19 @@ class Devices:
                 self.topics[topic_name] = other
             return
         older, newer = (known, other) if known.last_ms < other.last_ms else (other, known)
-        gap_ms = newer.last_ms - older.last_ms
-        latest = newer.samples_ms or ((gap_ms,) if gap_ms >= _SAME_MESSAGE_MS else ())
-        newer.intervals_ms = (*older.samples_ms, *latest)[-SAMPLES:]
-        if not newer.client_id:
-            newer.client_id, newer.user = older.client_id, older.user
-        known.take(newer)
+        publisher = newer if newer.client_id else older
+        client_id, user, last_ms = publisher.client_id, publisher.user, newer.last_ms
+        if client_id and last_ms - older.last_ms < _SAME_MESSAGE_MS:  # noted at the arrival, and found in the log
+            known.take(max(known, other, key=lambda device: len(device.packed_intervals)))
+        elif newer.packed_intervals:
+            newer.intervals_ms = (*older.intervals_ms, *_pause_between(older, newer), *newer.intervals_ms)[-SAMPLES:]
+            known.take(newer)
+        else:  # a few messages, which continue the older ones
+            first_ms, count = newer.sample_ms, newer.count
+            known.take(older)
+            self.note_messages((known,), client_id, first_ms)
+            known.count += count
+        known.client_id, known.user, known.last_ms = client_id, user, last_ms
 
     def note_refusal(self, client_id: str, refusal: Refusal) -> None:
         """Note why a client was refused. Without an id, such as in a TLS handshake, its address stands for it."""

@@ -1,5 +1,9 @@
 """The usual interval of a topic, and the limits of the tables."""
 
+import math
+from functools import partial
+from itertools import groupby
+
 import pytest
 
 from highway.broker import devices
@@ -62,3 +66,62 @@ def test_routing_and_the_list_share_one_record_that_outlasts_the_table_of_routes
     unlisted = router.route(b"b")
     router.route(b"c")
     assert (router.checked_route(b"a"), router.checked_route(unlisted.topic_name)) == (record, None)
+
+
+def wakes(count, size, pause_s):
+    """Return the seconds of the messages of a sensor that sends a batch every 15 minutes."""
+    return [900 * wake + number * pause_s for wake in range(count) for number in range(size)]
+
+
+def noted(seconds, client_id="probe"):
+    known = Devices()
+    for second in seconds:
+        known.note_messages([Device(b"a")], client_id, round(second * 1000))
+    return known
+
+
+def read_in_blocks(seconds, *, newest_first, known=None):
+    """Return the list that is made of a log, whose blocks have the messages of two seconds each."""
+    known = known or Devices()
+    blocks = [list(block) for _, block in groupby(seconds, lambda second: second // 2)]
+    for block in reversed(blocks) if newest_first else blocks:
+        known.merge(noted([second + 0.002 for second in block], "").topics[b"a"])
+    return known
+
+
+WAYS = {
+    "from a client": noted,
+    "from another node": partial(read_in_blocks, newest_first=False),
+    "from this node and its log": lambda seconds: read_in_blocks(seconds, newest_first=False, known=noted(seconds)),
+    "after a crash": partial(read_in_blocks, newest_first=True),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("size", "pause_s"), [(1, 0), (5, 0.3), (50, 0)])
+def test_a_sensor_that_sends_in_batches_is_overdue_after_three_missed_wakes(way, size, pause_s):
+    device = WAYS[way](wakes(5, size, pause_s)).topics[b"a"]
+    assert device.interval_ms == pytest.approx(900_000, abs=10)
+    assert device.overdue_after_ms == pytest.approx(2_700_000, abs=30)
+
+
+@pytest.mark.parametrize("way", ["from a client", "from another node"])
+@pytest.mark.parametrize(("size", "pause_s"), [(60, 1), (8, 12)])
+def test_a_long_batch_does_not_hide_the_pauses(way, size, pause_s):
+    for count in range(3, 9):
+        device = WAYS[way](wakes(count, size, pause_s)).topics[b"a"]
+        assert (device.overdue_after_ms or math.inf) > 2 * 900_000
+    assert device.interval_ms == pytest.approx(900_000, abs=10)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    "seconds", [[0, 1], [0, 0.3, 0.6, 0.9], [0, 60, 120], [0, 20, 500, 530, 4000, 4100], [0, 1, 600, 601, 7000, 7001]]
+)
+def test_commands_have_no_rhythm_and_are_never_overdue(way, seconds):
+    assert WAYS[way](seconds).topics[b"a"].overdue_after_ms is None
+
+
+@pytest.mark.parametrize("seconds", [[0, 61, 119, 182], [0, 60, 180, 240, 300], [0, 60, 120, 180, 90_000]])
+def test_jitter_a_lost_message_and_an_outage_keep_the_rhythm(seconds):
+    assert noted(seconds).topics[b"a"].overdue_after_ms == pytest.approx(180_000, rel=0.05)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from highway.broker.devices import Device, Refusal
+from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
 from highway.mqtt.topics import matches
 
@@ -24,9 +24,6 @@ logger = logging.getLogger("highway.server")
 STATES = ("silent", "overdue", "refused", "ok")
 _SILENT, _OVERDUE, _REFUSED, _OK = range(len(STATES))
 MAX_ROWS = 5000
-# Without `silent_after`, a topic is overdue after so many of its usual intervals, but not within a minute.
-_OVERDUE_INTERVALS = 3
-_OVERDUE_MS = 60_000
 _RECENT_REFUSAL_MS = (
     3_600_000  # an older one is still shown, but isn't the state of a client that has got through since
 )
@@ -52,9 +49,9 @@ def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms
     if limit_ms is not None:
         if age_ms > limit_ms:
             return _SILENT
-    elif age_ms > _OVERDUE_MS:
-        interval_ms = device.interval_ms
-        if interval_ms is not None and age_ms > _OVERDUE_INTERVALS * interval_ms:
+    elif age_ms > MIN_OVERDUE_MS:  # the rest takes longer
+        overdue_ms = device.overdue_after_ms
+        if overdue_ms is not None and age_ms > overdue_ms:
             return _OVERDUE
     return _REFUSED if refusal is not None and _is_current(refusal, device.last_ms, now_ms) else _OK
 
