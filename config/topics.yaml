@@ -48,7 +48,8 @@
 #   time_format         s, ms, us, ns, iso8601, or a pattern such as "%d.%m.%Y %H:%M:%S".       Default: all but a pattern
 #   time_zone           of a time that names none: Europe/Berlin.                               Default: UTC
 #   readings            for several readings in a message: the field with their list, . or senml.
-#   silent_after        a topic without a message for this long needs attention: 15m.           Default: unlimited
+#   silent_after        a topic without a message for this long needs attention, and raises     Default: unlimited
+#                       an alarm on $highway/alarms/<topic>: 15m.
 
 # Sensor readings: many, and a power cut may take those of the last second.
 - topic: highway/+/telemetry

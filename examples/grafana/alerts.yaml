@@ -88,6 +88,15 @@ groups:
           summary: "{{ $labels.instance }}: bridge {{ $labels.bridge }} is {{ $value | humanizeDuration }} behind"
           description: Its messages wait in the log until the other broker can be reached.
 
+      - alert: HighwaySensorsSilent
+        # Each node of a cluster counts all sensors. `for` lets them reconnect after a stop of the broker.
+        expr: max by (job, log) (highway_silent_topics) > 0
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value | humanize }} sensors of log {{ $labels.log }} are silent"
+          description: They have sent nothing for their `silent_after`. `highway devices --silent` lists them.
+
       - alert: HighwayNatsServerDown
         expr: highway_nats_server_up == 0
         for: 5m

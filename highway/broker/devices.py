@@ -28,7 +28,7 @@ _SAMPLE_MS = 5000
 _SPANS_OF_A_PAUSE = 4
 SAMPLES = 5
 _INTERVAL = struct.Struct("q")
-_ALL_BUT_THE_OLDEST = slice((1 - SAMPLES) * _INTERVAL.size, None)
+_KEPT_FROM = (1 - SAMPLES) * _INTERVAL.size  # where the samples begin that stay when one is added
 # A topic has a rhythm if so many samples differ from their median by at most this share. Commands rarely have one.
 _STEADY_SAMPLES, _JITTER = 3, 0.15
 _OVERDUE_INTERVALS = 3
@@ -167,7 +167,7 @@ class Devices:
                 device.span_ms = _SAMPLE_MS
             else:  # most of it was one pause, however many messages came before
                 device.span_ms = elapsed_ms // _SPANS_OF_A_PAUSE
-            device.packed_intervals = device.packed_intervals[_ALL_BUT_THE_OLDEST] + _INTERVAL.pack(elapsed_ms)
+            device.packed_intervals = device.packed_intervals[_KEPT_FROM:] + _INTERVAL.pack(elapsed_ms)
             device.sample_ms, device.count = time_ms, 0
 
     def _take_over(self, device: Device) -> bool:

@@ -3,7 +3,8 @@
 A subscription with No Local must not get what its own client published (5.0 [MQTT-3.8.3-3]), even if it reads the
 message from the log days later. To save space, a record has its publisher only if that client has such a subscription
 when it publishes: flag bit 4 of the record is set, and the length (u16) and the text of the client id precede the
-property block. Retained messages always have their publisher.
+property block. Retained messages always have their publisher. A record that no client has published, such as a will,
+has an empty client id there, so that it isn't taken for a sign of life.
 """
 
 from collections.abc import Callable
@@ -45,6 +46,7 @@ class Message(NamedTuple):
 
 
 FLAG_PUBLISHER = 0b0001_0000
+_NO_PUBLISHER = bytes(2)
 
 
 def mark_publisher(client_id: str, properties: bytes) -> bytes:
@@ -53,6 +55,17 @@ def mark_publisher(client_id: str, properties: bytes) -> bytes:
     stored = len(name).to_bytes(2, "big") + name + properties
     check_properties(stored)
     return stored
+
+
+def mark_no_publisher(flags: int, properties: bytes) -> tuple[int, bytes]:
+    """Return the flags and properties to store for a message of no client; unchanged if the mark has no room."""
+    stored = _NO_PUBLISHER + properties
+    return (flags | FLAG_PUBLISHER, stored) if len(stored) <= MAX_PROPERTIES_BYTES else (flags, properties)
+
+
+def has_no_publisher(flags: int, stored: bytes) -> bool:
+    """Return whether a record is marked as the message of no client."""
+    return bool(flags & FLAG_PUBLISHER) and stored.startswith(_NO_PUBLISHER)
 
 
 def check_properties(stored: bytes) -> None:

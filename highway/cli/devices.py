@@ -24,8 +24,8 @@ _ALL_ROWS = 10**9
 def devices(search: str | None, limit: int | None, forget: str | None, data_dir: Path, *, silent: bool) -> None:
     """List the topics and clients of the running broker, silent ones first. SEARCH is in a topic, client id or refusal.
 
-    A topic is `silent` after the `silent_after` of its topic entry. Without that key, it is `overdue` after three of
-    its usual intervals. The client of a topic is its last publisher, which may be a gateway.
+    A topic is `silent` after the `silent_after` of its topic entry. Without that key, a topic with a steady rhythm is
+    `overdue` after three of its usual intervals. The client of a topic is its last publisher, which may be a gateway.
     """
     if forget is not None:
         if search or silent or limit:

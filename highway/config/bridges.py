@@ -17,7 +17,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
-from highway.broker.access.authorisation import is_reserved
+from highway.broker.access.authorisation import OWN_LOGGED, is_reserved
 from highway.broker.access.token_bucket import Rate
 from highway.config.problems import KeyPath
 from highway.config.sections import (
@@ -299,7 +299,7 @@ def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None
                 client_context(section.tls)
             except CertificateError as error:
                 document.add((*path, "tls", error.key), error.detail)
-        for number, text in [*_stale_lines(section), *_echoes(section), *_unknown_ages(section)]:
+        for number, text in [*_stale_lines(section), *_echoes(section), *_unknown_ages(section), *_alarms(section)]:
             document.warn((*path, "topics", number), text)
         for key in _keys_without_effect(section):
             document.warn((*path, key), "has no effect on the topics that come from the other broker")
@@ -320,6 +320,14 @@ def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
     for number, topic in enumerate(section.topics if section.protocol != 5 else ()):
         if any(rule.inbound and rule.max_age_ms is not None for rule in _rules(topic)):
             yield number, "max_age has no effect with `direction: in` and `protocol: 3.1.1`, which tells no age"
+
+
+def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
+    """Yield (index of a topic, warning) for alarms that keep their name, on which a Highway takes no messages."""
+    for number, topic in enumerate(section.topics):
+        if any(rule.rename(rule.topic_filter).startswith(OWN_LOGGED) for rule in _rules(topic)):
+            what = f"a Highway refuses messages on {OWN_LOGGED.decode()}#, so that nobody can forge its alarms"
+            yield number, f'{what}: give them a prefix, such as `to: "site7/%t"`'
 
 
 def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:

@@ -410,7 +410,7 @@ class TopicSection(DescriptionKeys, LogKeys):
     log: str = Field(default_factory=str, pattern=NAME_PATTERN)
     """Name of the log. Default: made from the topic filter."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
-    """A topic without a message for this long needs attention."""
+    """A topic without a message for this long needs attention, and raises an alarm on $highway/alarms/<topic>."""
 
 
 class StorageSection(Section):

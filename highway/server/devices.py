@@ -1,4 +1,4 @@
-"""Keep the broker's list of devices complete and stored, and find the topics that are silent.
+"""Keep the broker's list of devices complete and stored, find the topics that are silent, and have their alarms sent.
 
 The broker notes messages as they arrive. Others are only in the logs: those since the last write before a crash, those of
 a restored directory, and those of other nodes. They are read, the newest first, once a user asks for the list or
@@ -10,19 +10,24 @@ Owner: the event loop.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign_of_life
 from highway.broker.extensions.bridging import original_time_ms
+from highway.broker.message import has_no_publisher
+from highway.broker.operations.alarms import Change, State
 from highway.broker.topic_tables import Remembered, TopicMap
 from highway.callbacks import result_of, scan
 from highway.errors import StorageError
+from highway.mqtt.topics import matches
 from highway.storage import Log
 
+from .alarms import AlarmSender
 from .device_file import DEVICES, StoredDevices, read_devices, write_devices
 from .reloading import Reloader
 
@@ -35,6 +40,8 @@ _BLOCK_OFFSETS = 20_000  # read from a log at a time
 _READING_PAUSE = 3  # times as long as the reading took, which leaves most of the time to clients
 _FIRST_ANSWER_S = 0.5
 _STEP_TOPICS = 500  # in one turn of the event loop
+_CATCH_UP_S = 5.0  # for which alarms wait for unread messages; after that, until the next check
+_RUNS_STORED_PER_LIMIT = 10  # times in the shortest `silent_after`
 MAX_NAMED = 3
 
 
@@ -47,6 +54,13 @@ class Rule(NamedTuple):
 
 
 _NO_RULE = Rule(0, "", None)
+
+
+class _Due(NamedTuple):
+    """The topics that seem to need an alarm."""
+
+    names: list[bytes]
+    silent_since_ms: dict[str, int]  # by the log of their entry: the oldest last message of those that went silent
 
 
 class DeviceWatch:
@@ -66,6 +80,8 @@ class DeviceWatch:
         self._loading: asyncio.Task[None] | None = None
         self._entries: object = None  # from which the rules were made
         self._rules: Remembered[Rule] | None = None
+        self._alarms = AlarmSender(broker)
+        self._ended_for: object = None  # the entries for which no topic without `silent_after` has an alarm
         self.silent: Counter[str] = Counter()  # topics, by the log of each entry with `silent_after`
         self.named: list[tuple[bytes, int]] = []  # some of them, each with the time of its last message
 
@@ -98,9 +114,11 @@ class DeviceWatch:
 
     async def close(self) -> None:
         """Stop watching, and store the devices."""
+        self._alarms.listening.close()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
+            self._store_runs(at_once=True)
             await self.store()
 
     @property
@@ -147,7 +165,8 @@ class DeviceWatch:
         while True:
             began, pause_s = monotonic(), CHECK_S
             self._add_other_nodes()
-            if (self._is_asked or self.rules() is not None) and await self._read_newest() and self._unread:
+            is_needed = self._is_asked or self.rules() is not None
+            if is_needed and await self._read_newest(self._unread) and self._unread:
                 pause_s = _READING_PAUSE * (monotonic() - began)
             if not self._unread:
                 self._has_read.set()
@@ -170,20 +189,87 @@ class DeviceWatch:
         return all(log.sync_interval_ms <= elapsed_s * 1000 for log in self._reloader.settings.logs)
 
     async def check(self) -> None:
+        """Count the silent topics, and send the alarms that are due. Only one check may run at a time."""
+        due = await self._count_silent()
+        self._store_runs()
+        with suppress(StorageError):  # the storage reports it, and the alarms stay due
+            await self._end_unwatched()
+            if due.names:
+                await self._send_alarms(due)
+
+    async def _count_silent(self) -> _Due:
         """Count the topics that have had no message for their `silent_after`."""
         rules, now_ms = self.rules(), self._core.clock.now_ms()
         silent: Counter[str] = Counter()
         named: list[tuple[bytes, int]] = []
+        due, change_of = _Due([], {}), self._alarms.judge(now_ms)
         if rules is not None:
             silent.update({entry.log: 0 for entry in self._reloader.settings.file.topics if entry.silent_after})
             async for step in self.in_steps():
                 for name, device in step:
                     _, log, limit_ms = rules[name]
-                    if limit_ms is not None and now_ms - device.last_ms > limit_ms:
+                    if limit_ms is None:
+                        continue
+                    if now_ms - device.last_ms > limit_ms:
                         silent[log] += 1
                         if len(named) < MAX_NAMED:
                             named.append((name, device.last_ms))
+                    if change := change_of(device, limit_ms):
+                        due.names.append(name)
+                        if change.state is State.SILENT:
+                            due.silent_since_ms[log] = min(device.last_ms, due.silent_since_ms.get(log, now_ms))
         self.silent, self.named = silent, named
+        return due
+
+    def _rule_of(self, name: bytes) -> Rule:
+        rules = self.rules()
+        return _NO_RULE if rules is None else rules[name]
+
+    async def _send_alarms(self, due: _Due) -> None:
+        """Send those alarms that are still due when the list has the messages of gateways, other nodes and the logs."""
+        now_ms = self._core.clock.now_ms()
+        if not await self._alarms.is_in_charge():
+            return
+        await result_of(self._reloader.broker.dispatcher.note_bundles)
+        self._add_other_nodes()
+        uncertain = await self._catch_up(due.silent_since_ms)
+        judge = self._alarms.judge(now_ms)
+
+        def change_of(name: bytes) -> Change | None:
+            device, (_, log, limit_ms) = self._devices.topics.get(name), self._rule_of(name)
+            change = None if device is None or limit_ms is None else judge(device, limit_ms)
+            return None if change and change.state is State.SILENT and log in uncertain else change
+
+        await self._alarms.send(due.names, change_of, now_ms)
+
+    async def _end_unwatched(self) -> None:
+        """After a start or a reload, end the alarms of topics that have no `silent_after` any more."""
+        entries = self._reloader.settings.file.topics
+        if entries is not self._ended_for and not await self._alarms.end(self._is_unwatched):
+            self._ended_for = entries
+
+    def _is_unwatched(self, name: bytes) -> bool:
+        return self._rule_of(name).silent_after_ms is None
+
+    def _store_runs(self, *, at_once: bool = False) -> None:
+        settings = self._reloader.settings
+        if limits_ms := [entry.silent_after for entry in settings.file.topics if entry.silent_after]:
+            every_s = 0 if at_once else min(limits_ms) / 1000 / _RUNS_STORED_PER_LIMIT
+            self._alarms.listening.store(every_s=every_s, sync_ms=max(log.sync_interval_ms for log in settings.logs))
+
+    async def forget(self, topic_filter: bytes) -> int:
+        """Remove topics from the list, and end their alarms; return their number. Raises StorageError."""
+        count = 0
+        await self.complete()
+        async for step in self.in_steps():
+            for name in [name for name, _ in step if matches(topic_filter, name)]:
+                del self._devices.topics[name]
+                count += 1
+        self._devices.has_changed = True
+        await self._count_silent()
+        await self.store()  # first, or they would be silent again after a crash
+        await self._alarms.end(partial(matches, topic_filter))
+        return count
 
     async def _make_room(self) -> None:
         """If the table is full, forget topics: those of a client that has half of all, so that it displaces no others."""
@@ -241,10 +327,27 @@ class DeviceWatch:
             for name, end in self._ends.items():
                 self._add_unread(name, range(before.get(name, 0), end))
 
-    async def _read_newest(self) -> bool:
-        """Read the newest unread block of each log. Return whether any could be read."""
-        has_read = False
+    async def _catch_up(self, since_ms: dict[str, int]) -> set[str]:
+        """Read the messages of some entries' logs, each back to a time; return the logs in which some are left."""
+        logs, monotonic = self._core.storage.logs, self._core.clock.monotonic
+        starts: dict[str, int] = {}
         for name in list(self._unread):
+            if name in logs and (time_ms := since_ms.get(name.partition("/")[0])) is not None:
+                starts[name] = 0
+                with suppress(StorageError):
+                    starts[name] = await result_of(partial(logs[name].offset_at, time_ms))
+        end = monotonic() + _CATCH_UP_S
+        while True:
+            left = [
+                name for name, start in starts.items() if name in self._unread and self._unread[name][-1].stop > start
+            ]
+            if not left or monotonic() >= end or not await self._read_newest(left):
+                return {name.partition("/")[0] for name in left}
+
+    async def _read_newest(self, names: Iterable[str]) -> bool:
+        """Read the newest unread block of each of some logs. Return whether any could be read."""
+        has_read = False
+        for name in list(names):
             log, parts = self._core.storage.logs.get(name), self._unread[name]
             place, newest = len(parts) - 1, parts[-1]
             rest = range(0)
@@ -270,7 +373,9 @@ class DeviceWatch:
                 last_ms = wall_ms(batch.last_ms)
                 wanted = {name for name in batch.topics if not self._is_known_after(name, last_ms)}
                 for offset, flags, commit_ms, name, properties, payload in batch.records() if wanted else ():
-                    if name in wanted and offset in offsets and is_sign_of_life(flags, payload):
+                    if name not in wanted or offset not in offsets or has_no_publisher(flags, properties):
+                        continue
+                    if is_sign_of_life(flags, payload):
                         time_ms = wall_ms(commit_ms)
                         found.note_dated(name, "", min(time_ms, original_time_ms(flags, properties) or time_ms))
         await self._merge(found.topics)

@@ -1,5 +1,7 @@
 """Devices, history and queries in a cluster."""
 
+import json
+
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request
@@ -50,3 +52,23 @@ def test_each_node_knows_the_client_of_a_sensor_that_has_moved_and_can_forget_it
     forgotten = request(one.data / "admin.sock", "/api/v1/devices?topic=plant/pressure&client=pump", method="DELETE")
     assert forgotten.json() == {"deleted": 2}
     assert [row(node, text) for node in (one, two) for text in ("pressure", "banned")] == [{}] * 4
+
+
+def test_one_node_sends_each_alarm_and_another_one_goes_on(new_node):  # noqa: F811
+    topics = [{"topic": "plant/#", "log": "plant", "silent_after": "1s"}]
+    one, two = new_node(topics=topics).start(), new_node(topics=topics).start()
+
+    def next_state(pager):
+        return json.loads(pager.message().payload)["state"]
+
+    with one.client("pager", clean=False) as pager:
+        pager.subscribe(("$highway/alarms/#", 1))
+        publish_all(two.port, "plant/pressure", [b"1"])
+        assert next_state(pager) == "silent"
+        pager.disconnect()
+    one.stop()
+    three = new_node(topics=topics).start()
+    two.stop()
+    with three.client("pager", clean=False) as pager:
+        publish_all(three.port, "plant/pressure", [b"2"])
+        assert [next_state(pager), next_state(pager)] == ["ok", "silent"]

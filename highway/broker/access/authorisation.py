@@ -16,6 +16,8 @@ A rule allows or denies a topic filter only if it covers all topics that match t
 of these topics does not affect the subscription. It applies to the messages, which are checked again before they are
 sent. With `acl_wide_subscriptions: filter`, the rules for `subscribe` apply only to the messages.
 
+An alarm tells of a sensor, so it needs the right to its own topic, and the same right to the topic of the sensor.
+
 `%c` and `%u` stand for the client id and the user name, within one level. A name can't be a level if it is empty or
 contains `+`, `#` or `/`, and it can't be the first level if it starts with `$`. In these cases, a rule that allows
 access is ignored, and a rule that denies access applies to all names.
@@ -37,7 +39,7 @@ from highway.broker.client_caches import ClientCaches
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
-from highway.mqtt.topics import intersection, matches, split_levels
+from highway.mqtt.topics import has_wildcard, intersection, matches, split_levels
 
 logger = logging.getLogger("highway.broker")
 
@@ -60,6 +62,9 @@ RESERVED = (
     b"$share/",
 )
 BRIDGE_STATES = b"$SYS/broker/connection/+/state"  # the exception: bridges of mosquitto report their state there
+# No client can publish on these either, but the broker's messages there are stored and read like those of clients.
+OWN_LOGGED = b"$highway/"
+ALARMS = OWN_LOGGED + b"alarms/"  # followed by the topic of the sensor
 
 # Rules in all cached `RuleSet`s, 150 bytes each. The set itself counts as a few.
 MAX_CACHED_RULES = 100_000
@@ -351,7 +356,10 @@ class Rights:
         return verdict
 
     def deciding_rule(self, right: Right, topic: bytes) -> AclRule | None:
-        return None if self._rules is None else self._rules.deciding(right, topic, self._names)
+        if self._rules is None:
+            return None
+        rule, sensor = self._rules.deciding(right, topic, self._names), sensor_of(topic)
+        return self._rules.deciding(right, sensor, self._names) if sensor and rule and rule.allow else rule
 
     def filters(self, *, allow: bool) -> list[bytes]:
         """Return the filters of the rules that allow something, or of those that deny something."""
@@ -385,6 +393,8 @@ class Rights:
         is_granted = self._grants_wide and selects and right is Right.SUBSCRIBE
         if self._rules is not None and not is_granted:
             rule = self._rules.deciding(right, topic, self._names)
+            if right and topic.startswith(ALARMS):  # publishers don't pay for the call
+                rule = self.deciding_rule(right, topic)
             verdict = rule is not None and rule.allow
         if len(topic) > MAX_NAME_BYTES:
             # It is too long for the cache, and the authoriser would have to decide about each message.
@@ -400,8 +410,6 @@ class Rights:
 
     def ask(self, questions: Iterable[Question], done: Callable[[], None]) -> None:
         """Ask the authoriser to decide, and call `done` when all answers are cached."""
-        authoriser = self._authoriser
-        assert authoriser is not None
         left = [*questions]
 
         def answered() -> None:
@@ -413,7 +421,19 @@ class Rights:
             waiting = self._asked.setdefault(question, [])
             waiting.append(answered)
             if len(waiting) == 1:
-                authoriser.decide(question, partial(self._decided, question))
+                self._ask_authoriser(question, partial(self._decided, question))
+
+    def _ask_authoriser(self, question: Question, done: Callable[[bool | None], None]) -> None:
+        authoriser, sensor = self._authoriser, sensor_of(question.topic)
+        assert authoriser is not None
+
+        def ask_about_sensor(verdict: bool | None) -> None:  # noqa: FBT001  the answer itself
+            if verdict:
+                authoriser.decide(question._replace(topic=sensor), done)
+            else:
+                done(verdict)
+
+        authoriser.decide(question, ask_about_sensor if sensor else done)
 
     def ask_once(self, question: Question, done: Callable[[], None]) -> None:
         """Ask the authoriser to decide, unless this question is already pending."""
@@ -471,8 +491,18 @@ def _fill_in(rule: AclRule, names: Names) -> list[bytes]:
     return [b"/".join(for_all)] if gains_wildcard else [b"/".join(for_all), literal]
 
 
+def sensor_of(topic: bytes) -> bytes:
+    """Return the topic of the sensor if `topic` is that of an alarm; b"" for other topics, and for wildcards."""
+    return topic[len(ALARMS) :] if topic.startswith(ALARMS) and not has_wildcard(topic) else b""
+
+
+def is_brokers_own(topic_name: bytes) -> bool:
+    """Return whether no client may publish on a topic name."""
+    return topic_name.startswith(OWN_LOGGED) or is_reserved(topic_name)
+
+
 def is_reserved(topic: bytes) -> bool:
-    """Return whether no client may publish on a topic name, or on some topic of a filter."""
+    """Return whether a topic name, or some topic of a filter, is one of the broker's own that no log stores."""
     return topic.startswith(RESERVED) and not matches(BRIDGE_STATES, topic)
 
 

@@ -12,7 +12,7 @@ from functools import cache, partial
 from typing import Any
 
 from highway.broker.access.authentication import Answer, Login
-from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
+from highway.broker.access.authorisation import Right, Rights, Undecided, is_brokers_own
 from highway.broker.delivery.groups.registry import groups_held
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bridging import VERSION, BridgeKind, bridge_kind
@@ -241,7 +241,7 @@ def _find_room(client: Client, packet: ConnectPacket) -> None:
 def _allowed_will(client: Client, will: Will, rights: Rights | None) -> Will | None:
     """Return the will to store. Raises ProtocolError if the client is refused because of it."""
     allowed = rights is None or rights.may(Right.PUBLISH, will.topic_name)
-    if not allowed or is_reserved(will.topic_name):
+    if not allowed or is_brokers_own(will.topic_name):
         if client.core.settings.acl_drops_wills:
             denial = Denial.UNMATCHED if allowed else Denial.WILL
             note_denied(client.core, denial, will.topic_name, client.client_id, client.identity.user)

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from highway.broker.access.authorisation import Right, Rights, Undecided, is_reserved
+from highway.broker.access.authorisation import Right, Rights, Undecided, is_brokers_own
 from highway.broker.core import Puts, serve
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridging import RESTORING, split_identity
@@ -501,7 +501,7 @@ def _on_message_without_log(client: Client, recipient: Recipient, packet: Publis
         return
     note_denied(client.core, Denial.UNMATCHED, topic_name, recipient.name)
     client.note_refusal(Denial.UNMATCHED, topic_name)
-    if packet.qos and client.version != V5 and not is_reserved(topic_name):
+    if packet.qos and client.version != V5 and not is_brokers_own(topic_name):
         # The message is not stored, so it must not be acknowledged. MQTT 3.1.1 can only refuse it by closing the
         # connection. 3.1.1 [MQTT-3.3.5-2]
         client.end_because("no topic entry matches", ReasonCode.NOT_AUTHORIZED, topic_name)

@@ -8,7 +8,7 @@ Replies are not stored in a log.
 from collections.abc import Callable, Collection
 from functools import partial
 
-from highway.broker.access.authorisation import Right, Rights, is_reserved
+from highway.broker.access.authorisation import Right, Rights, is_brokers_own
 from highway.broker.core import Core
 from highway.broker.extensions.replay_requests import LogRequest, parse_special
 from highway.broker.logs.feed import Feed
@@ -69,7 +69,7 @@ class Fetcher:
         asked = publish_properties(packet.properties) if packet.properties else None
         if asked is None or asked.response_topic is None:
             return None
-        if is_reserved(asked.response_topic) or self._router.exceeded_by(asked.response_topic):
+        if is_brokers_own(asked.response_topic) or self._router.exceeded_by(asked.response_topic):
             return None
         try:
             special = parse_special(packet.topic_name, self._core.clock.now_ms())

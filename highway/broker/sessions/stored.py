@@ -32,6 +32,7 @@
     C/                                       what bridges fetch: see `highway.bridge.bookmarks` and `bridge.set_aside`
     G/                                       see `generations`
     T/                                       see `extensions.bookmarks`
+    A/, L/                                   silent sensors: see `operations.alarms` and `operations.listening`
     m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;
                                              with QoS bit 7, client id length u16 and client id of the publisher;

@@ -8,7 +8,6 @@ from aiohttp import web
 
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
-from highway.mqtt.topics import matches
 
 from . import models
 from .api import Api, topic_filter_in
@@ -200,14 +199,10 @@ async def forget_devices(api: Api, request: web.Request) -> web.Response:
     count = 0
     if "topic" in request.query or "client" not in request.query:
         topic_filter = topic_filter_in(request)
-        await watch.complete()
-        async for step in watch.in_steps():
-            for name in [name for name, _ in step if matches(topic_filter, name)]:
-                del known.topics[name]
-                count += 1
+        count = await watch.forget(topic_filter)
         logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)
-    count += known.refusals.pop(request.query.get("client", ""), None) is not None
-    known.has_changed = True
-    await watch.check()
-    await watch.store()
+    if known.refusals.pop(request.query.get("client", ""), None) is not None:
+        count += 1
+        known.has_changed = True
+        await watch.store()
     return web.json_response({"deleted": count})

@@ -11,7 +11,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import OwnRule, Right
+from highway.broker.access.authorisation import OwnRule, Right, sensor_of
 from highway.broker.client_caches import ClientCaches
 from highway.broker.settings import BrokerSettings
 from highway.broker.topic_tables import TopicMap
@@ -100,7 +100,8 @@ class _Index:
     def may_get(self, topic_name: bytes) -> bool:
         answer = self.answers.get(topic_name)
         if answer is None:
-            answer = any(self.settings.may_allow(*one.example, topic_name) for one in self._candidates(topic_name))
+            candidates = self._candidates(sensor_of(topic_name) or topic_name)  # an alarm needs both rights
+            answer = any(self.settings.may_allow(*one.example, topic_name) for one in candidates)
             self.caches.remember(self.answers, topic_name, answer)
         return answer
 

@@ -1,0 +1,81 @@
+"""When the broker could hear its sensors, so that its own absence isn't taken for their silence.
+
+Any break, however short, may have swallowed a message. So each sensor gets its whole `silent_after` again after one.
+A broker with frequent breaks would then never raise an alarm, so twice that time in several runs counts too.
+
+The runs are stored under `L/`, as JSON: [[start, end], ...] in Unix milliseconds, the oldest first.
+Owner: the event loop.
+"""
+
+import json
+from contextlib import suppress
+
+from highway.broker.core import Core
+from highway.errors import StorageError
+from highway.storage import Durability
+
+_KEY = b"L/"
+_TICK_S = 1.0
+BREAK_S = 3.0  # a run ends if the process is paused for longer, or takes no messages
+MAX_RUNS = 100
+_MIN_RUN_MS = 500  # less is left of the current run's own record, because two clocks are rounded
+_LIMITS_IN_SEVERAL_RUNS = 2
+
+
+class Listening:
+    """The runs of one broker. In a cluster, each node adds its own to those of all."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._began_at = self._heard_at = self._stored_at = core.clock.monotonic()
+        self._timer = core.scheduler.call_later(_TICK_S, self._tick)
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _tick(self) -> None:
+        self._timer = self._core.scheduler.call_later(_TICK_S, self._tick)
+        self._look_for_break()
+
+    def _look_for_break(self) -> None:
+        storage, now = self._core.storage, self._core.clock.monotonic()
+        if now - self._heard_at > BREAK_S:
+            self._began_at = now
+        is_cut_off = storage.cluster is not None and not storage.cluster.has_lease
+        if not (storage.fault or storage.outage or storage.is_behind or is_cut_off):
+            self._heard_at = now
+
+    def _runs(self) -> list[tuple[int, int]]:
+        """Return the stored runs up to the start of the current one, and then that."""
+        self._look_for_break()
+        clock = self._core.clock
+        now_ms = clock.now_ms()
+        began_ms = now_ms - round((clock.monotonic() - self._began_at) * 1000)
+        stored = json.loads(self._core.storage.meta.get(_KEY) or b"[]")
+        earlier = [(start_ms, min(end_ms, began_ms)) for start_ms, end_ms in stored]
+        return [*(run for run in earlier if run[1] - run[0] >= _MIN_RUN_MS), (began_ms, now_ms)]
+
+    def silent_before_ms(self, limit_ms: int, until_ms: int) -> int:
+        """Return the time before which the last message of a sensor must lie if it was silent at `until_ms`."""
+        *earlier, (began_ms, _) = self._runs()
+        if until_ms - began_ms >= limit_ms:
+            return until_ms - limit_ms
+        left_ms = _LIMITS_IN_SEVERAL_RUNS * limit_ms - max(0, until_ms - began_ms)
+        for start_ms, end_ms in reversed(earlier):
+            if end_ms - start_ms >= left_ms:
+                return end_ms - left_ms
+            left_ms -= end_ms - start_ms
+        return 0
+
+    def store(self, *, every_s: float, sync_ms: int) -> None:
+        """Store the runs, unless that was done within `every_s`. What a crash takes only delays an alarm."""
+        storage, now = self._core.storage, self._core.clock.monotonic()
+        if now - self._stored_at < every_s or storage.fault or storage.outage:
+            return
+        self._stored_at = now
+        runs = self._runs()
+        if len(runs) > MAX_RUNS:  # the two oldest become one that is as long as both
+            (first_start_ms, first_end_ms), (start_ms, end_ms) = runs[:2]
+            runs[:2] = [(start_ms - (first_end_ms - first_start_ms), end_ms)]
+        with suppress(StorageError):  # the storage has reported it
+            storage.put([(_KEY, json.dumps(runs).encode())], Durability.FAST, sync_ms=sync_ms)

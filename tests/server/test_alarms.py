@@ -1,0 +1,256 @@
+"""Each change of a watched sensor is one stored message."""
+
+import asyncio
+import json
+import random
+from collections import defaultdict
+from types import SimpleNamespace
+
+import pytest
+
+from highway import Broker
+from highway.broker.extensions.bridging import Trail
+from highway.broker.operations import listening
+from highway.config.schema import TopicSection
+from highway.server import alarms
+from highway.server.devices import DeviceWatch
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness, FakeClient
+from tests.harness import packets
+from tests.harness.commands import highway
+from tests.harness.raw_client import RawClient
+
+ALARMS = "$highway/alarms/#"
+LIMIT_S = 10
+
+
+class Site:
+    """A broker with a manual clock that watches `road/#`, and a subscriber with a session."""
+
+    def __init__(self, directory):
+        entries = (b"road/#", "road", Durability.BALANCED), (b"#", "other", Durability.FAST)
+        self.harness = BrokerHarness(directory, entries)
+        self.clock = self.harness.clock
+        self.settings = SimpleNamespace(data_dir=directory, logs=self.harness.logs)
+        self.runner = asyncio.Runner()
+        self.reload(f"{LIMIT_S}s")
+        self._watch()
+        self.harness.connect("pager", clean=False).send(packets.subscribe(1, (ALARMS, 1))).drop()
+
+    def reload(self, silent_after):
+        entry = TopicSection.model_validate({"topic": "road/#", "log": "road", "silent_after": silent_after})
+        self.settings.file = SimpleNamespace(topics=[entry])
+
+    def _watch(self):
+        broker = self.harness.broker
+        self.watch = DeviceWatch(broker, SimpleNamespace(settings=self.settings, broker=broker))
+        self.run(self.watch._load())
+
+    def run(self, coroutine, each_turn=lambda: None):
+        async def beside_the_broker():
+            task = asyncio.ensure_future(coroutine)
+            while not task.done():
+                await asyncio.sleep(0)
+                self.harness.settle()
+                each_turn()
+            return task.result()
+
+        return self.runner.run(beside_the_broker())
+
+    def send(self, *topics):
+        self.harness.connect("probe").send(b"".join(packets.publish(topic, b"1") for topic in topics)).drop()
+
+    def wait(self, seconds):
+        for _ in range(seconds):
+            self.harness.advance(1)
+            self.run(self.watch._read_newest(self.watch._unread))
+            self.run(self.watch.check())
+
+    def stop(self, seconds, *, is_killed):
+        if not is_killed:
+            self.run(self.watch.store())
+        self.clock.advance(seconds)
+        self.harness.kill() if is_killed else self.harness.restart()
+        self._watch()
+
+    def alarms(self):
+        """Return the alarms that the subscriber hasn't got yet."""
+        pager = self.harness.connect("pager", clean=False)
+        messages = pager.drain()
+        pager.drop()
+        found = [json.loads(message.payload) for message in messages]
+        assert [message.topic for message in messages] == [f"$highway/alarms/{one['topic']}" for one in found]
+        return found
+
+    def states(self):
+        return [(one["topic"], one["state"]) for one in self.alarms()]
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = Site(tmp_path)
+    with site.runner:
+        yield site
+
+
+def test_a_silence_and_a_return_wait_for_an_offline_subscriber(site):
+    everything = site.harness.connect("everything").send(packets.subscribe(1, ("#", 0), ("$SYS/highway/alarms/#", 0)))
+    began_ms = site.clock.now_ms()
+    site.send("road/1", "unwatched")
+    site.wait(30)
+    site.send("road/1")
+    site.wait(2)
+    common = {"topic": "road/1", "silent_after_ms": 10_000}
+    assert site.alarms() == [
+        {**common, "state": "silent", "last_ms": began_ms, "time_ms": began_ms + 11_000},
+        {**common, "state": "ok", "last_ms": began_ms + 30_000, "time_ms": began_ms + 31_000},
+    ]
+    assert [message.topic for message in everything.messages()] == ["road/1", "unwatched", "road/1"]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_each_change_is_sent_once_whatever_stops_the_broker(site, seed):
+    chance, names = random.Random(seed), [f"road/{number}" for number in range(5)]
+    expected, last_s, silent = defaultdict(list), {}, set()
+    second = began_s = 0
+    dead = set()
+    for _ in range(150):
+        # Short runs add up, which another test covers.
+        if second - began_s > LIMIT_S + 1 and chance.random() < 0.15:
+            stop_s = chance.choice([0, 5, 1000])
+            site.stop(stop_s, is_killed=chance.random() < 0.7)
+            second = began_s = second + stop_s
+        if chance.random() < 0.05:
+            site.reload(f"{LIMIT_S}s")
+        if chance.random() < 0.05:
+            site.run(site.watch.store())
+        dead ^= {name for name in names if chance.random() < 0.08}
+        sending = [name for name in names if name not in dead and chance.random() < 0.4]
+        site.send(*sending)
+        last_s |= dict.fromkeys(sending, second)
+        site.wait(1)
+        second += 1
+        for name in last_s:
+            if name in silent and name in sending:
+                silent.remove(name)
+                expected[name].append("ok")
+            elif name not in silent and second - max(last_s[name], began_s) > LIMIT_S:
+                silent.add(name)
+                expected[name].append("silent")
+    got = defaultdict(list)
+    for name, state in site.states():
+        got[name].append(state)
+    assert got == expected
+    assert sum(map(len, got.values())) > 10
+    assert set(site.harness.broker.core.devices.topics) == set(map(str.encode, names))
+
+
+def test_a_pause_of_the_process_is_no_silence_of_its_sensors(site):
+    site.wait(20)
+    site.send("road/1")
+    site.harness.advance(1000)
+    site.wait(LIMIT_S)
+    assert site.states() == []
+    site.wait(1)
+    assert site.states() == [("road/1", "silent")]
+
+
+def test_a_broker_that_never_runs_for_a_whole_limit_still_raises_alarms(site, monkeypatch):
+    monkeypatch.setattr(listening, "MAX_RUNS", 2)
+    site.send("road/dead")
+    found = []
+    for _ in range(5):
+        site.wait(3)
+        site.send("road/alive")
+        site.wait(3)
+        found.append(site.states())
+        site.stop(100, is_killed=False)
+    assert found == [[], [], [], [("road/dead", "silent")], []]
+
+
+def test_a_will_is_no_return_also_after_a_crash(site):
+    probe = FakeClient(
+        site.harness, "", clean=True, connect=packets.connect("dying", will=("road/1", b"gone", 1, False))
+    )
+    probe.send(packets.publish("road/1", b"1"))
+    site.wait(12)
+    probe.drop()
+    site.stop(0, is_killed=True)
+    site.wait(12)
+    assert site.states() == [("road/1", "silent")]
+
+
+def test_a_message_that_is_only_in_the_log_prevents_the_alarm(site):
+    site.send("road/1")
+    site.run(site.watch.store())
+    for _ in range(3):
+        site.wait(8)
+        site.send("road/1")
+    site.stop(0, is_killed=True)
+    site.harness.advance(1)
+    site.run(site.watch.check())
+    assert site.states() == []
+
+
+def test_the_backlog_of_a_gateway_ends_the_alarm_only_if_it_is_recent(site):
+    began_ms, devices = site.clock.now_ms(), site.harness.broker.core.devices
+    site.send("road/1", "road/2")
+    site.wait(15)
+    assert len(site.alarms()) == 2
+    blocks = [Trail(1, began_ms + 2000).encode(), Trail(1, began_ms + 9000).encode()]
+    devices.add_bundle([b"road/1", b"road/2"], blocks, "gateway", site.clock.now_ms())
+    site.harness.broker.dispatcher.note_bundles()
+    site.wait(1)
+    assert site.states() == [("road/2", "ok")]
+
+
+def test_a_clock_that_is_set_back_brings_no_sensor_back(site):
+    site.send("road/1")
+    site.wait(12)
+    site.clock.step(-3600)
+    site.wait(2)
+    assert site.states() == [("road/1", "silent")]
+
+
+def test_an_alarm_ends_when_its_sensor_is_forgotten_or_no_longer_watched(site):
+    site.send("road/1", "road/2")
+    site.wait(12)
+    assert len(site.alarms()) == 2
+    site.run(site.watch.forget(b"+/1"))
+    assert site.states() == [("road/1", "unwatched")]
+    for limit, state in [("1h", "ok"), ("5s", "silent"), ("unlimited", "unwatched"), ("5s", "silent")]:
+        site.reload(limit)
+        site.wait(3)
+        assert site.states() == [("road/2", state)]
+
+
+def test_a_fleet_that_goes_silent_takes_many_turns(site, monkeypatch):
+    monkeypatch.setattr(alarms, "STEP_ALARMS", 10)
+    site.send(*(f"road/{number}" for number in range(95)))
+    site.wait(LIMIT_S)
+    site.harness.advance(1)
+    log, ends = site.harness.storage.logs["other"], [0]
+    site.run(site.watch.check(), lambda: ends.append(log.log_end_offset))
+    assert sorted(set(ends)) == [*range(0, 95, 10), 95]
+
+
+def test_an_alarm_crosses_a_bridge(monkeypatch):
+    monkeypatch.setattr("highway.server.devices.CHECK_S", 0.01)
+    topics = [{"topic": "road/#", "log": "road", "silent_after": "1s"}]
+    with Broker() as centre, RawClient.connected(centre.port, "pager") as pager:
+        pager.subscribe(("site7/#", 1))
+        bridge = {"addresses": [f"127.0.0.1:{centre.port}"], "topics": [{"from": ALARMS, "to": "site7/%t"}]}
+        with Broker({"topics": topics, "bridges": {"up": bridge}}) as gateway:
+            with RawClient.connected(gateway.port, "probe") as probe:
+                probe.publish("road/1", b"1")
+            first = pager.message()
+            assert highway("devices", "--forget", "road/1", "--data-dir", gateway.data_dir).code == 0
+            found = [(one.topic, json.loads(one.payload)["state"]) for one in (first, pager.message())]
+    assert found == [("site7/$highway/alarms/road/1", state) for state in ("silent", "unwatched")]
+
+
+def test_a_bridge_that_keeps_the_name_of_alarms_gets_a_warning(tmp_path):
+    bridge = {"addresses": ["127.0.0.1:1"], "topics": [{"from": ALARMS, "to": "site7/%t"}, {"from": ALARMS}]}
+    (tmp_path / "highway.yaml").write_text(json.dumps({"bridges": {"up": bridge}}))
+    ran = highway("config", "check", tmp_path / "highway.yaml")
+    assert (ran.out.decode() + ran.err).count("give them a prefix") == 1
