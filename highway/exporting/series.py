@@ -3,6 +3,7 @@
 import sys
 from dataclasses import dataclass, field as dataclass_field
 from datetime import UTC, tzinfo
+from operator import itemgetter
 from typing import Any, TypeAlias
 
 from highway.broker.descriptions import UNDESCRIBED, Description
@@ -44,6 +45,23 @@ class Thinned:
 
     def points(self) -> list[Point]:
         return sorted({point for pair in self._found.values() for point in pair}, key=lambda point: point[::-1])
+
+
+class Unthinned:
+    """Every point, for a download."""
+
+    def __init__(self) -> None:
+        self._found: list[Point] = []
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def add(self, value: float, time_ms: int) -> None:
+        """Add a point. The order only matters among points with the same time."""
+        self._found.append((value, time_ms))
+
+    def points(self) -> list[Point]:
+        return sorted(self._found, key=itemgetter(1))
 
 
 class Stepped:
@@ -92,7 +110,7 @@ class Stepped:
 class Series:
     """The values of one field of one topic. Without `field`, the first message that has a number decides."""
 
-    reduced: Thinned | Stepped
+    reduced: Thinned | Unthinned | Stepped
     field: str | None
     counts_messages: bool = False  # every message that isn't empty is a point
     horizon_ms: int = sys.maxsize  # a later reading isn't the last one

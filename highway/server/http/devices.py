@@ -100,6 +100,17 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
     return found
 
 
+def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]:
+    """Return the row of one topic like `_find_rows`, without a look at the others."""
+    found = [_Rows([], []) for _ in STATES]
+    rules, device = api.sampler.devices.rules(), api.broker.core.devices.topics.get(topic)
+    if device is not None:
+        limit_ms = None if rules is None else rules[topic].silent_after_ms
+        state = _state(device, limit_ms, refusals.get(device.client_id), api.broker.core.clock.now_ms())
+        found[state].topics.append(topic)
+    return found
+
+
 async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     """Ask the other nodes and the logs for what this node doesn't know of some rows."""
     topics = api.broker.core.devices.topics
@@ -156,6 +167,7 @@ def _describe(
     "/api/v1/devices",
     json_of("Devices"),
     query("search", "Only rows whose topic, client id or last refusal contains this text, ignoring case"),
+    query("topic", "Instead of a search, only the row of this topic name"),
     query("state", f"Only rows in these states, separated by commas: {', '.join(STATES)}"),
     query("limit", f"Maximum number of rows; default 100, at most {MAX_ROWS}", COUNT),
     query("skip", "Number of rows to leave out at the start", COUNT),
@@ -172,7 +184,10 @@ async def devices(api: Api, request: web.Request) -> web.Response:
     counts: Counter[str] = Counter()
     page: list[tuple[str, bytes | str]] = []
     refusals = await _last_refusals(api)
-    found = await _find_rows(api, options.get("search", "").casefold(), refusals)
+    if "topic" in options:
+        found = _row_of(api, options["topic"].encode(errors="surrogateescape"), refusals)
+    else:
+        found = await _find_rows(api, options.get("search", "").casefold(), refusals)
     for state, rows in zip(STATES, found, strict=True):
         names: list[bytes | str] = [*rows.topics, *rows.clients]
         counts[state] = len(names)

@@ -19,7 +19,7 @@ from highway.callbacks import scan
 from highway.config.units import parse_duration
 from highway.exporting.readings import FIELD_PATTERN, Decoder, as_columns, parse_payload
 from highway.exporting.selection import MAX_LEAD_MS, NO_END, Period, Selection, searched
-from highway.exporting.series import AGGREGATES, Series, Stepped, Thinned
+from highway.exporting.series import AGGREGATES, Series, Stepped, Thinned, Unthinned
 from highway.exporting.times import CLOCK_TOLERANCE_MS, zone_named
 from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
@@ -50,7 +50,11 @@ _PARAMETERS = (
     ),
     query("from", f"{FROM}; default `earliest`"),
     query("until", "End, exclusive, in the same form; default: the current end, without readings dated in the future"),
-    query("points", "Without `step` and `aggregate`: maximum number of points of a series; default 1000", COUNT),
+    query(
+        "points",
+        "Without `step` and `aggregate`: maximum number of points of a series, or `all`; default 1000",
+        {"anyOf": [COUNT, {"enum": ["all"]}]},
+    ),
     query("step", "One point for each such time, such as `15m`"),
     query("time_zone", "Zone in which steps begin at midnight, such as `Europe/Berlin`; default UTC"),
     query("aggregate", "Value of a step, or of the whole range; default `mean`", {"enum": list(AGGREGATES)}),
@@ -70,7 +74,8 @@ class _Query:
         self._end = parse_from(options.get("until", "latest").encode(errors="replace"), now_ms)
         self.period = Period.between(self._start, self._end)
         self._field, self._time_field = _field_in(request, "field"), _field_in(request, "time_field")
-        self._most = min(parse_number(options.get("points", "1000"), "points"), MAX_POINTS)
+        points = options.get("points", "1000")
+        self._most = None if points == "all" else min(parse_number(points, "points"), MAX_POINTS)
         self._step_ms = _parse_step(options["step"]) if options.get("step") else None
         self._aggregate = options.get("aggregate") or ("mean" if self._step_ms else None)
         if self._aggregate not in (None, *AGGREGATES):
@@ -173,12 +178,15 @@ class _Query:
     def _begin_series(self, topic: bytes) -> Series:
         if len(self.series) >= MAX_SERIES:
             raise Problem(422, "too much", f"more than {MAX_SERIES:,} topics match; use a narrower filter")
-        most = max(1, self._most // 2)
-        reduced = Stepped(self._step_ms, self._aggregate, self._zone) if self._aggregate else Thinned(most)
         field = self._field or self._default_fields.get(topic)
-        self.series[topic] = Series(reduced, field, self._counts_messages, self._horizon_ms)
+        self.series[topic] = Series(self._new_points(), field, self._counts_messages, self._horizon_ms)
         self._topic_bytes += len(topic)
         return self.series[topic]
+
+    def _new_points(self) -> Thinned | Unthinned | Stepped:
+        if self._aggregate:
+            return Stepped(self._step_ms, self._aggregate, self._zone)
+        return Unthinned() if self._most is None else Thinned(max(1, self._most // 2))
 
 
 def _field_in(request: web.Request, name: str) -> str | None:

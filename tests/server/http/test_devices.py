@@ -58,6 +58,10 @@ def test_a_silent_sensor_needs_attention_until_it_sends_or_is_forgotten(tmp_path
         assert b"degraded: Topic road/2 is silent" in request(socket, "/readyz").body
         states = [(topic, row["state"], row["online"]) for topic, row in listed(tmp_path).items()]
         assert states == [("road/2", "silent", None), ("farm/1", "overdue", None), ("road/1", "ok", True)]
+        for topic, wanted in (("road/2", ["silent"]), ("road/1", ["ok"]), ("road", [])):
+            assert [
+                row["state"] for row in request(socket, f"/api/v1/devices?topic={topic}").json()["devices"]
+            ] == wanted
         assert highway("devices", "--forget", "+/2", "--data-dir", tmp_path).out == b"1 topic forgotten\n"
         assert b"silent" not in request(socket, "/readyz").body
     with broker:
