@@ -125,9 +125,7 @@ def photograph(
         viewport = {"width": 390, "height": height} if name.endswith("phone") else {"width": 1280, "height": height}
         page = browser.new_page(viewport=viewport, color_scheme="dark" if dark else "light")
         page.goto(f"http://127.0.0.1:{port}/{path}")
-        if name.startswith("week"):
-            page.select_option("#range", "7d")
-        elif name == "topic":
+        if name == "topic":
             page.fill("#topic", "plant/truck-003/telemetry")
             page.fill("#from", "-400")
             page.click("#replay button")
@@ -189,6 +187,7 @@ def devices(directory: Path) -> None:
     """Show a week of six sensors: one has been silent for a day, and one was denied a topic."""
     port, rng = free_port(), random.Random(1)
     topics = [{"topic": "highway/+/telemetry", "log": "telemetry", "retention": "30d", "silent_after": "30m"}]
+    topics[0]["fields"] = {"speed_kmh": {"type": "float", "unit": "km/h"}}
     rules = [{"allow": "publish", "topic": "highway/+/telemetry"}]
     broker = BrokerProcess(directory, topics=topics, http={"port": port}, auth={"anonymous": True, "acl": rules})
     clock = ManualClock(int(time.time() - 7 * 86_400) * 1000)
@@ -207,7 +206,7 @@ def devices(directory: Path) -> None:
         probe.publish("highway/A5/debug", b"1")
         photograph(port, "devices", path="#/devices", height=860, watch_s=2)
         photograph(port, "devices-phone", path="#/devices", height=844, watch_s=2, dark=True)
-        photograph(port, "week", path="#/log/telemetry/highway%2FA6%2Ftelemetry", height=900, watch_s=2)
+        photograph(port, "week", path="#/log/telemetry/highway%2FA6%2Ftelemetry?from=7d", height=900, watch_s=2)
 
 
 def main() -> None:

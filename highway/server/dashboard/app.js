@@ -1,5 +1,6 @@
 // Shows the page for the address, and reads the stream of events that all pages use.
 
+import { currentAddress } from "./address.js";
 import { Problem, listen, setToken } from "./api.js";
 import { ClientsPage } from "./clients.js";
 import { DevicesPage } from "./devices.js";
@@ -21,12 +22,18 @@ const uptime = document.getElementById("uptime");
 // second apart. `state`: the newest overview. `rates`: messages a second of each log in the last minute.
 const model = { samples: [], latest: [], rates: new Map(), state: null };
 let shown = null;
+let shownPath = null;
 
 function route() {
-  const [, kind, name, topic = ""] = location.hash.split("/");
+  const { path, kind, log, topic } = currentAddress();
+  if (path === shownPath && shown instanceof LogPage) {
+    shown.followAddress();
+    return;
+  }
+  shownPath = path;
   if (shown) shown.close();
   page.replaceChildren();
-  if (kind === "log" && name) shown = new LogPage(page, decodeURIComponent(name), decodeURIComponent(topic));
+  if (kind === "log" && log) shown = new LogPage(page, log, topic);
   else if (kind === "topics") shown = new TreePage(page);
   else if (kind === "devices") shown = new DevicesPage(page);
   else shown = kind === "clients" ? new ClientsPage(page) : new Overview(page);

@@ -1,12 +1,15 @@
-// Charts: uPlot with the colours of the page, the size of its box, and the value under the pointer.
+// Charts: uPlot with the colours of the page, the size of its box, and the values under the pointer.
 /* global uPlot */
 
-import { color } from "./dom.js";
+import { color, h, show } from "./dom.js";
 import { day, rate, time } from "./format.js";
 
 const FONT = "12px system-ui, sans-serif";
+const DIGIT_PX = 7.5;
 const DATE = "{YYYY}-{MM}-{DD}";
 const MAX_DOTS = 200; // more would hide the line
+const NULL_EXPAND = 2; // for uPlot.join: an outage includes the times of the other lines within it
+const MIN_DRAG_PX = 8; // less is a click
 
 // For uPlot: [seconds between two labels, label, what to add in a new year, month, day, hour, minute, second, mode].
 function timeLabels(withDates) {
@@ -15,31 +18,65 @@ function timeLabels(withDates) {
   return [[86_400, DATE, null, null, null, null, null, null, 1], ...times.map((label) => [...label, date, date, date, null, null, null, 1])];
 }
 
-function tip(text) {
-  const box = document.createElement("div");
-  box.className = "tip";
-  box.hidden = true;
+// The lines share one list of times. A line has `undefined` at the times of the others, and `null` in an outage.
+const isPoint = (value) => typeof value === "number";
+
+// The index of a line's point that is nearest to a time, searched from the index `near`.
+function nearestPoint({ data }, line, near, at) {
+  const [times, values] = [data[0], data[line]];
+  let [before, after] = [near, near];
+  while (before >= 0 && !isPoint(values[before])) before -= 1;
+  while (after < times.length && !isPoint(values[after])) after += 1;
+  if (before < 0) return after < times.length ? after : null;
+  return after < times.length && times[after] - at < at - times[before] ? after : before;
+}
+
+// The indexes of the points that get a dot: all of a few, and of many those that no line reaches.
+function dots({ data }, line) {
+  const values = data[line];
+  const own = [...values.keys()].filter((at) => values[at] !== undefined);
+  const isAlone = (place) => !isPoint(values[own[place - 1]]) && !isPoint(values[own[place + 1]]);
+  return own.filter((at, place) => isPoint(values[at]) && (own.length <= MAX_DOTS || isAlone(place)));
+}
+
+function tip(colors, text) {
+  const box = h("div", { class: "tip", hidden: true });
   return {
     hooks: {
       init: (plot) => plot.over.append(box),
       setCursor: (plot) => {
-        const { idx, left, top } = plot.cursor;
-        const value = idx === null || idx === undefined ? null : plot.data[1][idx];
-        box.hidden = value === null || value === undefined || left < 0;
+        const { idxs, left, top } = plot.cursor;
+        const rows = colors.map((name, line) => {
+          const at = idxs?.[line + 1];
+          const value = plot.data[line + 1][at];
+          return isPoint(value) && h("div", {}, colors.length > 1 ? h("i", { class: `swatch ${name}` }) : null, text(plot.data[0][at], value));
+        });
+        box.hidden = left < 0 || !rows.some(Boolean);
         if (box.hidden) return;
-        box.textContent = text(plot.data[0][idx], value);
+        show(box, rows);
         box.style.left = `${Math.min(left + 10, plot.over.clientWidth - box.offsetWidth)}px`;
-        box.style.top = `${Math.max(0, top - 28)}px`;
+        box.style.top = `${Math.max(0, top - box.offsetHeight - 6)}px`;
       },
     },
   };
 }
 
+function zoom(onZoom) {
+  const setSelect = (plot) => {
+    const { left, width } = plot.select;
+    plot.setSelect({ left: 0, width: 0 }, false);
+    if (width >= MIN_DRAG_PX) onZoom(plot.posToVal(left, "x"), plot.posToVal(left + width, "x"));
+  };
+  return { hooks: { setSelect } };
+}
+
 export class Chart {
-  constructor(box, { stroke, seconds = 0, points = false, format = rate }) {
+  // A line for each of `colors`. With `seconds` it shows a rate over at most that time, otherwise readings with their dates.
+  // `onZoom` gets the first and the last second that the pointer was dragged over.
+  constructor(box, { colors, seconds = 0, format = rate, onZoom = null }) {
     this.box = box;
-    this.settings = { stroke, seconds, points, format };
-    this.data = [[], []];
+    this.settings = { colors, seconds, format, onZoom };
+    this.data = [[], ...colors.map(() => [])];
     this.build = this.build.bind(this);
     this.sizes = new ResizeObserver(() => this.plot && this.plot.setSize(this.size()));
     this.sizes.observe(box);
@@ -54,40 +91,44 @@ export class Chart {
 
   build() {
     if (this.plot) this.plot.destroy();
-    const { stroke, seconds, points, format } = this.settings;
-    const line = color(stroke);
+    const { colors, seconds, format, onZoom } = this.settings;
     const axis = { stroke: color("muted"), font: FONT, ticks: { show: false } };
     const grid = { stroke: color("line"), width: 1 };
     const x = {
       range: ({ data: [times] }, min, max) => {
         if (!times.length) return [min, max];
         const [first, last] = [times[0], times.at(-1)]; // with a single time, uPlot would show a whole day
-        if (this.range) return [this.range[0], Math.max(last, this.range[1])];
-        if (seconds) return [Math.max(last - seconds, Math.min(first, last - 60)), last];
-        return last - first < 1 ? [first - 1, last + 1] : [first, last];
+        return this.range ?? [Math.max(last - seconds, Math.min(first, last - 60)), last];
       },
     };
     const y = seconds ? { range: (_, __, max) => [0, max * 1.12 || 1] } : {};
+    const labelWidth = (_, labels) => Math.max(52, ...(labels ?? []).map((label) => 12 + DIGIT_PX * label.length));
+    const lines = colors.map(color).map((stroke) => ({
+      stroke,
+      width: 1.75,
+      fill: seconds ? `${stroke}22` : undefined,
+      points: { show: false, filter: seconds ? undefined : dots, size: 4, fill: stroke },
+    }));
     const options = {
       ...this.size(),
-      padding: [8, points ? 44 : 30, 0, 0], // half of the widest time label fits on the right
-      cursor: { y: false, drag: { setScale: false, x: false }, points: { size: 7 } },
+      padding: [8, seconds ? 30 : 36, 0, 0], // half of the widest time label fits on the right
+      cursor: { y: false, drag: { setScale: false, x: Boolean(onZoom) }, points: { size: 7 }, dataIdx: nearestPoint },
       legend: { show: false },
       scales: { x, y },
       axes: [
-        { ...axis, grid: { show: false }, size: points ? 42 : 26, space: points ? 96 : 70, values: timeLabels(points) },
-        { ...axis, grid, size: 52, values: (_, splits) => splits.map((value) => format(value)) },
+        { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds) },
+        { ...axis, grid, size: labelWidth, values: (_, splits) => splits.map((value) => format(value)) },
       ],
-      series: [{}, { stroke: line, width: 1.75, fill: seconds ? `${line}22` : undefined, points: { show: ({ data: [times] }) => points && times.length <= MAX_DOTS, size: 4, fill: line } }],
-      plugins: [tip((at, value) => `${points ? day(at * 1000) : time(at * 1000).slice(0, 8)}   ${format(value)}`)],
+      series: [{}, ...lines],
+      plugins: [tip(colors, (at, value) => `${seconds ? time(at * 1000).slice(0, 8) : day(Math.round(at * 1000))}   ${format(value)}`), ...(onZoom ? [zoom(onZoom)] : [])],
     };
     this.plot = new uPlot(options, this.data, this.box);
   }
 
-  // `range`: the first and the last second to show; by default those of the data.
-  set(times, values, range = null) {
+  // `lines`: [ascending seconds, values] of each. `range`: the first and the last second to show, unless it shows a rate.
+  set(lines, range = null) {
     this.range = range;
-    this.data = [times, values];
+    this.data = lines.length > 1 ? uPlot.join(lines, lines.map(() => [0, NULL_EXPAND])) : lines[0];
     this.plot.setData(this.data);
   }
 

@@ -2,14 +2,14 @@
 
 import { request } from "./api.js";
 import { h, put, show } from "./dom.js";
-import { day, number, span } from "./format.js";
+import { ago, day, number, span } from "./format.js";
 import { Guard, checkRights } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
 
 const ROWS = 50;
 const REFRESH_MS = 5000;
 const TYPING_MS = 200;
-const PILLS = { silent: "bad", overdue: "warn", refused: "warn", ok: "good" };
+export const PILLS = { silent: "bad", overdue: "warn", refused: "warn", ok: "good" };
 const COLUMNS = ["Topic", "State", "Last message", "Usually every", "Client", "Waiting", "Last refusal", ""];
 const BANS = {
   user: { noun: "user", effect: "Every device that logs in with this name is refused." },
@@ -17,8 +17,6 @@ const BANS = {
   address: { noun: "address", effect: "Every client at this address is refused." },
 };
 const NOTHING_TO_BAN = "No ban would stop this device: it gets a new client id each time, and neither a user nor an address of it is known. Try again while it is online, or give devices logins.";
-
-const ago = (ms) => `${span(Math.max(0, (Date.now() - ms) / 1000))} ago`;
 
 export class DevicesPage {
   constructor(page) {

@@ -27,6 +27,12 @@ export function show(parent, ...children) {
   parent.replaceChildren(...children.flat().filter(Boolean));
 }
 
+// Selects an option, and adds it first unless the list has it.
+export function choose(select, value, label = value) {
+  if (![...select.options].some((option) => option.value === value)) select.append(h("option", { value }, label));
+  select.value = value;
+}
+
 export function color(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 }

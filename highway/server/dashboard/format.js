@@ -24,6 +24,15 @@ export function frequency(perSecond) {
   return [rate(perSecond * seconds), unit];
 }
 
+// A value of a sensor, without the noise of binary fractions.
+export function reading(value) {
+  const magnitude = Math.abs(value);
+  if (magnitude >= 1e21 || (magnitude && magnitude < 1e-6)) return String(+value.toPrecision(6));
+  return value.toLocaleString("en-US", magnitude >= 1e5 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 8 });
+}
+
+export const fieldName = (field) => (field === "." ? "(value)" : field ?? "");
+
 // [number, unit]
 export function size(bytes) {
   let value = bytes;
@@ -43,6 +52,8 @@ export function span(seconds) {
   if (seconds < 129_600) return `${(seconds / 3600).toFixed(1)} h`;
   return `${(seconds / 86_400).toFixed(1)} days`;
 }
+
+export const ago = (ms) => `${span(Math.max(0, (Date.now() - ms) / 1000))} ago`;
 
 export function time(ms) {
   const date = new Date(ms);

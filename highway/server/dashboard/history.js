@@ -1,115 +1,200 @@
-// The chart of one field of one topic over a chosen range. The broker finds the numbers and their times.
+// The chart of a page: asks the broker for the view that the address has, and keeps each change in the address.
 
+import { currentView, keepView } from "./address.js";
 import { request } from "./api.js";
-import { Chart } from "./chart.js";
-import { h, put, show } from "./dom.js";
+import { download, parseExactly, toCsv } from "./csv.js";
+import { choose, h, put, show } from "./dom.js";
 import { number } from "./format.js";
+import { POINTS, Panels, labelled } from "./panels.js";
+import { DEFAULT_FROM, PeriodControls, between } from "./period.js";
+import { Refresher } from "./refresher.js";
+import { MAX_SERIES, SeriesControls } from "./series.js";
 
-const RANGES = [["-100", "last 100"], ["1h", "1 hour"], ["1d", "1 day"], ["7d", "7 days"], ["30d", "30 days"], ["earliest", "all"]];
-const MAX_TOPICS = 100;
-const REFRESH_MS = 2000;
-const PAUSE = 20; // before a refresh, as a multiple of the time that the broker needed
+const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"]];
+const AGGREGATES = ["mean", "min", "max", "sum", "count", "last"];
+const IDLE_MS = 30_000; // between two refreshes without a message on the page's topic
+const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
-// Adds an option unless the list has it.
-function offer(select, value, label = value) {
-  if (![...select.options].some((option) => option.value === value)) select.append(h("option", { value }, label));
+const isTime = (position) => /^@|^\d+[smhd]$/.test(position); // and not an offset or a number of messages
+const counted = (count, what) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
+const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
+
+// What an answer has and what it leaves out, a sentence for each series.
+function describe({ undated, future, series }, asked, isNamed, hasEnd) {
+  const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]]);
+  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, messages, missing, unconverted }) => {
+    const faults = told([[missing, field ? "without this field" : "without a number"], [unconverted, "in which it is no number"]]);
+    const name = isNamed ? `${[topic, field].filter(Boolean).join(" \u00b7 ")}: ` : "";
+    return name + [counted(messages, "message"), ...faults].join(", ");
+  });
+  return series.length > 1 ? [...sentences, ...ofAll] : [[...sentences, ...ofAll].join(", ")];
+}
+
+// A count has no unit, and the last reading isn't what a step shows.
+function seriesOf(answers, { step, aggregate }) {
+  const found = answers.flatMap((answer) => answer.series);
+  return step ? found.map((one) => ({ ...one, last: null, unit: aggregate === "count" ? null : one.unit })) : found;
+}
+
+// [first, last] ms: the period that was asked for, or without a start in time that of the points. null if there is neither.
+function rangeOf(answers, series, view) {
+  const times = series.flatMap(({ points }) => (points.length ? [points[0].time, points.at(-1).time] : []));
+  const [{ from_ms: from = null, until_ms: until } = {}] = answers;
+  if (from === null && !times.length) return null;
+  const first = Math.min(from ?? Infinity, ...times); // a step may begin before the start
+  const hasEnd = from !== null || isTime(view.until);
+  const last = Math.max(hasEnd ? until : -Infinity, ...times);
+  return last > first ? [first, last] : [first - 1000, first + 1000];
 }
 
 export class HistoryCard {
-  constructor() {
-    this.field = ""; // the broker chooses one if it is empty
-    this.refreshAt = 0;
-    this.timer = null;
-    this.fields = h("select", { id: "field", class: "wide-select", "aria-label": "Field", onchange: () => { this.field = this.fields.value; this.load(); } });
-    this.topics = h("select", { id: "plot-topic", class: "wide-select mono", "aria-label": "Topic", onchange: () => { this.clearFields(); this.load(); } });
-    this.range = h("select", { id: "range", "aria-label": "Range", onchange: () => this.load() }, RANGES.map(([value, label]) => h("option", { value }, label)));
-    this.last = h("span", { class: "now", id: "last-value" });
-    this.note = h("p", { class: "note", id: "plot-note" });
-    this.box = h("div", { class: "plot", id: "plot" });
-    this.element = h("section", { class: "card", hidden: true },
-      h("div", { class: "head" }, h("h2", {}, "Over time"), this.fields, h("span", { class: "muted" }, "of"), this.topics, this.range, this.last),
-      this.box, this.note);
-    this.chart = new Chart(this.box, { stroke: "in", points: true, format: (value) => (Number.isInteger(value) ? number(value) : String(+value.toPrecision(6))) });
+  // `topic` is charted unless the address names series. `onSeries` gets the {topic, field} of those that are.
+  constructor(topic, onSeries) {
+    this.topic = this.pageTopic = topic;
+    this.onSeries = onSeries;
+    this.refresher = new Refresher((signal) => this.load(signal), () => (this.view.until ? null : IDLE_MS));
+    this.closing = new AbortController();
+    const fail = (text) => put(this.problem, text);
+    this.period = new PeriodControls((settings, replaces) => this.change(settings, replaces), fail);
+    this.series = new SeriesControls((series) => this.change({ series }), fail);
+    this.panels = new Panels((first, last) => this.change(between(first, last)));
+    this.step = h("select", { id: "step", onchange: () => this.changeSteps() }, STEPS.map(([value, label]) => h("option", { value }, label)));
+    this.aggregate = h("select", { id: "aggregate", onchange: () => this.changeSteps() }, AGGREGATES.map((value) => h("option", { value }, value)));
+    this.problem = h("p", { class: "problem", id: "plot-problem", role: "alert" });
+    this.note = h("div", { class: "note", id: "plot-note" });
+    this.element = h("section", { class: "card history", "aria-label": "Chart" },
+      this.period.element, this.problem, this.panels.element, this.note,
+      h("div", { class: "below" },
+        h("div", {}, h("h2", {}, "Series"), this.series.element),
+        h("div", { class: "controls" },
+          h("label", {}, "Step", this.step), h("label", {}, "Of each step", this.aggregate),
+          h("button", { type: "button", onclick: () => this.save() }, "Download CSV"))));
+    this.followAddress();
   }
 
-  clearFields() {
-    this.field = "";
-    show(this.fields);
+  followAddress() {
+    const view = currentView();
+    const series = view.series.length ? view.series : [{ topic: "", field: "" }];
+    this.setView({ ...view, series: series.slice(0, MAX_SERIES).map(({ topic, field }) => ({ topic: topic || this.topic, field })) });
   }
 
-  // Begins anew with the topics of the next messages.
+  change(settings, replaces = false) {
+    keepView({ ...this.view, ...settings }, replaces);
+    this.followAddress();
+  }
+
+  // The zone goes into the address, so that the same link has the same days everywhere.
+  changeSteps() {
+    const step = this.step.value;
+    this.change({ step, aggregate: step && this.aggregate.value, time_zone: step && (this.view.time_zone || OWN_ZONE) });
+  }
+
+  // Adds a field of the page's topic, or removes it unless it is the only series.
+  toggle(field) {
+    const { series } = this.view;
+    const others = series.filter((one) => one.topic !== this.topic || one.field !== field);
+    if (others.length === MAX_SERIES) put(this.problem, `A chart has at most ${MAX_SERIES} series. Remove one first.`);
+    else if (others.length === series.length) this.change({ series: [...series, { topic: this.topic, field }] });
+    else if (others.length) this.change({ series: others });
+  }
+
+  setView(view) {
+    this.view = view;
+    this.period.setView(view);
+    this.series.setView(view);
+    choose(this.step, view.step);
+    choose(this.aggregate, view.aggregate || "mean");
+    this.aggregate.parentElement.hidden = !view.step;
+    this.element.hidden = !view.series[0].topic;
+    put(this.problem, "");
+    this.element.ariaBusy = "true";
+    if (this.element.hidden) this.refresher.stop();
+    else this.refresher.now();
+  }
+
+  // On the page of a whole log, begin anew with the topic of the next message.
   reset() {
-    this.stop();
-    this.clearFields();
-    show(this.topics);
-    put(this.last, "");
-    this.element.hidden = true;
-    this.refreshAt = 0;
+    if (this.pageTopic) return;
+    this.topic = "";
+    this.followAddress();
   }
 
-  setRange(from) {
-    offer(this.range, from, `from ${from}`);
-    this.range.value = from;
-  }
-
-  // Offers the topics of some messages, and refreshes the chart if one of them is on its topic.
   see(records, isLive) {
-    const isFirst = !this.topics.value;
-    const topics = new Set(records.map((record) => record.topic));
-    for (const topic of topics) {
-      if (this.topics.options.length < MAX_TOPICS) offer(this.topics, topic);
+    if (!this.topic) {
+      this.topic = records[0].topic;
+      this.followAddress();
+    } else if (isLive && !this.view.until && records.some((record) => this.view.series.some(({ topic }) => topic === record.topic))) {
+      this.refresher.soon();
     }
-    if (isFirst) this.load();
-    else if (isLive && topics.has(this.topics.value)) this.refresh();
   }
 
-  refresh() {
-    this.isStale = true;
-    if (!this.reading) this.timer ??= setTimeout(() => this.load(), this.refreshAt - Date.now());
+  async ask({ topic, field }, points, signal) {
+    const { from, until, step, aggregate, time_zone: zone } = this.view;
+    const steps = step ? { step, aggregate, time_zone: zone || OWN_ZONE } : { points };
+    const query = Object.entries({ topic, field, from: from || DEFAULT_FROM, until, ...steps }).filter(([, value]) => value);
+    return (await request(`series?${new URLSearchParams(query)}`, { signal })).text();
   }
 
-  async load() {
-    this.stop();
-    this.isStale = false;
-    this.reading = new AbortController();
-    const { signal } = this.reading;
-    const began = Date.now();
-    const query = new URLSearchParams({ topic: this.topics.value, field: this.field, from: this.range.value });
+  async load(signal) {
+    const asked = this.view.series;
+    const results = await Promise.allSettled(asked.map(async (one) => JSON.parse(await this.ask(one, POINTS, signal))));
+    if (signal.aborted) return;
+    const answers = results.map(({ value }) => value);
+    const errors = results.filter(({ reason }) => reason).map(({ reason }) => reason.message);
+    if (answers.some((answer) => answer && answer.from_ms >= answer.until_ms)) errors.push("The start must be before the end. Change one of them.");
+    // A refresh only replaces its own complaint, not one about what was typed.
+    if (errors.length || this.hasFailed) put(this.problem, [...new Set(errors)].join(" "));
+    this.hasFailed = errors.length > 0;
+    answers.forEach((answer, at) => this.learnFields(answer?.series ?? [], at));
+    this.draw(answers);
+    this.element.ariaBusy = "false";
+    this.onSeries(asked);
+  }
+
+  // A default field becomes part of the view, so that the next address names it.
+  learnFields(found, at) {
+    if (!found.length) return;
+    const asked = this.view.series[at];
+    const charted = new Set(found.map(({ field }) => field ?? ""));
+    if (charted.size === 1) asked.field ||= [...charted][0];
+    this.series.setFields(at, found.flatMap(({ fields }) => fields), asked.field);
+  }
+
+  draw(answers) {
+    const { view } = this;
+    const good = answers.filter(Boolean);
+    const found = seriesOf(good, view);
+    const series = labelled(found.slice(0, MAX_SERIES), this.pageTopic);
+    const range = rangeOf(good, series, view);
+    this.period.setShown(range);
+    this.panels.set(series, range, view.step, good.length ? "No numbers in this range. Choose a longer one, or another field." : "");
+    const isNamed = answers.length > 1 || found.length > 1;
+    const notes = answers.flatMap((answer, at) => (answer ? describe(answer, view.series[at], isNamed, isTime(view.until)) : []));
+    if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The CSV has all.`);
+    if (view.step && range) {
+      const isCut = good[0].from_ms === null ? view.from !== "earliest" : range[0] < good[0].from_ms;
+      notes.push(`The ${view.aggregate || "mean"} of each ${view.step}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the readings within the range." : ""}`);
+    }
+    show(this.note, notes.map((text) => h("div", {}, text)));
+  }
+
+  // The file has every reading or step of the view, also those that the chart has no room for.
+  async save() {
+    const { view } = this;
+    put(this.problem, "");
     try {
-      this.draw(await (await request(`series?${query}`, { signal })).json());
+      const texts = await Promise.all(view.series.map((one) => this.ask(one, "all", this.closing.signal)));
+      const series = seriesOf(texts.map(parseExactly), view);
+      if (!series.some(({ points }) => points.length)) throw new Error("Download CSV needs readings. Choose a range that has some.");
+      download(view.series[0].topic, toCsv(series, view.step ? view.aggregate || "mean" : "value", view.time_zone || OWN_ZONE));
     } catch (error) {
-      if (signal.aborted) return;
-      this.draw({ series: [] });
-      put(this.note, error.message);
+      put(this.problem, error.message);
     }
-    this.reading = null;
-    this.refreshAt = Date.now() + Math.max(REFRESH_MS, PAUSE * (Date.now() - began));
-    if (this.isStale) this.refresh();
-  }
-
-  draw({ from_ms: from, until_ms: until, undated, series: [series = {}] }) {
-    const { field, fields = [], points = [], messages = 0, missing, unconverted, last } = series;
-    for (const name of field ? [...fields, field] : fields) offer(this.fields, name, name === "." ? "(value)" : name);
-    if (field) this.field = field;
-    this.fields.value = this.field;
-    this.fields.hidden = !this.fields.options.length;
-    this.element.hidden = false;
-    this.box.hidden = !points.length;
-    this.chart.set(points.map(({ time }) => time / 1000), points.map(({ value }) => value), from ? [from / 1000, until / 1000] : null);
-    put(this.last, last ?? "");
-    const faults = [[missing, field ? "without this field" : "without a number"], [unconverted, "in which it is no number"], [undated, "without a valid time"]];
-    const told = faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
-    put(this.note, [`${number(messages)} ${messages === 1 ? "message" : "messages"}`, ...told].join(", "));
-  }
-
-  stop() {
-    clearTimeout(this.timer);
-    this.reading?.abort();
-    this.timer = this.reading = null;
   }
 
   close() {
-    this.stop();
-    this.chart.close();
+    this.refresher.stop();
+    this.closing.abort();
+    this.panels.close();
   }
 }

@@ -1,9 +1,11 @@
-// The page of a log: live tail, replay, one message by its offset, and a chart of a numeric field.
+// The page of a log or of one sensor in it: last values, a chart, live tail, replay, and one message by its offset.
 
+import { topicAddress } from "./address.js";
 import { Problem, get, listen, records } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { day, hex, indented, moment, number, sizeText } from "./format.js";
 import { HistoryCard } from "./history.js";
+import { SensorCard } from "./sensor.js";
 
 const MAX_SHOWN = 500;
 const REPLAY_LIMIT = 500;
@@ -23,7 +25,9 @@ export class LogPage {
     this.rows = new Map(); // offset -> row
     this.chosen = null;
     this.asHex = false;
-    this.history = new HistoryCard();
+    const isSensor = topic && !/[+#]/.test(topic);
+    this.sensor = isSensor ? new SensorCard(topic, (field) => this.history.toggle(field)) : null;
+    this.history = new HistoryCard(topic, (series) => this.sensor?.setCharted(series));
     this.reading = null;
     this.build(page);
     this.topic.value = topic;
@@ -59,17 +63,18 @@ export class LogPage {
     this.hexButton = h("button", { type: "button", id: "hex", "aria-pressed": "false", onclick: () => this.view(true) }, "Hex");
     this.about = h("p", { class: "note" }, NOTHING_CHOSEN);
     this.payload = h("pre", { id: "payload", hidden: true });
+    const storage = h("section", { class: "card" },
+      h("div", { class: "head" }, h("h2", {}, "Log"), h("a", { href: `#/log/${encodeURIComponent(this.name)}` }, h("strong", {}, this.name))), this.facts);
     show(page,
-      h("section", { class: "card" },
-        h("div", { class: "head" }, h("a", { href: "#/", class: "muted" }, "Overview"), h("strong", {}, this.name)), this.facts),
-      this.gaps, controls, this.history.element,
+      this.sensor ? [this.sensor.element, this.history.element, this.gaps, controls] : [storage, this.gaps, controls, this.history.element],
       h("div", { class: "split" },
         h("section", { class: "card" },
           h("div", { class: "head" }, h("h2", {}, "Messages"), this.state, h("span", { class: "spacer" }), this.more),
           h("div", { class: "messages" }, table)),
         h("section", { class: "card detail" },
           h("div", { class: "head" }, h("h2", {}, "Message"), h("span", { class: "spacer" }), h("div", { class: "group" }, this.json, this.hexButton)),
-          this.about, this.payload)));
+          this.about, this.payload)),
+      this.sensor && storage);
   }
 
   form(id, label, text, act) {
@@ -81,9 +86,8 @@ export class LogPage {
     return form;
   }
 
-  // The address of the page for one topic of this log.
-  address(topic) {
-    return `#/log/${encodeURIComponent(this.name)}/${encodeURIComponent(topic)}`;
+  followAddress() {
+    this.history.followAddress();
   }
 
   get filter() {
@@ -188,7 +192,6 @@ export class LogPage {
 
   async replay(from) {
     const signal = this.begin();
-    this.history.setRange(from);
     await this.read(from, signal);
   }
 
@@ -243,6 +246,7 @@ export class LogPage {
       this.rows.delete(old.offset);
     }
     this.history.see(fresh, this.following);
+    if (this.following) this.sensor?.see(fresh);
     if (!this.chosen) this.choose(fresh.at(-1), false);
   }
 
@@ -273,7 +277,7 @@ export class LogPage {
     if (!record) return;
     const bytes = bytesOf(record);
     const flags = [`QoS ${record.qos}`, record.retain ? "retained" : "", `${number(bytes.length)} B`].filter(Boolean).join(", ");
-    show(this.about, h("a", { class: "mono", href: this.address(record.topic), title: "Only this topic" }, record.topic), h("br"), `offset ${record.offset} · ${day(record.timestamp)} · ${flags}`);
+    show(this.about, h("a", { class: "mono", href: topicAddress(this.name, record.topic), title: "Only this topic" }, record.topic), h("br"), `offset ${record.offset} · ${day(record.timestamp)} · ${flags}`);
     this.payload.hidden = false;
     const binary = asHex || record.payload === undefined;
     this.payload.classList.toggle("hex", binary);
@@ -283,5 +287,6 @@ export class LogPage {
   close() {
     if (this.reading) this.reading.abort();
     this.history.close();
+    this.sensor?.close();
   }
 }

@@ -95,7 +95,7 @@ export class Overview {
       h("section", { class: "card" },
         h("div", { class: "head" }, h("h2", {}, "Subscribers, furthest behind first")),
         this.readers));
-    for (const chart of this.charts) chart.plot = new Chart(chart.box, { stroke: chart.way, seconds: WINDOW_S });
+    for (const chart of this.charts) chart.plot = new Chart(chart.box, { colors: [chart.way], seconds: WINDOW_S });
   }
 
   chart(way) {
@@ -114,7 +114,7 @@ export class Overview {
       : h("div", { class: "calm" }, "Nothing needs attention"));
     const rates = {};
     for (const chart of this.charts) {
-      chart.plot.set(...perSecond(samples, chart.column));
+      chart.plot.set([perSecond(samples, chart.column)]);
       const lastSecond = perSecond(latest, chart.column)[1].at(-1) || 0;
       const current = currentRate(lastSecond, chart.way === "in" ? state.mean_received : state.mean_sent);
       put(chart.now, `${current.value} ${current.unit}`);
@@ -141,6 +141,8 @@ export class Overview {
     clients.set(number(state.clients_connected), "", `${number(state.sessions)} ${state.sessions === 1 ? "session" : "sessions"}`);
     incoming.set(rates.in.value, rates.in.unit, `${short(state.publish_received)} since the start`);
     out.set(rates.out.value, rates.out.unit, `${short(state.publish_sent)} since the start`);
+    incoming.value.title = rates.in.over;
+    out.value.title = rates.out.over;
     const now = latest.length > 1 ? latest[1][3] - latest[0][3] : 0;
     dropped.set(number(state.publish_dropped), "", now > 0 ? `${number(now)} in the last second` : "since the start", state.publish_dropped > 0 ? "bad" : "");
     if (state.sync_p99_ms === null) sync.set("–", "", "no sync for a minute");

@@ -3,6 +3,7 @@
 import { request } from "./api.js";
 import { h, put, show, svg } from "./dom.js";
 import { day, number, span } from "./format.js";
+import { outages, thinningMs } from "./outages.js";
 
 const REFRESH_MS = 2000;
 const ROWS = 100; // added by each "Show more"
@@ -77,7 +78,10 @@ class Row {
       const y = range ? HEIGHT - 1 - ((HEIGHT - 2) * (value - low)) / range : HEIGHT / 2;
       return `${x.toFixed(1)} ${y.toFixed(1)}`;
     });
-    this.line.setAttribute("d", places.length ? `M${places.join("L")}h1` : ""); // so that a single point is visible
+    const times = this.points.map(([time]) => time);
+    const breaks = outages(times, times.length ? thinningMs(times, WIDTH) : 0);
+    const path = places.map((place, at) => (at ? `${breaks[at] ? "h1M" : "L"}${place}` : `M${place}`)).join("");
+    this.line.setAttribute("d", path && `${path}h1`); // h1 makes a single point visible
   }
 }
 

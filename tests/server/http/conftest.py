@@ -1,16 +1,22 @@
-"""One broker with a known content, and requests to it."""
+"""One broker with a known content, requests to it, and a browser for its dashboard."""
 
 from __future__ import annotations
 
+import os
+import shutil
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
+from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import Response, request
 from tests.harness.publisher import publish_all
 
+NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+WAIT_MS = 15_000
 COUNT = 3000
 TOPICS = [
     {"topic": "highway/#", "log": "road", "durability": "BALANCED"},
@@ -48,3 +54,47 @@ def get(broker: BrokerProcess) -> Callable[..., Response]:
         return request(broker.data / "admin.sock", path, **settings)
 
     return get
+
+
+@pytest.fixture(scope="module")
+def tab() -> Iterator[Page]:
+    """One tab of a browser for all tests, because a new one takes a second of processor time."""
+    path = next(filter(None, map(shutil.which, NAMES)), None)
+    if path is None:
+        pytest.skip("no Chromium (Debian: chromium)")
+    sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=path, args=sandbox)
+        page = browser.new_page()
+        page.set_default_timeout(WAIT_MS)
+        expect.set_options(timeout=WAIT_MS)
+        yield page
+        browser.close()
+
+
+@pytest.fixture
+def show(tab: Page, http_port: int) -> Iterator[Callable[..., Page]]:
+    """Open a page of the dashboard. It must log no errors and send no requests to other hosts."""
+    faults: list[str] = []
+    asked: list[str] = []
+    listeners: dict[Any, Callable[[Any], None]] = {
+        "pageerror": lambda error: faults.append(str(error)),
+        "console": lambda line: faults.append(line.text) if line.type == "error" else None,
+        "request": lambda request: asked.append(request.url),
+    }
+    for event, listener in listeners.items():
+        tab.on(event, listener)
+
+    def show(path: str = "", port: int = http_port, width: int = 1280) -> Page:
+        tab.set_viewport_size({"width": width, "height": 900})
+        tab.goto(f"http://127.0.0.1:{port}/{path}")
+        return tab
+
+    yield show
+    tab.unroute_all()
+    tab.goto("about:blank")
+    for event, listener in listeners.items():
+        tab.remove_listener(event, listener)
+    # The browser's own line about an answer of 404 is no fault of the page.
+    assert not [fault for fault in faults if "Failed to load resource" not in fault]
+    assert all(url.startswith(("http://127.0.0.1:", "about:")) for url in asked)

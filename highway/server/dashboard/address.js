@@ -1,0 +1,46 @@
+// The addresses of the pages, and the view of a chart that they keep:
+// #/log/LOG/TOPIC?from=&until=&step=&aggregate=&time_zone=&topic=&field=&topic=&field=
+
+// These have the names and the forms that they have in the history API.
+const SETTINGS = ["from", "until", "step", "aggregate", "time_zone"];
+
+function decoded(part) {
+  try {
+    return decodeURIComponent(part);
+  } catch {
+    return part; // typed by hand, with a % of its own
+  }
+}
+
+export function currentAddress() {
+  const [path, query = ""] = location.hash.split(/\?(.*)/s);
+  const [, kind, log = "", ...levels] = path.split("/");
+  return { path, kind, log: decoded(log), topic: decoded(levels.join("/")), query };
+}
+
+export function topicAddress(log, topic) {
+  return `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
+}
+
+// A view has the SETTINGS, and `series`: [{topic, field}]. An empty text stands for the default.
+export function currentView() {
+  const query = new URLSearchParams(currentAddress().query);
+  const series = [];
+  for (const [name, value] of query) {
+    if (name === "topic") series.push({ topic: value, field: "" });
+    if (name !== "field") continue;
+    const last = series.at(-1);
+    if (last && !last.field) last.field = value;
+    else series.push({ topic: last?.topic ?? "", field: value }); // another field of the same topic
+  }
+  return { ...Object.fromEntries(SETTINGS.map((name) => [name, query.get(name) ?? ""])), series };
+}
+
+// Puts a view into the address. The browser's Back returns to the one before, unless this one `replaces` it.
+export function keepView(view, replaces) {
+  const settings = SETTINGS.filter((name) => view[name]).map((name) => [name, view[name]]);
+  const series = view.series.flatMap(({ topic, field }) => [["topic", topic], ["field", field]]);
+  const readable = (value) => encodeURIComponent(value).replace(/%(2F|3A|40)/g, decodeURIComponent);
+  const query = [...settings, ...series].map(([name, value]) => `${name}=${readable(value)}`).join("&");
+  history[replaces ? "replaceState" : "pushState"](null, "", `${currentAddress().path}?${query}`);
+}

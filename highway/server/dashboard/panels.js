@@ -1,0 +1,94 @@
+// Draws the series of a history: one panel for each unit, so that a temperature isn't flattened by a pressure.
+
+import { Chart } from "./chart.js";
+import { h, put, show } from "./dom.js";
+import { fieldName, reading } from "./format.js";
+import { outages, outagesOfSteps, thinningMs } from "./outages.js";
+
+export const POINTS = 2000; // of a series: two for each pixel
+const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+const NUDGE_S = 1e-6; // uPlot keeps one value for each time
+
+// The length of a step that the broker has accepted, such as `15m`.
+function millisecondsOf(step) {
+  return [...step.toLowerCase().matchAll(/([\d.]+)\s*(ms|[smhd])/g)].reduce((sum, [, count, unit]) => sum + count * UNIT_MS[unit], 0);
+}
+
+// [seconds, values], with a null in each outage.
+function lineOf({ points, messages, missing, unconverted }, step) {
+  const times = points.map(({ time }) => time);
+  const readings = messages - missing - unconverted;
+  const isThinned = points.length < readings;
+  const breaks = step ? outagesOfSteps(times, millisecondsOf(step), readings) : outages(times, isThinned ? thinningMs(times, POINTS) : 0);
+  const seconds = [];
+  const values = [];
+  points.forEach(({ time, value }, at) => {
+    if (breaks[at]) {
+      seconds.push((times[at - 1] + time) / 2000);
+      values.push(null);
+    }
+    seconds.push(Math.max(time / 1000, (seconds.at(-1) ?? -1) + NUDGE_S));
+    values.push(value);
+  });
+  return [seconds, values];
+}
+
+function legendEntry({ label, color, last, unit }, isFirst) {
+  return h("span", {}, h("i", { class: `swatch ${color}` }), h("span", {}, label),
+    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, last ?? ""), unit ? h("span", { class: "muted" }, unit) : null);
+}
+
+// Names a series by what tells it from the others.
+export function labelled(series, pageTopic) {
+  const hasOthers = series.some(({ topic }) => topic !== pageTopic);
+  return series.map((one, at) => ({ ...one, color: `series-${at}`, label: [hasOthers ? one.topic : "", fieldName(one.field)].filter(Boolean).join(" \u00b7 ") }));
+}
+
+export class Panels {
+  // `onZoom` gets the first and the last ms that were dragged over.
+  constructor(onZoom) {
+    this.onZoom = onZoom;
+    this.panels = [];
+    this.layout = "";
+    this.empty = h("p", { class: "empty" });
+    this.element = h("div", { id: "plot" });
+  }
+
+  // `range`: the first and the last ms. `why` is shown if there is no point.
+  set(series, range, step, why) {
+    const groups = new Map();
+    const drawn = series.filter(({ points }) => points.length);
+    for (const one of drawn) {
+      const key = one.unit ? `unit ${one.unit}` : `field ${one.field}`;
+      groups.set(key, [...(groups.get(key) ?? []), one]);
+    }
+    this.arrange([...groups.values()]);
+    put(this.empty, why);
+    [...groups.values()].forEach((group, at) => {
+      const { legend, chart } = this.panels[at];
+      show(legend, group.map((one) => legendEntry(one, one === drawn[0])));
+      chart.set(group.map((one) => lineOf(one, step)), range.map((ms) => ms / 1000));
+    });
+  }
+
+  // Makes new charts only if the series have changed, so that a refresh doesn't interrupt the pointer.
+  arrange(groups) {
+    const layout = JSON.stringify(groups.map((group) => group.map(({ color, label }) => [color, label])));
+    if (layout === this.layout) return;
+    this.close();
+    this.layout = layout;
+    show(this.element, groups.length ? [] : this.empty);
+    this.panels = groups.map((group) => {
+      const legend = h("div", { class: "legend" });
+      const box = h("div", { class: groups.length > 1 ? "plot low" : "plot", role: "img", "aria-label": `Chart of ${group.map(({ label }) => label).join(", ")}` });
+      this.element.append(legend, box);
+      const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
+      return { legend, chart: new Chart(box, { colors: group.map(({ color }) => color), format: reading, onZoom }) };
+    });
+  }
+
+  close() {
+    for (const { chart } of this.panels) chart.close();
+    this.panels = [];
+  }
+}

@@ -1,0 +1,79 @@
+// The controls for the time that a chart shows: a range up to now, or a start and an end, and zoom.
+
+import { choose, h } from "./dom.js";
+import { day } from "./format.js";
+
+export const DEFAULT_FROM = "-100";
+const RANGES = [[DEFAULT_FROM, "last 100"], ["1h", "1 hour"], ["1d", "1 day"], ["7d", "7 days"], ["30d", "30 days"], ["earliest", "all"]];
+const CUSTOM = "custom";
+const MIN_SPAN_MS = 10;
+const LAST_MS = Date.UTC(2200, 0, 1); // no reading is dated later
+
+const position = (ms) => `@${new Date(Math.min(LAST_MS, Math.max(0, Math.round(ms)))).toISOString().replace(".000", "")}`;
+
+// The `from` and `until` of a view.
+export function between(fromMs, untilMs) {
+  return { from: position(fromMs), until: position(Math.max(untilMs, fromMs + MIN_SPAN_MS)) };
+}
+
+export class PeriodControls {
+  // `change(settings, replaces)` gets the new `from` and `until`, and `fail` a sentence.
+  constructor(change, fail) {
+    this.change = change;
+    this.fail = fail;
+    this.shown = null; // [first, last] ms
+    this.range = h("select", { id: "range", onchange: () => change({ from: this.range.value, until: "" }) },
+      RANGES.map(([value, label]) => h("option", { value }, label)), h("option", { value: CUSTOM, disabled: true }, "as chosen"));
+    const input = (id) => h("input", { type: "datetime-local", id, min: "1970-01-02T00:00", max: "2199-12-31T00:00", onchange: (event) => this.typed(event.target) });
+    this.start = input("start");
+    this.end = input("end");
+    // Each moves the start and the end by a share of the time that is shown.
+    const button = (sign, label, ...shares) => h("button", { type: "button", "aria-label": label, title: label, onclick: () => this.move(...shares) }, sign);
+    this.element = h("div", { class: "controls period" },
+      h("label", {}, "Range", this.range),
+      h("div", { class: "group zoom" },
+        button("\u2190", "Earlier", -0.5, -0.5), button("\u2212", "Zoom out", -0.5, 0.5), button("+", "Zoom in", 0.25, -0.25), button("\u2192", "Later", 0.5, 0.5)),
+      h("label", {}, "Start", this.start), h("label", {}, "End", this.end));
+  }
+
+  setView({ from, until }) {
+    const isListed = !until && RANGES.some(([value]) => value === (from || DEFAULT_FROM));
+    choose(this.range, isListed ? from || DEFAULT_FROM : CUSTOM);
+    this.isOpen = !until;
+  }
+
+  setShown(shown) {
+    this.shown = shown;
+    [this.start, this.end].forEach((input, side) => {
+      if (input === document.activeElement) return; // someone is typing
+      // The inputs have minutes, and must enclose what is shown.
+      const round = side ? Math.ceil : Math.floor;
+      input.value = shown ? day(round(shown[side] / 60_000) * 60_000).slice(0, 16).replace(" ", "T") : "";
+    });
+  }
+
+  typed(input) {
+    const [from, until] = [this.start, this.end].map(({ value }) => new Date(value).getTime());
+    const staysOpen = !this.end.value || (this.isOpen && input === this.start);
+    if (!this.start.value || !this.start.validity.valid || !this.end.validity.valid) {
+      this.fail("Start and End each need a date and a time, between 1970 and 2199. An empty End means now.");
+    } else if (from >= (this.end.value ? until : Date.now())) {
+      this.fail("The start must be before the end. Change one of them.");
+    } else {
+      // Each typed digit is a change, and Back shouldn't visit them all.
+      this.change(staysOpen ? { from: position(from), until: "" } : between(from, until), true);
+    }
+  }
+
+  move(startShare, endShare) {
+    if (!this.shown) {
+      this.fail("Zoom needs a time to begin with. Choose a range, or a start and an end.");
+      return;
+    }
+    const [from, until] = this.shown;
+    const length = until - from;
+    const beyond = Math.max(0, until + endShare * length - Math.max(until, Date.now())); // don't move into the future
+    this.shown = [from + startShare * length - beyond, until + endShare * length - beyond];
+    this.change(between(...this.shown));
+  }
+}

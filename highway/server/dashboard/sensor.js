@@ -1,0 +1,101 @@
+// The top of a sensor's page: its state, and the last value of each field.
+
+import { request } from "./api.js";
+import { PILLS } from "./devices.js";
+import { h, put, show } from "./dom.js";
+import { ago, day, fieldName, number, span } from "./format.js";
+import { Refresher } from "./refresher.js";
+
+const IDLE_MS = 10_000; // a sensor goes silent without a message
+const FIRST_VALUES = matchMedia("(max-width: 720px)").matches ? 6 : 12; // more would push the chart out of sight
+
+export class SensorCard {
+  // `onField` gets the field whose value was pressed.
+  constructor(topic, onField) {
+    this.topic = topic;
+    this.onField = onField;
+    this.tiles = new Map(); // field -> tile
+    this.values = [];
+    this.charted = new Set();
+    this.most = FIRST_VALUES;
+    this.pill = h("span", { id: "sensor-state", hidden: true });
+    this.about = h("p", { class: "note", id: "sensor-about" });
+    this.problem = h("p", { class: "problem", role: "alert" });
+    this.list = h("div", { class: "values", id: "values" });
+    this.more = h("button", { type: "button", hidden: true, onclick: () => { this.most = Infinity; this.showValues(); } });
+    this.element = h("section", { class: "card sensor" },
+      h("div", { class: "head" }, h("h1", { class: "mono" }, topic), this.pill), this.about, this.problem, this.list, this.more);
+    this.refresher = new Refresher((signal) => this.load(signal), () => IDLE_MS);
+    this.refresher.now();
+  }
+
+  see(records) {
+    if (records.some(({ topic }) => topic === this.topic)) this.refresher.soon();
+  }
+
+  setCharted(series) {
+    this.charted = new Set(series.filter(({ topic }) => topic === this.topic).map(({ field }) => field));
+    this.showValues();
+  }
+
+  async load(signal) {
+    const ask = async (path) => (await request(`${path}?${new URLSearchParams({ topic: this.topic })}`, { signal })).json();
+    try {
+      const [{ values, future }, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
+      this.values = values;
+      this.showValues();
+      this.showState(device, future);
+      put(this.problem, "");
+    } catch (error) {
+      if (!signal.aborted) put(this.problem, error.message);
+    }
+  }
+
+  showState(device, future) {
+    this.pill.hidden = !device;
+    this.pill.className = `pill ${PILLS[device?.state] ?? ""}`;
+    put(this.pill, device?.state ?? "");
+    const facts = device ? [
+      `Last message ${ago(device.last_ms)}`,
+      device.interval_ms && `usually every ${span(device.interval_ms / 1000)}`,
+      device.silent_after_ms && `silent after ${span(device.silent_after_ms / 1000)}`,
+      device.client && `client ${device.client} is ${device.online ? "online" : "offline"}`,
+      device.refusal && `refused ${ago(device.refusal.when_ms)}: ${device.refusal.reason}`,
+    ] : [this.values.length ? "Not in the list of devices" : "No message on this topic yet"];
+    if (future) facts.push(`${number(future)} dated in the future and left out: check the sensor's clock`);
+    put(this.about, facts.filter(Boolean).join(" \u00b7 "));
+  }
+
+  // Keeps the elements of existing values, so that a refresh keeps the focus.
+  showValues() {
+    const shown = this.values.slice(0, this.most);
+    const key = ({ field, number: level }) => `${level === null} ${field}`;
+    const tiles = new Map(shown.map((value) => [key(value), this.tiles.get(key(value)) ?? this.tile(value)]));
+    if ([...tiles.keys()].join("\n") !== [...this.tiles.keys()].join("\n")) show(this.list, [...tiles.values()].map(({ element }) => element));
+    this.tiles = tiles;
+    for (const value of shown) tiles.get(key(value)).set(value);
+    this.more.hidden = shown.length === this.values.length;
+    put(this.more, `Show all ${number(this.values.length)} values`);
+  }
+
+  // A value that can be charted is a button.
+  tile({ field, number: level }) {
+    const [text, unit, age] = [h("b"), h("small"), h("span", { class: "muted" })];
+    const parts = [h("span", { class: "muted" }, fieldName(field)), h("span", { class: "reading" }, text, " ", unit), age];
+    const element = level === null
+      ? h("div", { "data-field": field }, parts)
+      : h("button", { type: "button", "data-field": field, onclick: () => this.onField(field) }, parts);
+    const set = (value) => {
+      put(text, value.text);
+      put(unit, value.unit ?? "");
+      put(age, ago(value.time));
+      element.title = `${fieldName(field)}: ${value.text.slice(0, 500)}\n${day(value.time)}`;
+      if (level !== null) element.ariaPressed = String(this.charted.has(field));
+    };
+    return { element, set };
+  }
+
+  close() {
+    this.refresher.stop();
+  }
+}

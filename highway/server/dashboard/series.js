@@ -1,0 +1,87 @@
+// The controls for the series of a chart: a row with a topic and a field for each.
+
+import { get } from "./api.js";
+import { choose, h, show } from "./dom.js";
+import { fieldName } from "./format.js";
+
+export const MAX_SERIES = 8; // there are so many colours
+const SUGGESTIONS = 20;
+const TYPING_MS = 200;
+
+export class SeriesControls {
+  // `change` gets the new list of {topic, field}, and `fail` a sentence.
+  constructor(change, fail) {
+    this.change = change;
+    this.fail = fail;
+    this.series = [];
+    this.rows = [];
+    this.list = h("div", { class: "series" });
+    this.topics = h("datalist", { id: "known-topics" });
+    this.add = h("button", { type: "button", onclick: () => this.addOne() }, "Add a series");
+    this.element = h("div", {}, this.list, this.add, this.topics);
+  }
+
+  // Keeps the elements of existing rows, and with them the focus.
+  setView({ series }) {
+    this.series = series;
+    while (this.rows.length > series.length) this.rows.pop().element.remove();
+    while (this.rows.length < series.length) this.addRow(this.rows.length);
+    series.forEach(({ topic, field }, at) => {
+      const row = this.rows[at];
+      if (row.shownTopic !== topic) show(row.field);
+      row.shownTopic = row.topic.value = topic;
+      choose(row.field, field, fieldName(field) || "(default)");
+      row.remove.hidden = series.length === 1;
+    });
+  }
+
+  // Offers the fields that the broker has found for a row, and shows the one that is charted.
+  setFields(at, fields, charted) {
+    const select = this.rows[at].field;
+    const names = [...new Set([...fields, charted])];
+    if (names.join("\n") !== [...select.options].map(({ value }) => value).join("\n")) {
+      show(select, names.map((value) => h("option", { value }, fieldName(value) || "(default)")));
+    }
+    select.value = charted;
+  }
+
+  addRow(at) {
+    const edit = (values) => this.change(this.series.map((one, place) => (place === at ? { ...one, ...values } : one)));
+    const topic = h("input", {
+      id: at ? null : "plot-topic", class: "mono", list: this.topics.id, "aria-label": `Topic of series ${at + 1}`, spellcheck: "false", autocomplete: "off",
+      oninput: () => this.suggest(topic.value),
+      onchange: () => edit({ topic: topic.value, field: "" }),
+    });
+    const field = h("select", { id: at ? null : "field", "aria-label": `Field of series ${at + 1}`, onchange: () => edit({ field: field.value }) });
+    const remove = h("button", { type: "button", "aria-label": `Remove series ${at + 1}`, title: "Remove", onclick: () => this.removeOne(at) }, "\u00d7");
+    const element = h("div", { class: "group" }, topic, field, remove);
+    this.rows.push({ element, topic, field, remove });
+    this.list.append(element);
+  }
+
+  // Begins with another field of the last topic, if it has one.
+  addOne() {
+    if (this.series.length >= MAX_SERIES) {
+      this.fail(`A chart has at most ${MAX_SERIES} series. Remove one first.`);
+      return;
+    }
+    const { topic, field } = this.series.at(-1);
+    const offered = [...this.rows.at(-1).field.options].map(({ value }) => value);
+    const unused = offered.find((name) => !this.series.some((one) => one.topic === topic && one.field === name));
+    this.change([...this.series, { topic, field: unused ?? field }]);
+    this.rows.at(-1).topic.focus();
+  }
+
+  removeOne(at) {
+    this.change(this.series.filter((_, place) => place !== at));
+    this.add.focus();
+  }
+
+  suggest(search) {
+    clearTimeout(this.timer);
+    this.timer = setTimeout(async () => {
+      const { devices } = await get(`devices?${new URLSearchParams({ search, limit: SUGGESTIONS })}`).catch(() => ({ devices: [] }));
+      show(this.topics, devices.filter(({ topic }) => topic).map(({ topic }) => h("option", { value: topic })));
+    }, TYPING_MS);
+  }
+}
