@@ -158,7 +158,7 @@ class Devices:
             device.last_ms = time_ms
             elapsed_ms = time_ms - device.sample_ms
             if elapsed_ms < device.span_ms:
-                device.count += 1
+                device.count = device.count + 1  # a bytecode less than +=
                 if elapsed_ms < 0:  # the clock was set back
                     device.sample_ms, device.count = time_ms, 0
                 continue
@@ -168,7 +168,8 @@ class Devices:
             else:  # most of it was one pause, however many messages came before
                 device.span_ms = elapsed_ms // _SPANS_OF_A_PAUSE
             device.packed_intervals = device.packed_intervals[_KEPT_FROM:] + _INTERVAL.pack(elapsed_ms)
-            device.sample_ms, device.count = time_ms, 0
+            device.sample_ms = time_ms
+            device.count = 0
 
     def _take_over(self, device: Device) -> bool:
         """Put a record in the place of another one of its topic; return False if there is none."""
