@@ -166,7 +166,7 @@ export class HistoryCard {
     const found = seriesOf(good, view);
     const series = labelled(found.slice(0, MAX_SERIES), this.pageTopic);
     const range = rangeOf(good, series, view);
-    this.period.setShown(range);
+    this.period.setShown(range && [good[0].from_ms ?? range[0], range[1]]); // the start, not that of its step
     this.panels.set(series, range, view.step, good.length ? "No numbers in this range. Choose a longer one, or another field." : "");
     const isNamed = answers.length > 1 || found.length > 1;
     const notes = answers.flatMap((answer, at) => (answer ? describe(answer, view.series[at], isNamed, isTime(view.until)) : []));

@@ -101,7 +101,7 @@ export class Overview {
   chart(way) {
     const box = h("div", { class: "chart" });
     const now = h("span", { class: "now" });
-    const over = h("span", { class: "muted" });
+    const over = h("small", { class: "muted" });
     const title = way === "in" ? "Messages in, a second" : "Messages out, a second";
     const card = h("section", { class: "card" }, h("div", { class: "head" }, h("h2", {}, title), now, over), box);
     return { way, box, now, over, card, column: way === "in" ? 1 : 2 };

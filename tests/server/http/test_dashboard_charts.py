@@ -75,8 +75,9 @@ def drawn(page: Page) -> Page:
 
 
 def painted_days(page: Page) -> list[float]:
-    """Return where each piece of the line begins and ends, in days from the start of a week."""
-    return [7 * share for run in page.locator(".plot").first.evaluate(PAINTED) for share in run]
+    """Return where each piece of the line begins and ends, in days from the start of the chart."""
+    start, end = (datetime.fromisoformat(page.input_value(side)).timestamp() for side in ("#start", "#end"))
+    return [(end - start) / DAY * share for run in page.locator(".plot").first.evaluate(PAINTED) for share in run]
 
 
 def address(page: Page) -> dict[str, list[str]]:
@@ -135,6 +136,13 @@ def test_an_outage_is_a_gap_and_a_reading_from_the_future_is_left_out(sensor):
 def test_a_day_without_readings_is_a_gap_however_often_there_is_one(sensor):
     page = sensor("shifts", f"from=@{JUNE * 1000}&until=@{(JUNE + 7 * DAY) * 1000}&step=1d&time_zone=UTC")
     assert painted_days(page) == pytest.approx([1, 1, 3, 3, 5, 5], abs=0.06)
+
+
+def test_the_small_chart_in_the_tree_has_a_gap_too(broker, show):
+    now, minutes_ago = int(time.time()), (*range(45, 35, -1), *range(10, 0, -1))
+    publish_all(broker.port, "flow", [b'{"ts": %d, "litres": 3}' % (now - 60 * ago) for ago in minutes_ago])
+    line = show("#/topics").locator("li[data-topic=flow] .spark path")
+    expect(line).to_have_attribute("d", re.compile("^M[^M]+M[^M]+$"))
 
 
 def test_only_unusual_pauses_are_outages(sensor):
