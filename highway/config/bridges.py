@@ -17,7 +17,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
-from highway.broker.access.authorisation import OWN_LOGGED, is_reserved
+from highway.broker.access.authorisation import ALARMS, is_reserved
 from highway.broker.access.token_bucket import Rate
 from highway.config.problems import KeyPath
 from highway.config.sections import (
@@ -325,8 +325,8 @@ def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
 def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
     """Yield (index of a topic, warning) for alarms that keep their name, on which a Highway takes no messages."""
     for number, topic in enumerate(section.topics):
-        if any(rule.rename(rule.topic_filter).startswith(OWN_LOGGED) for rule in _rules(topic)):
-            what = f"a Highway refuses messages on {OWN_LOGGED.decode()}#, so that nobody can forge its alarms"
+        if any(rule.rename(rule.topic_filter).startswith(ALARMS) for rule in _rules(topic)):
+            what = f"a Highway refuses messages on {ALARMS.decode()}#, so that nobody can forge its alarms"
             yield number, f'{what}: give them a prefix, such as `to: "site7/%t"`'
 
 

@@ -63,8 +63,7 @@ RESERVED = (
 )
 BRIDGE_STATES = b"$SYS/broker/connection/+/state"  # the exception: bridges of mosquitto report their state there
 # No client can publish on these either, but the broker's messages there are stored and read like those of clients.
-OWN_LOGGED = b"$highway/"
-ALARMS = OWN_LOGGED + b"alarms/"  # followed by the topic of the sensor
+ALARMS = b"$highway/alarms/"  # followed by the topic of the sensor
 
 # Rules in all cached `RuleSet`s, 150 bytes each. The set itself counts as a few.
 MAX_CACHED_RULES = 100_000
@@ -498,7 +497,7 @@ def sensor_of(topic: bytes) -> bytes:
 
 def is_brokers_own(topic_name: bytes) -> bool:
     """Return whether no client may publish on a topic name."""
-    return topic_name.startswith(OWN_LOGGED) or is_reserved(topic_name)
+    return topic_name.startswith(ALARMS) or is_reserved(topic_name)
 
 
 def is_reserved(topic: bytes) -> bool:
