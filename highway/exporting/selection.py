@@ -68,15 +68,15 @@ class Selection:
         description: Description,
         wall_ms: Callable[[int], int],
     ) -> None:
-        """An empty `topic_filter` selects all topics, also those that begin with `$`.
+        """An empty `topic_filter` selects all readings, also on topics that begin with `$`.
 
         `wall_ms` returns the time of the wall clock for a commit time.
         """
         self.offsets = offsets
         self.topic_filters = frozenset(() if topic_filter in (b"", b"#") else [topic_filter])  # for the index
-        self._topic_filter = topic_filter
         self._name = None if has_wildcard(topic_filter) else topic_filter
-        self._matches: Remembered[bool] = Remembered(_MAX_TOPICS, partial(matches, topic_filter))
+        is_wanted = partial(matches, topic_filter) if topic_filter else _is_reading
+        self._matches: Remembered[bool] = Remembered(_MAX_TOPICS, is_wanted)
         self._period = period
         self._decoder = Decoder(description=description)
         self._wall_ms = wall_ms
@@ -96,9 +96,7 @@ class Selection:
         if self._name:
             return batch.of_topic(self._name)
         messages = batch.columns()
-        return (
-            _where(messages, list(map(self._matches.__getitem__, messages.topics))) if self._topic_filter else messages
-        )
+        return _where(messages, list(map(self._matches.__getitem__, messages.topics)))
 
     def in_period(self, messages: Columns) -> Iterator[Columns]:
         """Yield the readings of at least one message that are within the offsets and the period, as `split` does."""
@@ -113,6 +111,11 @@ class Selection:
                 yield readings
             elif any(wanted := [from_ms <= time_ms < until_ms for time_ms in self._decoder.decode(readings).times]):
                 yield _where(readings, wanted)
+
+
+def _is_reading(topic_name: bytes) -> bool:
+    """Return False for the states that bridges report about their links."""
+    return not topic_name.startswith(b"$SYS/")
 
 
 def _where(messages: Columns, wanted: list[bool]) -> Columns:

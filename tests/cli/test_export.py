@@ -304,7 +304,8 @@ def test_parquet_without_pyarrow_says_what_to_install(highway, tmp_path, monkeyp
 def test_a_whole_log_has_its_dollar_topics_and_a_wildcard_has_not(data, highway, options, topics):
     storage = open_storage(data)
     start = storage.logs["telemetry"].log_end_offset
-    storage.logs["telemetry"].append([b"road/8", b"$aws/a"], [1, 1], [b"", b""], [b"1", b"2"])
+    names = [b"road/8", b"$aws/a", b"$SYS/broker/connection/site7/state"]
+    storage.logs["telemetry"].append(names, [1] * 3, [b""] * 3, [b"1"] * 3)
     storage.settle()
     storage.close()
     ran = highway("export", "jsonl", "telemetry", "--from", str(start), *options)
