@@ -262,6 +262,14 @@ def test_the_time_of_another_broker_dates_all_that_was_stored_since_the_boot(dev
     assert (device.time.original_ms(before_ms), device.time.original_ms(taken_ms)) == (NOW_MS, true_ms)
 
 
+@pytest.mark.parametrize(("behind_days", "moved_days"), [(3, 0), (200, 200)])
+def test_another_broker_dates_a_first_run_only_if_it_may_have_the_date_of_a_firmware(device, behind_days, moved_days):
+    first_ms = device.commit()
+    device.time.compare(NOW_MS + behind_days * DAY_MS)
+    assert device.time.original_ms(first_ms) == NOW_MS + moved_days * DAY_MS
+    assert device.time.doubt
+
+
 def test_the_runs_that_release_0_2_0_stored_keep_their_dates():
     """Its first run was five hours ahead, and its third began in 1970 and was never set."""
     ahead_ms = NOW_MS + 5 * HOUR_MS

@@ -28,6 +28,7 @@ LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored st
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
 _PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
+_FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000  # the least age of a firmware at the first start of its machine
 _HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
 
 
@@ -133,8 +134,8 @@ class CommitTime(Calendar):
             self._adopt(own, 0)
         elif _agree(heard, run.shift_ms):
             pass  # the delay of the link must not move the dates at each connection
-        elif not is_believed or (heard > own and not self._is_set):
-            # A machine without a battery starts at the date of its firmware, or at the last time that it has saved.
+        elif not is_believed or (not self._is_set and heard - own > (0 if len(self.runs) > 1 else _FIRMWARE_MS)):
+            # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
             self._adopt(heard, self._judge(heard))
         else:
             self._adopt(own, 0)
