@@ -142,8 +142,10 @@ def _password_lines(draft: Draft, place: Line, security: DynamicSecurity) -> lis
             note(f"the user {name!r} CAN'T LOG IN with its password: {fault}")
         else:
             lines.append(f"{name}:{user.password_hash}")
-            if user.client_id is not None:
-                note("a user with a `clientid` can now log in with another client id too, but has no rights then")
+        if user.client_id is not None and not user.is_disabled:
+            note(
+                "a user with a `clientid` can log in with another client id, also by certificate, but has no rights then"
+            )
     return lines
 
 
