@@ -8,7 +8,7 @@ that is half of the budget, so that others still find room. Anonymous clients co
     client id               its will                                  `publishing/wills.py`
     `Subscriptions`         filters, and positions in many logs       the filter is refused
     `Session`               packet ids of unreleased QoS 2 messages   the connection is closed
-    `Inflight`              copies of messages that no log holds      a retained message waits, a reply has QoS 0
+    `Inflight`              copies of messages that no log holds      the message is sent with QoS 0
     `Client`                the topic names of its aliases            the connection is closed
 
 Stored state is always loaded, also above the limit. Sizes are estimates in bytes. Owner: the event loop.

@@ -5,11 +5,13 @@ from. Here it is decided whether a message is sent, skipped for good, or must wa
 of a replay, the receive window and the maximum packet size.
 """
 
+import logging
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 
 from highway.broker.extensions.ages import age
 from highway.broker.extensions.replay_requests import user_property
+from highway.broker.holdings import why_refused
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
@@ -18,12 +20,15 @@ from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import hold
 from highway.broker.sessions.recipient import Recipient
+from highway.log_lines import about
 from highway.mqtt import V5
 from highway.mqtt.encoding import publish_bytes
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
 from .encoding import Slice, encode_packet
 from .packets import Packets, first_bytes_for
+
+logger = logging.getLogger("highway.broker")
 
 _HEADER_BYTES = 32  # of a typical packet, in addition to its payload
 
@@ -215,6 +220,10 @@ class Outlet:
             added = user_property("timestamp", str(recipient.core.time.wall_ms(message.stored_ms)))
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
         kept = message._replace(properties=plan.identifiers + message.properties + added, retain=retain)
+        if qos and recipient.inflight.has_room and not recipient.session.has_room_for(kept):
+            subject = about(client=recipient.name, topic=message.topic_name)
+            logger.warning("a message is sent with QoS 0: %s", why_refused("its copy"), extra=subject)
+            qos = 0  # if it waited, so would all later messages of the session
         packet_id = recipient.session.take_message(kept, qos) if qos else 0
         if qos and not packet_id:
             return False
