@@ -11,8 +11,9 @@ from highway.storage import Durability, Engine
 
 from .access.authentication import Authenticator, Identity
 from .cluster.node import parts_for
+from .connections.receiving import handle_last_packets
 from .connections.registry import Client, Registry
-from .core import Core, Puts
+from .core import Core, Puts, serve
 from .delivery.groups.group import Group
 from .delivery.live import deliver_live
 from .delivery.pending import deliver_pending
@@ -179,4 +180,6 @@ class Broker:
         for timer in self._timers:
             timer.cancel()
         self._keeper.close()
+        for client in list(self.sessions.clients.values()):
+            serve(client, handle_last_packets, client)
         self.sessions.close()

@@ -152,6 +152,7 @@ class FakeClient:
     def _can_take_plain(self) -> bool:
         client = self.client
         is_busy = self.link.closed or self.link.congested or client.is_waiting or client.protocol.undecoded_bytes
+        is_busy = is_busy or client.core.settings.is_metered
         return client.session is not None and client.core.storage.fault is None and not is_busy
 
     def take_more(self, data: bytes) -> None:

@@ -134,16 +134,16 @@ def test_room_comes_back_with_unsubscribe_pubrel_and_disconnect(tmp_path: Path) 
     assert not holdings
 
 
-def test_a_retained_message_waits_for_room_and_is_not_lost(tmp_path: Path) -> None:
+def test_a_retained_message_without_room_for_its_copy_comes_with_qos_0(tmp_path: Path) -> None:
     harness = broker(tmp_path)
     harness.connect5("p").send(packets5.publish("large", bytes(400_000), retain=True, qos=1, packet_id=1))
     first, second = (harness.connect5(name, **LASTING) for name in "ab")
     for client in (first, second):
         client.subscribe(("large", 1))
-    assert second.messages() == []
-    assert len(first.drain()) == 1
-    harness.advance(1)
-    assert [(message.qos, len(message.payload)) for message in second.drain()] == [(1, 400_000)]
+    assert [(message.qos, len(message.payload)) for message in second.drain()] == [(0, 400_000)]
+    assert [message.qos for message in first.drain()] == [1]
+    second.subscribe(("large", 1))
+    assert [message.qos for message in second.drain()] == [1]
 
 
 def test_the_positions_of_groups_count(tmp_path: Path) -> None:
@@ -175,9 +175,9 @@ def test_deep_filters_and_long_bundles_take_several_turns(tmp_path: Path) -> Non
     harness = broker(tmp_path)
     subscriber, gateway = harness.connect5("c"), harness.connect5("gateway", username="gateway")
     subscriber.feed(packets5.subscribe(1, *((f"{number}{'/' * 200}", 0) for number in range(11))))
-    gateway.feed(bundle_of([b"1"] * 1000))
+    gateway.feed(bundle_of([b"1"] * 1000, topics=[b"t/%d" % (number // 2) for number in range(1000)]))
     log, router = harness.storage.logs["other"], harness.broker.router
-    assert (router.subscriptions, log.log_end_offset) == (10, 512)
+    assert (router.subscriptions, log.log_end_offset) == (10, 200)
     harness.advance(1)
     assert (router.subscriptions, log.log_end_offset, len(gateway.acks())) == (11, 1000, 1)
 

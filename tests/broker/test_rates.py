@@ -12,10 +12,10 @@ from tests.broker.test_bundles import stored
 from tests.harness import packets, packets5
 
 
-def bundle_of(payloads: list[bytes], first: int = 0, topic: bytes = b"t", block: bytes = b"") -> bytes:
+def bundle_of(payloads, first=0, topic=b"t", block=b"", topics=None) -> bytes:
     """Return the PUBLISH of a bundle, whose sequences begin at `first`."""
     count = len(payloads)
-    bundle = Bundle(range(first, first + count), [1] * count, [topic] * count, [block] * count, payloads)
+    bundle = Bundle(range(first, first + count), [1] * count, topics or [topic] * count, [block] * count, payloads)
     identity = [("producer", "gateway"), ("sequence", str(first))]
     return packets5.publish("$bridge", encode_bundle(bundle), qos=1, packet_id=1, user_property=identity)
 
@@ -50,6 +50,37 @@ def test_the_messages_of_one_read_follow_the_rate_and_none_is_lost(tmp_path: Pat
         harness.advance(1)
     assert [ack.reason_code < 0x80 for ack in device.acks()] == [True] * answers
     assert device.link.reading
+
+
+@pytest.mark.parametrize("then", ["reconnect", "restart"])
+def test_packets_that_wait_for_the_rate_outlast_their_connection(tmp_path: Path, then: str) -> None:
+    harness = BrokerHarness(tmp_path, publish_rate=Rate(5, 1))
+    payloads = [b"%d" % number for number in range(30)]
+    device = harness.connect5("device", will=("t", b"died", 0, False))
+    device.send(b"".join(packets5.publish("t", payload) for payload in payloads) + packets5.disconnect())
+    if then == "restart":
+        harness.restart()
+        harness.advance(60)
+    else:
+        harness.connect5("device").send(packets5.publish("t", b"in debt"))
+        harness.advance(1)
+        assert stored(harness, "other") == payloads
+        harness.advance(5)
+        payloads.append(b"in debt")
+    reader = harness.connect5("reader")
+    reader.subscribe(("$replay/earliest/t", 0))
+    assert [message.payload for message in reader.drain()] == payloads
+
+
+def test_a_resent_bundle_goes_on_where_it_was(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path, publish_rate=Rate(10, 1))
+    payloads = [b"%d" % number for number in range(100)]
+    for _ in range(6):
+        gateway = harness.unsettled(packets5.connect("gateway") + bundle_of(payloads))
+        for _ in range(20):
+            harness.advance(0.1)
+        gateway.drop()
+    assert stored(harness, "other") == payloads
 
 
 def test_a_ping_does_not_wait_for_the_rate_of_messages(tmp_path: Path) -> None:

@@ -108,3 +108,23 @@ def test_an_anonymous_client_gets_no_session_that_was_made_with_more_rights(tmp_
         online.publish("jobs", b"1")
         assert broker.client("worker", clean=False).message().payload == b"1"
         assert [broker.dial(at).login("visitor", clean=False) for at in ("guests", "web", "local")] == [0, 1, 1]
+
+
+def test_another_user_leaves_no_debt_on_a_client_id(tmp_path, users):
+    with SiteBroker(tmp_path, {"local": {}}, auth=PASSWORDS, limits={"publish_bytes": "1KiB/s"}) as broker:
+        stolen = broker.client("sensor", **users["stolen"])
+        stolen.publish("t", bytes(900_000))
+        stolen.close()
+        broker.run("ban", "user", "stolen")
+        broker.client("sensor", **users["sensor"]).publish("t", b"21.5")
+
+
+def test_another_user_does_not_cancel_a_will_that_waits(tmp_path, users):
+    with SiteBroker(tmp_path, {"local": {}}, auth=PASSWORDS, limits={"will_grace": "1h"}) as broker:
+        broker.client("sensor", will=("gone", b"dead", 0, False), **users["sensor"])
+        assert broker.stop() == 0
+        broker.start()
+        office = broker.client("office", **users["office"])
+        office.subscribe(("gone", 0))
+        broker.client("sensor", **users["stolen"])
+        assert office.message().payload == b"dead"

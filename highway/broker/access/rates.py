@@ -1,8 +1,8 @@
 """What each client sends, compared with `publish_rate`, `publish_bytes` and `new_topics`.
 
 A packet waits until the rates allow it, so that no message is dropped. It is counted when it is handled, with the size
-that it expands to, and may leave a debt. The token buckets belong to client ids, so that a client can't escape its
-limits by reconnecting.
+that it expands to, and may leave a debt. The token buckets belong to `Client.rate_key`, so that a client can't
+escape its limits by reconnecting.
 
 Owner: the event loop.
 """
@@ -28,24 +28,24 @@ class ClientRates:
         self._bytes = TokenBuckets()
         self._topics = TokenBuckets()
 
-    def allowance(self, client_id: str) -> tuple[int, int]:
+    def allowance(self, key: str) -> tuple[int, int]:
         """Return how many messages and how many bytes a client may send now."""
         settings, now = self._core.settings, self._core.clock.monotonic()
-        messages = self._messages.left(client_id, settings.publish_rate, now)
-        size = self._bytes.left(client_id, settings.publish_bytes, now)
+        messages = self._messages.left(key, settings.publish_rate, now)
+        size = self._bytes.left(key, settings.publish_bytes, now)
         return int(min(messages, sys.maxsize)), int(min(size, sys.maxsize))
 
-    def charge(self, client_id: str, messages: int, size: int) -> None:
+    def charge(self, key: str, messages: int, size: int) -> None:
         """Count messages and bytes that were handled."""
         settings, now = self._core.settings, self._core.clock.monotonic()
-        self._messages.take(client_id, settings.publish_rate, messages, now)
-        self._bytes.take(client_id, settings.publish_bytes, size, now)
+        self._messages.take(key, settings.publish_rate, messages, now)
+        self._bytes.take(key, settings.publish_bytes, size, now)
 
-    def charge_topics(self, client_id: str, count: int) -> None:
+    def charge_topics(self, key: str, count: int) -> None:
         """Count topics that were not in use before."""
-        self._topics.take(client_id, self._core.settings.new_topics, count, self._core.clock.monotonic())
+        self._topics.take(key, self._core.settings.new_topics, count, self._core.clock.monotonic())
 
-    def delay(self, client_id: str, *, is_message: bool) -> tuple[float, str]:
+    def delay(self, key: str, *, is_message: bool) -> tuple[float, str]:
         """Return the seconds after which a client should ask again, and the limit that it has reached; 0: go on."""
         settings, now = self._core.settings, self._core.clock.monotonic()
         needs = (
@@ -54,7 +54,7 @@ class ClientRates:
             ("new_topics", self._topics, settings.new_topics, 0),
         )
         for limit, buckets, rate, amount in needs:
-            missing = amount - buckets.left(client_id, rate, now)
+            missing = amount - buckets.left(key, rate, now)
             if rate is not None and missing > 0:
                 wait_s = missing * rate.seconds / rate.amount
                 return min(max(wait_s, MIN_WAIT_S), MAX_WAIT_S), limit

@@ -16,6 +16,7 @@ from itertools import takewhile
 from highway.broker.access.authentication import Login
 from highway.broker.connections import ownership
 from highway.broker.connections.loading import load_foreign_session
+from highway.broker.connections.receiving import handle_last_packets
 from highway.broker.connections.registry import Registry
 from highway.broker.core import serve
 from highway.broker.scheduling import Steps
@@ -155,6 +156,8 @@ class Handover:
         """See `storage.interface.ClusterMember`."""
         registry = self._registry
         self._owning.discard(client_id)
+        if (client := registry.clients.get(client_id)) is not None:
+            serve(client, handle_last_packets, client)
         registry.dispatcher.buffer.flush()
         if (client := registry.clients.get(client_id)) is not None:
             serve(client, client.end, ReasonCode.SESSION_TAKEN_OVER)

@@ -114,6 +114,8 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
     if core.peers.may_take_sessions:
         _check_bans(client)  # a banned user must not close a connection at another node
         yield from _take_from_peers(client)
+    if client.client_id in registry.clients:
+        yield from _let_older_finish(client)
     settings, rights = core.settings, registry.rights_for(client)
     while True:
         _check_bans(client)
@@ -130,6 +132,18 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
             if why_it_gives_way:
                 registry.give_way(client.client_id, why_it_gives_way)
             return rights
+
+
+def _let_older_finish(client: Client) -> Steps[None]:
+    """Have the packets handled that wait for a rate on the client's last connection, once its earlier debt is paid."""
+    registry, call_later = client.registry, client.core.scheduler.call_later
+    older = registry.clients[client.client_id]
+    if older.rate_key != client.rate_key:
+        return
+    while older.is_waiting and (wait_s := registry.rates.delay(client.rate_key, is_message=False)[0]):
+        yield partial(call_later, wait_s)
+    while older.hurry():
+        yield partial(call_later, 0)
 
 
 def _too_long(what: str) -> ProtocolError:

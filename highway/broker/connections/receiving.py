@@ -67,7 +67,7 @@ logger = logging.getLogger("highway.broker")
 _PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 _USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
-_TURN_BUNDLED = 512  # messages of a bundle in one turn, 20 us each on new topics; bridges send no more in one
+_TURN_NEW_TOPICS = 100  # of a bundle in one turn, 40 us each
 _UNRELEASED = "more QoS 2 messages without PUBREL"
 
 
@@ -119,6 +119,13 @@ def handle_received(client: Client) -> None:
             return
 
 
+def handle_last_packets(client: Client) -> None:
+    """Handle all packets that wait for a rate, because the broker stops or gives the client to another node."""
+    while client.hurry():
+        if client.has_more:
+            handle_received(client)
+
+
 def _handle(client: Client, event: Packet) -> None:
     count = len(event.packet_ids) if isinstance(event, AckPacket) else 1
     client.core.counters.messages_received += count
@@ -136,14 +143,14 @@ def _handle_metered(client: Client, event: Packet, size: int) -> None:
         messages = int(not _is_bundle(event))  # those of a bundle are counted when they are taken
         size = max(size, len(event.topic_name) + len(event.properties) + len(event.payload))  # with an alias
     if not client.waits_for_rates(partial(_handle_metered, client, event, size), is_message=bool(messages)):
-        client.registry.rates.charge(client.client_id, messages, size)
+        client.registry.rates.charge(client.rate_key, messages, size)
         _handle(client, event)
 
 
 def _take_metered(client: Client) -> None:
     """Take as many of the next plain messages as the rates allow."""
     protocol, rates, batch = client.protocol, client.registry.rates, client.buffer.batch
-    count, size = rates.allowance(client.client_id)
+    count, size = rates.allowance(client.rate_key)
     if count <= 0 or size <= 0:
         return
     undecoded_bytes, begin = protocol.undecoded_bytes, len(batch.payloads)
@@ -152,7 +159,7 @@ def _take_metered(client: Client) -> None:
         position = protocol.read_few_publishes(count, size, columns, packet_ids)
         payloads = batch.payloads[begin:]
         expanded = sum(len(route.topic_name) for route in batch.routes[begin:]) + sum(map(len, payloads))
-        rates.charge(client.client_id, len(payloads), max(expanded, undecoded_bytes - protocol.undecoded_bytes))
+        rates.charge(client.rate_key, len(payloads), max(expanded, undecoded_bytes - protocol.undecoded_bytes))
         return position
 
     _take_plain(client, read)
@@ -313,7 +320,7 @@ def _is_bundle(packet: PublishPacket) -> bool:
 
 def _count_new_topics(client: Client, count: int) -> None:
     if not client.identity.is_internal:
-        client.registry.rates.charge_topics(client.client_id, count)
+        client.registry.rates.charge_topics(client.rate_key, count)
 
 
 def _wait_for_new_topics(client: Client) -> None:
@@ -545,12 +552,15 @@ def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[
         if not requests.producer:
             raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
         count = len(whole.payloads)
-        end = min(count, start + _TURN_BUNDLED, start + rates.allowance(client.client_id)[0])
+        allowed = whole.topic_names[start : min(count, start + max(1, rates.allowance(client.rate_key)[0]))]
+        end = start + client.router.count_with_few_new(allowed, _TURN_NEW_TOPICS)
         bundle = whole if end - start == count else whole.select(range(start, end))
         stored, _, newly_refused = client.registry.dispatcher.publish_bundle(bundle, recipient, requests)
     except ProtocolError as error:
+        logger.warning("publish refused: %s", error.detail, extra=about(client=client.client_id, topic=BUNDLE_TOPIC))
+        client.core.counters.malformed_packets += 1
         client.note_refusal(f"publish refused: {error.detail}", BUNDLE_TOPIC)
-        rates.charge(client.client_id, 1, 0)
+        rates.charge(client.rate_key, 1, 0)
         _answer(client, PubackPacket([packet.packet_id], error.reason_code))
         return
     except StorageError as error:
@@ -567,7 +577,9 @@ def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[
     counters.publish_bytes_received += sum(map(len, bundle.payloads))
     if client.core.settings.is_metered:
         counted = 0 if start else len(packet.payload)
-        rates.charge(client.client_id, len(bundle.payloads), max(0, bundle.size - counted))
+        # Repeated messages don't count, or a bundle that is resent after a time-out would never get further.
+        taken = max(end == count, stored + len(newly_refused))
+        rates.charge(client.rate_key, taken, max(0, bundle.size * taken // len(bundle.payloads) - counted))
     if newly_refused:
         note_refused_in_bundle(bundle, newly_refused, recipient)
     if end < count:

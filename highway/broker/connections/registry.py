@@ -54,6 +54,12 @@ _NO_BRIDGE = BridgeKind.NONE  # attributes of an enum are slow
 _CONNECTED, _DISCONNECTED = b"$SYS/highway/connections/connected", b"$SYS/highway/connections/disconnected"
 
 
+def _rate_key(client_id: str, identity: Identity) -> str:
+    """Each user, and the anonymous clients of each listener, count apart."""
+    owner = identity.owner
+    return client_id if owner == client_id else f"{client_id}\0{owner}\0{identity.listener}"
+
+
 def _host(peer: str) -> str:
     """Return the address of a client without its port, so that log lines about its connections are equal."""
     return peer.rpartition(":")[0] or peer
@@ -96,7 +102,9 @@ class Client:
 
     __slots__ = (
         "__weakref__",
+        "_after_rates",
         "_go_on",
+        "_ignores_rates",
         "_is_lost",
         "_known_topics",
         "ack_offsets",
@@ -142,6 +150,8 @@ class Client:
         self.has_more = False  # received packets wait for the next turn of the event loop
         self.is_waiting = False  # no packet is handled; the protocol object keeps them in the meantime
         self._go_on: Callable[..., None] | None = None  # what the client does after its wait
+        self._after_rates: Callable[[], None] | None = None  # `_go_on`, while it waits for a rate
+        self._ignores_rates = False
         self._is_lost = False  # the connection is lost, and the packets that arrived before are handled after the wait
         self.session: Session | None = None  # from its accepted CONNECT until the end of the connection
         self.recipient: Recipient | None = None  # likewise
@@ -187,15 +197,37 @@ class Client:
         assert call is not None
         call(self.wait(partial(self.run, steps)))
 
+    @property
+    def rate_key(self) -> str:
+        """Whose rates the client uses up. Others that know its client id can't leave it a debt."""
+        return _rate_key(self.client_id, self.identity)
+
     def waits_for_rates(self, go_on: Callable[[], None], *, is_message: bool = True) -> bool:
         """Return False if the rates allow another packet now. Otherwise wait, and then call `go_on` to ask again."""
-        wait_s, limit = self.registry.rates.delay(self.client_id, is_message=is_message)
+        if self._ignores_rates:
+            return False
+        wait_s, limit = self.registry.rates.delay(self.rate_key, is_message=is_message)
         if wait_s:
+            self._after_rates = go_on
             self.core.counters.limited[limit] += 1
             subject = about(client=self.client_id, peer=self.link.peer)
             logger.info("reading is paused: limits.%s is reached", limit, extra=subject)
             self.core.scheduler.call_later(wait_s, serve, self, self.wait(go_on))
         return bool(wait_s)
+
+    def hurry(self) -> bool:
+        """Handle packets that wait for a rate, for one turn; return whether some are left. They leave a debt.
+
+        Call this before the broker closes a connection that has done nothing wrong, or they would be lost.
+        """
+        if self._after_rates is not None:
+            self._ignores_rates = True
+            try:
+                self._resume(self._after_rates)
+            finally:
+                self._ignores_rates = False
+        is_metered = self.core.settings.is_metered
+        return self.session is not None and (self._after_rates is not None or (self.has_more and is_metered))
 
     def waits_for_storage(self, go_on: Callable[[], None]) -> bool:
         """Return False unless storage is behind. Otherwise wait, and then call `go_on` to ask again."""
@@ -212,7 +244,7 @@ class Client:
         """
         if self._go_on is not go_on:
             return
-        self._go_on, self.is_waiting = None, False
+        self._go_on, self._after_rates, self.is_waiting = None, None, False
         go_on(*args)
         if not self.is_waiting and self.session is not None:
             self.link.resume_reading()
@@ -256,7 +288,7 @@ class Client:
     def _ended(self) -> None:
         if self.is_logging_in and self.login is not None:
             self.login.is_abandoned, self.login.password = True, None
-        self._go_on, self.is_waiting = None, False
+        self._go_on, self._after_rates, self.is_waiting = None, None, False
         recipient, self.recipient, self.session = self.recipient, None, None
         if recipient is not None:
             self.registry.disconnected(self, recipient)
@@ -415,16 +447,13 @@ class Registry(dict[str, Session]):
     def reconnect_delay_s(self, client_id: str, identity: Identity) -> float:
         """Return the seconds that a CONNECT must wait because the client id exceeds the reconnect rate, normally 0.
 
-        Two devices with the same client id would otherwise take over the session from each other without end. Each user,
-        and the anonymous clients of each listener, count apart, so that others can't delay a client whose id they know.
+        Two devices with the same client id would otherwise take over the session from each other without end.
         """
         if not client_id:
             return 0.0
         core, settings = self.core, self.core.settings
         rate, now = settings.reconnect_rate, core.clock.monotonic()
-        owner = identity.owner
-        key = client_id if owner == client_id else f"{client_id}\0{owner}\0{identity.listener}"
-        wait_s = self._reconnects.take(key, rate, 1, now, settings.connect_timeout_ms / 1000)
+        wait_s = self._reconnects.take(_rate_key(client_id, identity), rate, 1, now, settings.connect_timeout_ms / 1000)
         if wait_s:
             core.counters.limited["reconnect_rate"] += 1
         return wait_s
@@ -496,7 +525,7 @@ class Registry(dict[str, Session]):
         """
         client_id = client.client_id
         session, puts = self.get(client_id), []
-        self.wills.resumed(client_id)
+        self.wills.connected(client_id, client.identity.owner)
         if session is not None and not clean_start:
             self._idle.remove(session)
             return session, True, []  # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-5]

@@ -145,6 +145,13 @@ class Wills:
         logger.warning(why, limit, extra=about(client=client_id))
         return False
 
+    def connected(self, client_id: str, owner: str | None) -> None:
+        """Cancel the waiting will of a client id. If it is that of another user, whose device stays away, publish it."""
+        stored = self._own(client_id) if client_id in self._timers else None
+        if stored is not None and _decode(stored)[1].owner not in (None, owner):
+            self.session_ended(client_id)
+        self.resumed(client_id)
+
     def resumed(self, client_id: str) -> None:
         """Cancel the delayed will of a client that has reconnected, here or at another node. 5.0 [MQTT-3.1.3-9]"""
         if client_id in self._core.holdings:
