@@ -19,7 +19,7 @@ from highway.broker.access.authorisation import Right, Rights, Undecided, is_bro
 from highway.broker.core import Puts, serve
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridging import RESTORING, split_identity
-from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, decode_bundle
+from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle
 from highway.broker.holdings import why_refused
 from highway.broker.logs.feed import Route
 from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
@@ -558,7 +558,7 @@ def _on_bundle(client: Client, packet: PublishPacket, start: int, refused: dict[
         stored, _, newly_refused = client.registry.dispatcher.publish_bundle(bundle, recipient, requests)
     except ProtocolError as error:
         logger.warning("publish refused: %s", error.detail, extra=about(client=client.client_id, topic=BUNDLE_TOPIC))
-        client.core.counters.malformed_packets += 1
+        client.core.counters.limited["max_packet"] += isinstance(error, BundleTooLargeError)
         client.note_refusal(f"publish refused: {error.detail}", BUNDLE_TOPIC)
         rates.charge(client.rate_key, 1, 0)
         _answer(client, PubackPacket([packet.packet_id], error.reason_code))

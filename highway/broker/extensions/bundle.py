@@ -44,6 +44,13 @@ _ALL_FLAGS = bytes(retain | qos for retain in (0, FLAG_RETAIN) for qos in range(
 _HEAD = ">IHI"
 
 
+class BundleTooLargeError(ProtocolError):
+    """A bundle expands to more than MAX_ACCEPTED_BYTES."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"invalid bundle: {why}: send fewer messages in one", ReasonCode.PAYLOAD_FORMAT_INVALID)
+
+
 class Bundle(NamedTuple):
     """The messages of a bundle as columns."""
 
@@ -83,7 +90,7 @@ def decode_bundle(payload: bytes) -> Bundle:
     """Return the messages in a payload. Raises ProtocolError if it is invalid or too large."""
     try:
         if not 0 < zstandard.get_frame_parameters(payload).content_size <= MAX_ACCEPTED_BYTES:
-            raise ValueError("too large")
+            raise BundleTooLargeError(f"its size is unknown, or above {MAX_ACCEPTED_BYTES} bytes")
         data = decompressor().decompress(payload)
         count, block_count, topics_length = unpack_from(_HEAD, data)
         if not block_count <= count <= MAX_MESSAGES or not count:
@@ -96,7 +103,7 @@ def decode_bundle(payload: bytes) -> Bundle:
         block_lengths = numbers[3 * count + 1 :]
         size = topics_length + sum(lengths) + sum(map(block_lengths.__getitem__, block_indexes))
         if size > MAX_ACCEPTED_BYTES:
-            raise ValueError(f"its messages have {size} bytes, the limit is {MAX_ACCEPTED_BYTES}: send fewer in one")
+            raise BundleTooLargeError(f"its messages have {size} bytes, the limit is {MAX_ACCEPTED_BYTES}")
         stream = BytesIO(data)
         stream.seek(calcsize(_HEAD) + calcsize(form))
         blocks = list(map(stream.read, block_lengths))
@@ -110,6 +117,8 @@ def decode_bundle(payload: bytes) -> Bundle:
             if len(block) > MAX_PROPERTIES_BYTES:
                 raise ValueError("the properties of a message are too long")
         properties = list(map(blocks.__getitem__, block_indexes))
+    except BundleTooLargeError:
+        raise
     except (ValueError, IndexError, struct.error, zstandard.ZstdError, MqttError) as error:
         raise ProtocolError(f"invalid bundle: {error}", ReasonCode.PAYLOAD_FORMAT_INVALID) from None
     return Bundle(sequences, flags, topic_names, properties, list(map(stream.read, lengths)))
