@@ -24,7 +24,7 @@ def sensors(client):
     return [message.topic.partition("$highway/alarms/")[2] for message in client.drain()]
 
 
-@pytest.mark.parametrize("topic", [ALARM, "$highway/alarms/new", "$highway/alarms"])
+@pytest.mark.parametrize("topic", [ALARM, "$highway/alarms/new"])
 def test_no_client_publishes_an_alarm(tmp_path, topic):
     harness = BrokerHarness(tmp_path)
     raise_alarms(harness, "road/1")

@@ -204,6 +204,17 @@ def test_the_backlog_of_a_gateway_ends_the_alarm_only_if_it_is_recent(site):
     assert site.states() == [("road/2", "ok")]
 
 
+def test_a_backlog_that_passes_the_time_of_the_alarm_does_not_repeat_it(site):
+    began_ms, devices = site.clock.now_ms(), site.harness.broker.core.devices
+    site.send("road/1")
+    site.wait(60)
+    for taken_s in range(5, 80, 5):
+        devices.add_bundle([b"road/1"], [Trail(1, began_ms + taken_s * 1000).encode()], "gateway", site.clock.now_ms())
+        site.harness.broker.dispatcher.note_bundles()
+        site.wait(1)
+    assert site.states() == [("road/1", "silent"), ("road/1", "ok")]
+
+
 def test_a_clock_that_is_set_back_brings_no_sensor_back(site):
     site.send("road/1")
     site.wait(12)

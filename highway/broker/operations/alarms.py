@@ -54,7 +54,8 @@ class Alarms:
         # A gateway may bring a message from before the alarm, and a reload a longer limit. A clock that is set back
         # brings no sensor back.
         is_in_time = now_ms - last_ms <= limit_ms and (last_ms, limit_ms) != (raised_last_ms, raised_limit_ms)
-        return Change(device.topic_name, State.OK, last_ms, limit_ms) if is_in_time or last_ms > raised_ms else None
+        is_back = is_in_time or (last_ms > raised_ms and last_ms >= silent_before_ms)
+        return Change(device.topic_name, State.OK, last_ms, limit_ms) if is_back else None
 
     def raised(self) -> Iterator[bytes]:
         """Yield the topics whose last alarm said `silent`."""
