@@ -48,7 +48,7 @@ class BundleTooLargeError(ProtocolError):
     """A bundle expands to more than MAX_ACCEPTED_BYTES."""
 
     def __init__(self, why: str) -> None:
-        super().__init__(f"invalid bundle: {why}: send fewer messages in one", ReasonCode.PAYLOAD_FORMAT_INVALID)
+        super().__init__(f"invalid bundle: {why}: send fewer in one", ReasonCode.PAYLOAD_FORMAT_INVALID)
 
 
 class Bundle(NamedTuple):
