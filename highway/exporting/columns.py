@@ -1,7 +1,8 @@
 """Choose the columns of the table `readings`: which field each name in a statement means, and its type.
 
 A type comes from the user, else from the topic entry, else from sample messages and what the statement does with them.
-Where a guess could change the answer, the statement is refused.
+Text becomes numbers only for a statement that computes with it. Where a guess could change the answer, the user gets a
+warning or a refusal that names the `--field` to write.
 """
 
 import re
@@ -30,10 +31,12 @@ class TableColumns:
 
     def __init__(self, uses: Uses, fixed_names: Collection[str]) -> None:
         self.columns: list[Column] = []
-        self.notes: list[str] = []  # for the user
+        self._notes: list[str] = []
         # Fields that the statement spells, and that the sample has only in another case. No message may have them.
         self.unseen: list[Column] = []
         self._uses = uses
+        self._widths: defaultdict[Column, set[int]] = defaultdict(set)  # of sorted text; 0 for any but digits
+        self._has_numbers: set[Column] = set()
         self._fixed_names = fixed_names
 
     def find(
@@ -87,7 +90,7 @@ class TableColumns:
             first = self._meant(columns)
             named.append(first)
             if first.field in self._uses.spellings.get(first.field.lower(), ()) and self._hides(first):
-                self.notes.append(f"{first.field} is the column {first.field.lower()}; the field is {first.name}")
+                self._notes.append(f"{first.field} is the column {first.field.lower()}; the field is {first.name}")
             for column in columns:
                 if column is not first:
                     name = column.name
@@ -96,7 +99,7 @@ class TableColumns:
                     taken.add(name.lower())
                     named.append(column._replace(name=name))
                     if self._uses.of(name) and name.lower() not in self._uses.spellings:
-                        self.notes.append(f"the column {name} has the field {column.field}")
+                        self._notes.append(f"the column {name} has the field {column.field}")
         return named
 
     def _hides(self, column: Column) -> bool:
@@ -120,10 +123,10 @@ class TableColumns:
         fields = [field for one in descriptions if (field := one.field(column.field)) is not None]
         kinds, units = {field.kind for field in fields}, sorted({field.unit for field in fields if field.unit})
         if len(units) > 1 and self._uses.of(column.name):
-            self.notes.append(f"{column.name} mixes the units {' and '.join(units)}; select one with --topic")
+            self._notes.append(f"{column.name} mixes the units {' and '.join(units)}; select one with --topic")
         if len(kinds) < 2:
             return next(iter(kinds), None)
-        if kinds == {"float", "integer"} or not self._uses.of(column.name):
+        if kinds == {"float", "integer"}:
             return "float"
         if not self._uses.of(column.name) & _AS_NUMBER:
             return "text"
@@ -131,29 +134,50 @@ class TableColumns:
         raise SqlError(detail, f"select one with --topic, or add --field {column.option}:float")
 
     def _guessed_kind(self, column: Column, examples: list[Any]) -> str:
-        """Return the type that most values have, but that of the numbers if the statement computes or sorts by them."""
+        """Return the type that most values have, but that of the numbers if the statement computes with them."""
         values = [value for value in examples if not is_missing(value)]
         numbers = [number for number in map(to_number, values) if number is not None]
         kind, use = _usual_kind(values, numbers), self._uses.of(column.name)
-        if not values and "" in examples and not use & _AS_NUMBER:
+        if not values and "" in examples and Use.COMPUTED not in use:
             return "text"
         is_switch = kind == "boolean" and set(numbers) <= {0, 1}
-        if kind in ("float", "integer") or is_switch or not numbers or not use & _AS_NUMBER:
+        if kind in ("float", "integer") or is_switch or not numbers or Use.COMPUTED not in use:
             return kind
-        would_hide_text = len(numbers) < len(values) and Use.SHOWN in use and Use.COMPUTED not in use
-        if Use.TEXT in use or would_hide_text or _number_kind(numbers) == "text":
+        if Use.TEXT in use or _number_kind(numbers) == "text":
             raise _mixed_values(column)
+        may_be_ids = all(isinstance(value, str) for value in values)
+        if len(numbers) < len(values) or may_be_ids or Use.SHOWN in use:
+            remedy = f"--field {column.option}:text keeps its text"
+            self._notes.append(f"{column.name} is read as numbers, because the statement computes with it; {remedy}")
         return _number_kind(numbers)
 
     def check(self, column: Column, values: Sequence[Any]) -> None:
-        """Raise SqlError if the values of a column show that the sample has misled."""
+        """Look at some values of a column. Raises SqlError if they show that the sample has misled."""
         if column in self.unseen and values.count(None) < len(values):
             raise _case_clash(
                 [column.name, *(one.field for one in self.columns if one.name.lower() == column.name.lower())]
             )
-        is_sorted_text = column.is_guessed and column.kind == "text" and self._uses.of(column.name) & _AS_NUMBER
-        if is_sorted_text and any(to_number(value) is not None for value in set(values)):
-            raise _mixed_values(column)
+        if column.is_guessed and column.kind == "text" and (use := self._uses.of(column.name)) & _AS_NUMBER:
+            texts = [value for value in set(values) if not is_missing(value)]
+            self._widths[column].update(len(text) if text.isdecimal() else 0 for text in texts)
+            if any(to_number(text) is not None for text in texts):
+                if Use.COMPUTED in use:
+                    raise _mixed_values(column)
+                self._has_numbers.add(column)
+
+    def warnings(self) -> list[str]:
+        """Return what the user should know, after all values were checked."""
+        # Digits of one length have the same order as text and as numbers.
+        return self._notes + [
+            f"{column.name} is text here, so a sort puts 99 after 1189; {_choice(column)}"
+            for column, widths in self._widths.items()
+            if column in self._has_numbers and (len(widths) > 1 or 0 in widths)
+        ]
+
+    def hints(self) -> list[str]:
+        """Return how to get the numbers of the text columns in use, for a statement that DuckDB has refused."""
+        texts = [one for one in self.columns if one.is_guessed and one.kind == "text" and self._uses.of(one.name)]
+        return [f"{one.name} is text; --field {one.option}:float reads its numbers." for one in texts]
 
 
 def _case_clash(fields: list[str]) -> SqlError:
@@ -164,10 +188,12 @@ def _case_clash(fields: list[str]) -> SqlError:
 
 def _mixed_values(column: Column) -> SqlError:
     """Return the error for a statement that would put numbers in the order of their digits."""
-    return SqlError(
-        f"the statement can't compute or sort by {column.name}, which has both numbers and text",
-        f"add --field {column.option}:float for its numbers, or --field {column.option}:text",
-    )
+    detail = f"the statement can't compute or sort by {column.name}, which has both numbers and text"
+    return SqlError(detail, _choice(column))
+
+
+def _choice(column: Column) -> str:
+    return f"add --field {column.option}:float for its numbers, or --field {column.option}:text"
 
 
 def _with_bare_value(column: Column) -> Column:

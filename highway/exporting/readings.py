@@ -10,7 +10,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, repeat
 from typing import Any, NamedTuple, TypeAlias
@@ -305,8 +305,12 @@ class Decoder:
             times = _preferring(chosen, times)
         return times
 
-    def take_faults(self) -> tuple[int, str]:
-        """Return the number of faults since the last call, and a sentence about them."""
+    def take_faults(self, names: Collection[str] | None = None) -> tuple[int, str]:
+        """Return the number of faults since the last call, and a sentence about them; with `names`, of those columns."""
+        if names is not None:
+            self.unconverted = Counter({name: count for name, count in self.unconverted.items() if name in names})
+            self._too_narrow = {column for column in self._too_narrow if column.name in names}
+            self.empty *= any(column.name in names for column in self.columns)
         parts = []
         if self.unconverted:
             counts = ", ".join(f"{count:,} of {name}" for name, count in self.unconverted.items())

@@ -74,11 +74,11 @@ class _Table:
     def __init__(self, source: Source, found: TableColumns, uses: Uses) -> None:
         self._source = source
         self._found = found
-        # A column that is there only for a `*` in a subquery stays empty.
-        self._columns = [column for column in found.columns if uses.sees_all or column.name.lower() in uses.spellings]
-        self._used = [column for column in self._columns if uses.of(column.name)]
-        self._fixed = [name for name in _MESSAGE_COLUMNS if uses.sees_all or name in uses.spellings]
-        self._time_field = None if uses.of("time") or source.has_period else COMMIT_TIME
+        self._columns = [column for column in found.columns if uses.may_see(column.name)]
+        self._fixed = [name for name in _MESSAGE_COLUMNS if uses.may_see(name)]
+        self._time_field = None if uses.may_see("time") or source.has_period else COMMIT_TIME
+        self._used = [column.name for column in self._columns if uses.of(column.name)]
+        self._used += ["time"] if uses.of("time") or source.has_period else []
         self._schema = pa.schema(
             [
                 ("time", _TIME),
@@ -93,20 +93,19 @@ class _Table:
         return pa.RecordBatchReader.from_batches(self._schema, self._batches()).__arrow_c_stream__(requested_schema)
 
     def take_warnings(self) -> list[str]:
-        count, faults = self._decoder.take_faults()
-        return [*self._found.notes, faults] if count else self._found.notes
+        count, faults = self._decoder.take_faults(self._used)
+        return [*self._found.warnings(), *([faults] if count else [])]
 
     def _batches(self) -> Iterator[pa.RecordBatch]:
-        decoder = self._decoder = Decoder([*self._used, *self._found.unseen])
+        decoder = self._decoder = Decoder([*self._columns, *self._found.unseen])
         try:
             for part in self._source.read():
                 decoder.description = part.description.timed_by(self._time_field)
                 times, values = decoder.decode(part.messages)
-                by_column = dict(zip(decoder.columns, values, strict=True))
-                for column, found in by_column.items():
+                for column, found in zip(decoder.columns, values, strict=True):
                     self._found.check(column, found)
                 fixed = [_MESSAGE_COLUMNS[name][1](part) for name in self._fixed]
-                fields = [by_column.get(one) or pa.nulls(len(times), ARROW_TYPES[one.kind]) for one in self._columns]
+                fields = values[: len(self._columns)]
                 yield pa.record_batch([_times(times), *fixed, *fields], schema=self._schema)
         except (HighwayError, OSError, KeyboardInterrupt) as error:
             self.error = error
@@ -134,7 +133,7 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
         }
         with duckdb.connect(config=settings) as connection:
             try:
-                uses = Uses(connection, statement)
+                uses = Uses(connection, statement, len(FIXED_NAMES))
             except duckdb.Error as error:
                 raise SqlError(str(error)) from error
             except RecursionError:
@@ -156,7 +155,7 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
                 hint = f"\nThe columns are: {', '.join(names)}. --field adds another field of the payloads."
                 if not found.columns:
                     hint += "\nNo message with a field was found; check --topic and --log."
-                raise SqlError(str(error) + hint) from error
+                raise SqlError("\n".join([str(error) + hint, *found.hints()])) from error
             except duckdb.CatalogException as error:
                 raise SqlError(f"{error}\nThe messages of all logs are in the table {TABLE}.") from error
             except duckdb.Error as error:

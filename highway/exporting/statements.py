@@ -1,20 +1,20 @@
 """Find out what SQL does with each column, from the syntax tree of DuckDB.
 
-Names aren't resolved: a name stands for every column that has it, in any subquery. So a use may be found that the
-statement doesn't make, and the worst result is a needless warning or refusal.
+A value is followed only while it keeps its name or gets one with AS. Names aren't resolved: one stands for every column
+that has it. Whatever goes into another construct counts as shown, and as sorted if the statement can sort at all. That
+never changes the type or the values of a column, so its worst result is a needless warning.
 """
 
 import json
 import re
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from enum import Flag, auto
-from functools import cache, reduce
+from functools import reduce
 from operator import or_
 from typing import Any, TypeAlias
 
 import duckdb
-
-from .values import is_nan, to_number
 
 Node: TypeAlias = dict[str, Any]
 
@@ -25,148 +25,167 @@ class Use(Flag):
     """What a statement does with a column."""
 
     NONE = 0
-    READ = auto()  # counted, grouped or cast, which works with any type
-    SHOWN = auto()
-    TEXT = auto()  # compared with a word, or given to a function for text
-    SORTED = auto()
-    COMPUTED = auto()
+    READ = auto()  # counted or passed on
+    SHOWN = auto()  # or grouped or matched: "07" and "7" differ
+    TEXT = auto()  # compared with text, or given to a function that isn't known to take numbers
+    SORTED = auto()  # perhaps
+    COMPUTED = auto()  # certainly
 
 
-# Functions that return one of their arguments, that take any type, and that would put text in the order of its letters.
-_PASSING = re.compile(r"(first|last|any|nth|list)(_value)?|arbitrary|mode|lag|lead|if(null)?|nullif|array_agg|unnest")
-_PASSING_FIRST = re.compile(r"arg_?(min|max).*|(min|max)_by")
-_ANY_TYPE = re.compile(r"count|approx_count_distinct|typeof|hash|row|struct_pack")
-_ORDERING = re.compile(r"(.*_)?(min|max|median|sort|quantile|percentile|greatest|least|histogram|grade)(_.*)?")
+# Functions that return one of their arguments, those that return their first, and those for numbers.
+_PASSING = re.compile(r"(first|last|any|nth|list)(_value)?|arbitrary|lag|lead|if(null)?|array_agg|unnest")
+_PASSING_FIRST = re.compile(r"arg_?(min|max)|(min|max)_by")
+_COMPUTING = re.compile(
+    r"[-+*/%^]+|(list_)?(min|max|avg|mean|sum|median)|greatest|least|abs|round|floor|ceil|sqrt|pow|power|ln|log\d*|corr"
+    r"|(approx_)?quantile(_cont|_disc)?|(stddev|var|covar)(_pop|_samp)?|variance|regr_\w+"
+)
+# Every way of SQL to put text in an order has one of these.
+_ORDERING = re.compile(
+    r"order|sort|grade|min|max|median|quantile|greatest|least|between|summarize|asof|[<>]", re.IGNORECASE
+)
 _EQUALITY = re.compile(r"COMPARE_(NOT_?)?(EQUAL|IN|DISTINCT_FROM)")
 _WORD = re.compile(r'"((?:[^"]|"")+)"|(\w+)')
-_QUERY_START = re.compile(rb"(select|from|with)\b", re.IGNORECASE)
+_QUERY_WITHIN = re.compile(
+    r"\s*(?:copy\s*\((?P<copied>.*)\)\s*to\s|create\s[\w\s]*?(?<=\s)(?:table|view)\s+\w+\s+as\s(?P<created>.*))",
+    re.IGNORECASE | re.DOTALL,
+)
 
 
 class Uses:
     """The uses of columns in some statements. Raises duckdb.Error if they are invalid."""
 
-    def __init__(self, connection: duckdb.DuckDBPyConnection, statements: str) -> None:
+    def __init__(self, connection: duckdb.DuckDBPyConnection, statements: str, fixed_columns: int) -> None:
+        """The table begins with `fixed_columns` that aren't fields."""
         self.spellings: dict[str, set[str]] = {}  # by name in lower case
-        self.sees_all = False  # the table needs all its columns, as for `*`
-        self._named: dict[str, Use] = {}
-        self._unnamed: dict[str, Use] = {}  # by the pattern of the names; "" for all
-        self._excluded: set[str] = set()
-        self._subqueries: dict[str, Node] = {}  # of WITH, by name
-        self._visited: set[tuple[str, Use]] = set()
-        trees = [(one.query, _parsed(connection, one.query)) for one in connection.extract_statements(statements)]
+        self._text = statements
+        self._fixed_columns = fixed_columns
+        self._unknown = Use.SHOWN | (Use.SORTED if _ORDERING.search(statements) else Use.NONE)
+        self._sees_all = False
+        self._named: defaultdict[str, Use] = defaultdict(lambda: Use.NONE)
+        self._qualifiers: defaultdict[str, Use] = defaultdict(lambda: Use.NONE)  # such as `s` in `s.a`
+        self._unnamed: set[tuple[str, frozenset[str], Use]] = set()  # pattern of the names, and the excluded ones
+        self._subqueries: defaultdict[str, dict[int, Node]] = defaultdict(dict)  # of WITH, by name and identity
+        self._visited: set[tuple[int, Use]] = set()
+        trees = [(one, _parsed(connection, one.query)) for one in connection.extract_statements(statements)]
         # The use of an alias is known only after its expression was visited.
         before = None
-        while before != self._named:
-            before, self._visited = dict(self._named), set()
-            for text, tree in trees:
-                if tree is None:
-                    self._guess(text)
-                else:
+        while before != (known := (dict(self._named), dict(self._qualifiers), set(self._unnamed))):
+            before, self._visited = known, set()
+            for one, tree in trees:
+                if tree is not None:
                     self._query(tree, Use.SHOWN)
+                elif one.type != duckdb.StatementType.SET or "(" in one.query:
+                    self._note_all(self._unknown)
+                    for quoted, word in _WORD.findall(one.query):
+                        self._note(quoted.replace('""', '"') or word, self._unknown)
+
+    def may_see(self, name: str) -> bool:
+        """Return whether the table needs a column. This doesn't depend on what is done with it."""
+        quoted = re.escape(name.replace('"', '""'))
+        return self._sees_all or re.search(rf"(?<!\w){quoted}(?!\w)", self._text, re.IGNORECASE) is not None
 
     def of(self, name: str) -> Use:
         """Return what is done with a column."""
-        named = self._named.get(name.lower(), Use.NONE)
-        if name.lower() in self._excluded:
-            return named
-        return _union([named, *(use for pattern, use in self._unnamed.items() if _may_match(pattern, name))])
+        found = (use for pattern, but, use in self._unnamed if name.lower() not in but and _may_match(pattern, name))
+        return self._named.get(name.lower(), Use.NONE) | _union(found)
+
+    def _of_alias(self, name: str) -> Use:
+        if not name:
+            return Use.NONE
+        matched = _union(use for pattern, _, use in self._unnamed if pattern and _may_match(pattern, name))
+        return matched | self._named.get(name.lower(), Use.NONE) | self._qualifiers.get(name.lower(), Use.NONE)
 
     def _note(self, name: str, use: Use) -> None:
         self.spellings.setdefault(name.lower(), set()).add(name)
-        self._named[name.lower()] = self._use_of_name(name) | use
+        self._named[name.lower()] |= use
+        if "(" in name:  # the name that DuckDB gives an expression
+            self._note_all(self._unknown)
 
-    def _use_of_name(self, name: str) -> Use:
-        return self._named.get(name.lower(), Use.NONE)
+    def _note_all(self, use: Use, pattern: str = "", excluded: Iterable[str] = ()) -> None:
+        self._sees_all = True
+        self._unnamed.add((pattern, frozenset(map(str.lower, excluded)), use))
 
-    def _note_all(self, use: Use, pattern: str = "") -> None:
-        self.sees_all = True
-        self._unnamed[pattern] = self._unnamed.get(pattern, Use.NONE) | use
-
-    def _guess(self, text: str) -> None:
-        """Assume the most for a statement without a tree, such as PIVOT."""
-        if TABLE in text.lower():
-            self._note_all(Use.SHOWN)
-            for quoted, word in _WORD.findall(text):
-                self._note(quoted.replace('""', '"') or word, Use.COMPUTED)
-
-    def _query(self, node: Node, use: Use, by_position: Sequence[Use] = ()) -> None:
-        """Visit a query. `use` is that of all columns of its result, and `by_position` that of single ones."""
-        self._subqueries |= {one["key"].lower(): one["value"] for one in node.get("cte_map", {}).get("map", ())}
-        names = [item["alias"] or item.get("column_names", [""])[-1] for item in _select_list(node)]
-        uses = [use | (by_position[index] if index < len(by_position) else Use.NONE) for index in range(len(names))]
-        if any(item["class"] == "STAR" for item in _select_list(node)):
-            uses = [one | _union(by_position) for one in uses]
+    def _query(self, node: Node, use: Use) -> None:
+        """Visit a query. `use` is that of all columns of its result."""
+        for one in node.get("cte_map", {}).get("map", ()):
+            self._subqueries[one["key"].lower()][id(one)] = one["value"]
+        if node["type"] != "SELECT_NODE":  # such as UNION, which renames by position
+            self._visit([value for key, value in node.items() if key != "cte_map"], self._unknown, {})
+            return
+        if node.get("group_expressions") or node["aggregate_handling"] == "FORCE_AGGREGATES":
+            use |= Use.SHOWN
+        sorted_items: set[int] = set()
         for modifier in node.get("modifiers", ()):
             if modifier["type"] == "DISTINCT_MODIFIER":
-                uses = [one | Use.READ for one in uses]
+                use |= Use.SHOWN
             for order in modifier.get("orders", ()):
-                for index in self._sorted_by(order["expression"], node):
-                    uses[index] |= Use.SORTED
-            self._visit([value for key, value in modifier.items() if key != "orders"], Use.READ, node)
-        if node["type"] != "SELECT_NODE":  # such as UNION, whose first part names the columns
-            uses = [one | Use.READ | self._use_of_name(name) for one, name in zip(uses, names, strict=True)]
-            for part in _parts(node):
-                self._query(part, use, uses)
-            return
-        for item, item_use in zip(node["select_list"], uses, strict=True):
-            unused = Use.NONE if item["class"] == "STAR" else Use.READ
-            self._visit(item, item_use | unused | self._use_of_name(item["alias"]), node)
+                sorted_items.update(self._sorted_by(order["expression"], node))
+            self._visit([value for key, value in modifier.items() if key != "orders"], Use.SHOWN, node)
+        for index, item in enumerate(node["select_list"]):
+            item_use = use | self._of_alias(item["alias"]) | (Use.SORTED if index in sorted_items else Use.NONE)
+            self._visit(item, item_use if item["class"] == "STAR" else item_use | Use.READ, node)
         self._table(node["from_table"], Use.NONE, node)
         clauses = ("where_clause", "group_expressions", "having", "qualify")
-        self._visit([node.get(clause) for clause in clauses], Use.READ, node)
+        self._visit([node.get(clause) for clause in clauses], Use.SHOWN, node)
 
     def _sorted_by(self, key: Node, query: Node) -> Sequence[int]:
-        """Return the positions in the result that a key of ORDER BY means; visit any other key."""
-        items = _select_list(query)
-        number = to_number(key.get("literal", {}).get("text")) if key["class"] == "CONSTANT" else key.get("index")
+        """Return the items of the select list that a key of ORDER BY may mean; visit any other key."""
+        items = query["select_list"]
         if key["class"] == "STAR" and not key.get("expr"):  # ORDER BY ALL
             return range(len(items))
-        if isinstance(number, int):
-            has_star = any(item["class"] == "STAR" for item in items)
-            return [index for index in range(len(items)) if has_star or index == number - 1]
+        position = str(key.get("literal", {}).get("text", key.get("index")))
+        if position.isdecimal():
+            if int(position) <= self._leading_fixed_columns(query):
+                return ()
+            may_expand = '"STAR"' in json.dumps(items[: int(position)])
+            return range(int(position)) if may_expand else [int(position) - 1]
         name = [part.lower() for part in key.get("column_names", ())]
         aliased = [index for index, item in enumerate(items) if [item["alias"].lower()] == name]
         if not aliased:
             self._visit(key, Use.SORTED, query)
         return aliased
 
-    def _table(self, table: Node, use: Use, query: Node, *, is_whole: bool = False) -> None:
-        """Visit what follows FROM. `use` is that of all its columns; `is_whole` says that all must be there."""
-        renamed = [self._use_of_name(name) for name in table.get("column_name_alias", ())]
-        if (alias := table.get("alias") or table.get("table_name", "")).lower() in self.spellings:
-            use |= self._use_of_name(alias)  # the name of a table stands for a whole row
+    def _leading_fixed_columns(self, query: Node) -> int:
+        """Return how many columns at the start of `select * from readings` are no fields; 0 for another query."""
+        first = query["select_list"][0]
+        is_plain = first["class"] == "STAR" and not first["expr"] and not first["replace_list"]
+        if not is_plain or query["from_table"].get("table_name", "").lower() != TABLE or TABLE in self._subqueries:
+            return 0
+        return self._fixed_columns - len(first["exclude_list"]) - len(first["qualified_exclude_list"])
+
+    def _table(self, table: Node, use: Use, query: Node, excluded: Sequence[str] = ()) -> None:
+        """Visit what follows FROM. `use` is that of all its columns but the `excluded`."""
+        is_row = (table.get("alias") or table.get("table_name", "")).lower() in self.spellings
+        if is_row or table.get("column_name_alias"):
+            use, excluded = use | self._unknown, ()
         match table["type"]:
             case "BASE_TABLE":
                 name = table["table_name"].lower()
-                if name == TABLE and (use or renamed or is_whole):
-                    self._note_all(use | _union(renamed))
-                if name in self._subqueries and (name, use) not in self._visited:
-                    self._visited.add((name, use))
-                    common = self._subqueries[name]
-                    renamed = renamed or [self._use_of_name(name) for name in common.get("aliases", ())]
-                    self._query(common["query_node"], use, renamed)
+                if use and (name == TABLE or name not in self._subqueries):
+                    self._note_all(use, excluded=excluded if name == TABLE else ())
+                for key, common in list(self._subqueries.get(name, {}).items()):
+                    if (key, use) not in self._visited:
+                        self._visited.add((key, use))
+                        self._query(common["query_node"], use | self._unknown if common.get("aliases") else use)
             case "SUBQUERY":
-                self._query(table["subquery"]["node"], use, renamed)
+                self._query(table["subquery"]["node"], use)
             case "JOIN":
                 for name in table.get("using_columns", ()):
-                    self._note(name, Use.READ)
-                self._visit(table.get("condition"), Use.READ, query)
-                joined = Use.READ if table["ref_type"] == "NATURAL" else Use.NONE
+                    self._note(name, self._unknown)
+                self._visit(table.get("condition"), Use.SHOWN, query)
                 for side in ("left", "right"):
-                    self._table(table[side], use | joined, query, is_whole=is_whole)
+                    self._table(table[side], use | Use.SHOWN if table["ref_type"] == "NATURAL" else use, query)
             case "SHOW_REF":
-                use = Use.COMPUTED if table["show_type"] == "SUMMARY" else Use.READ
+                use = self._unknown if table["show_type"] == "SUMMARY" else Use.READ
                 if table.get("query"):
                     self._query(table["query"], use)
                 else:
                     self._note_all(use)
-            case "PIVOT":
-                self._table(table["source"], Use.SHOWN, query)
-                self._visit([value for key, value in table.items() if key != "source"], Use.READ, {})
-            case _:  # such as a function
-                self._visit(list(table.values()), Use.SHOWN, {})
-                for text in re.findall(r'"text": ("(?:[^"\\]|\\.)*")', json.dumps(table)):
-                    self._guess(json.loads(text))
+            case kind:
+                self._visit(list(table.values()), self._unknown, {})
+                function = (table.get("function") or {}).get("function_name", "").lower()
+                if kind not in ("EMPTY", "EXPRESSION_LIST", "TABLE_FUNCTION") or re.search("query|sql", function):
+                    self._note_all(self._unknown)
 
     def _visit(self, node: Any, use: Use, query: Node) -> None:
         """Visit the expressions in a part of a query. `use` is that of their values."""
@@ -185,99 +204,91 @@ class Uses:
     def _expression(self, node: Node, use: Use, query: Node) -> None:
         kind, parts = node["class"], list(node.values())
         if kind == "COLUMN_REF":
-            *_, name = node["column_names"]
+            *qualifiers, name = node["column_names"]
             self._note(name, use)
+            for qualifier in qualifiers:
+                self._qualifiers[qualifier.lower()] |= _indirect(use)
         elif kind in ("STAR", "POSITIONAL_REFERENCE"):
-            self._excluded.update(str(name).lower() for name in node.get("exclude_list", ()))
-            self._visit(node.get("replace_list"), use | Use.READ, query)
-            if pattern := (node.get("expr") or {}).get("literal", {}).get("text"):  # COLUMNS('temp.*')
-                self._note_all(use, pattern)
-            elif "from_table" in query:
-                self._table(query["from_table"], use, query, is_whole=True)
-            else:
-                self._note_all(use)
+            self._star(node, use, query)
         elif kind in ("FUNCTION", "WINDOW"):
-            for index, argument in enumerate(node.get("arguments", ())):
-                self._visit(argument, _use_in_function(node["function_name"].lower(), index, use), query)
-            self._visit([value for key, value in node.items() if key != "arguments"], Use.READ, query)
-        elif node["type"].startswith("COMPARE_"):
-            self._visit(parts, _use_in_comparison(node["type"], parts), query)
-        elif node.get("subquery_type") == "ANY":
-            self._visit(parts, _use_in_comparison(node["comparison_type"], parts), query)
+            self._function(node, use, query)
+        elif node["type"].startswith("COMPARE_") or node.get("subquery_type") == "ANY":
+            self._visit(parts, _use_in_comparison(node.get("comparison_type") or node["type"], parts), query)
         elif node.get("subquery_type") == "EXISTS":
             self._visit(parts, Use.NONE, query)
+        elif node["type"] in ("OPERATOR_IS_NULL", "OPERATOR_IS_NOT_NULL"):
+            self._visit(parts, Use.READ, query)
+        elif kind == "CAST":  # the user has chosen the type
+            self._visit(parts, Use.SHOWN, query)
         else:
-            is_passing = kind in ("CASE", "SUBQUERY", "COLLATE") or node["type"] == "OPERATOR_COALESCE"
-            self._visit(parts, use if is_passing else Use.READ, query)
+            is_passing = kind in ("CASE", "SUBQUERY") or node["type"] == "OPERATOR_COALESCE"
+            self._visit(parts, use if is_passing else self._unknown, query)
+
+    def _star(self, node: Node, use: Use, query: Node) -> None:
+        """Visit `*`, `COLUMNS(...)` or `#1`."""
+        self._sees_all = True
+        self._visit(node.get("replace_list"), self._unknown, query)
+        if node["class"] != "STAR" or node["alias"] or node["rename_list"]:
+            use = self._unknown
+        if chosen := node.get("expr"):
+            names = [_text_of(one["expression"]) for one in chosen.get("arguments", ())]
+            is_list = chosen.get("function_name") == "list_value" and all(names)
+            if pattern := f"(?i)^({'|'.join(map(re.escape, names))})$" if is_list else _text_of(chosen):
+                self._note_all(use, pattern)
+                return
+            use = self._unknown
+        if "from_table" in query:
+            self._table(query["from_table"], use, query, node.get("exclude_list", ()))
+        else:
+            self._note_all(self._unknown)
+
+    def _function(self, node: Node, use: Use, query: Node) -> None:
+        name, arguments = node["function_name"].lower(), node.get("arguments", ())
+        may_sort = _ORDERING.search(name) or any(one["expression"]["class"] == "LAMBDA" for one in arguments)
+        if node.get("schema") not in (None, "", "main"):  # `v.upper()` has its first argument in front
+            self._note(node["schema"], Use.TEXT | self._unknown)
+        for index, argument in enumerate(arguments):
+            if _PASSING.fullmatch(name) or (not index and _PASSING_FIRST.fullmatch(name)):
+                passed = use
+            elif _COMPUTING.fullmatch(name) or _PASSING_FIRST.fullmatch(name):
+                passed = Use.COMPUTED
+            else:
+                passed = Use.READ if name == "count" else Use.TEXT | (self._unknown if may_sort else _indirect(use))
+            self._visit(argument, passed | Use.SHOWN if node.get("distinct") else passed, query)
+        self._visit([value for key, value in node.items() if key != "arguments"], Use.SHOWN, query)
 
 
 def _parsed(connection: duckdb.DuckDBPyConnection, statement: str) -> Node | None:
-    """Return the tree of a query, also of one within COPY or CREATE; None if there is none."""
-    for text in (statement, _query_within(statement)):
-        ((tree,),) = connection.execute("select json_serialize_sql(?::varchar)", [text]).fetchall()
-        for parsed in json.loads(tree).get("statements", ()):
-            node: Node = parsed["node"]
-            return node if _select_list(node) else None
-    return None
+    """Return the tree of a query, also of one within a plain COPY or CREATE; None if there is none."""
+    within = _QUERY_WITHIN.match(statement)
+    text = (within["copied"] or within["created"]) if within else statement
+    ((tree,),) = connection.execute("select json_serialize_sql(?::varchar)", [text or ""]).fetchall()
+    return next((parsed["node"] for parsed in json.loads(tree).get("statements", ())), None)
 
 
-def _query_within(statement: str) -> str:
-    """Return the text from the first keyword of a query to the parenthesis that closes it."""
-    data = statement.encode()
-    start, depth = len(data), 0
-    for position, kind in duckdb.tokenize(statement):
-        if position < start and kind == duckdb.token_type.keyword and _QUERY_START.match(data, position):
-            start = position
-        elif position > start and kind == duckdb.token_type.operator:
-            depth += {b"(": 1, b")": -1}.get(data[position : position + 1], 0)
-            if depth < 0:
-                return data[start:position].decode()
-    return data[start:].decode()
-
-
-def _parts(node: Node) -> list[Node]:
-    return node.get("children") or [node[side] for side in ("left", "right") if side in node]
-
-
-def _select_list(node: Node) -> list[Node]:
-    return node.get("select_list") or next(map(_select_list, _parts(node)), [])
-
-
-def _union(uses: Sequence[Use]) -> Use:
+def _union(uses: Iterable[Use]) -> Use:
     return reduce(or_, uses, Use.NONE)
+
+
+def _indirect(use: Use) -> Use:
+    """Return the use of a value from which another one is made in an unknown way."""
+    return Use.SHOWN | Use.SORTED if use & (Use.SORTED | Use.COMPUTED) else Use.SHOWN
+
+
+def _text_of(expression: Node) -> str:
+    return str(expression.get("literal", {}).get("text", ""))
 
 
 def _may_match(pattern: str, name: str) -> bool:
     try:
-        return re.search(pattern, name) is not None
+        return "[:" in pattern or re.search(pattern, name) is not None
     except re.error:  # DuckDB has other regular expressions
         return True
 
 
-def _use_in_function(name: str, index: int, use_of_result: Use) -> Use:
-    if _PASSING.fullmatch(name) or (not index and _PASSING_FIRST.fullmatch(name)):
-        return use_of_result
-    if _ANY_TYPE.fullmatch(name):
-        return Use.READ
-    is_computed = _ORDERING.fullmatch(name) or _PASSING_FIRST.fullmatch(name) or name in _numeric_functions()
-    return Use.COMPUTED if is_computed else Use.TEXT
-
-
 def _use_in_comparison(kind: str, parts: list[Any]) -> Use:
     operands = [one for part in parts for one in (part if isinstance(part, list) else [part]) if isinstance(one, dict)]
-    literals = [one["literal"] for one in operands if "literal" in one and one["literal"]["kind"] != "NULL_LITERAL"]
-    texts = [literal["text"] for literal in literals if literal["kind"] == "STRING"]
-    if any(to_number(text) is None and not is_nan(text) for text in texts):
-        return Use.TEXT
-    return Use.READ if _EQUALITY.fullmatch(kind) and len(texts) == len(literals) else Use.COMPUTED
-
-
-@cache
-def _numeric_functions() -> frozenset[str]:
-    """Return the names of the functions and operators that take numbers, and no text."""
-    with duckdb.connect(config={"threads": 1}) as connection:
-        found = connection.execute(
-            "select function_name from duckdb_functions() group by all "
-            "having bool_or(parameter_types[1] in ('DOUBLE', 'BIGINT')) and not bool_or(parameter_types[1] = 'VARCHAR')"
-        )
-        return frozenset(name for (name,) in found.fetchall())
+    literals = {one["literal"]["kind"] for one in operands if "literal" in one} - {"NULL_LITERAL"}
+    if _EQUALITY.fullmatch(kind):
+        return Use.TEXT if "STRING" in literals else Use.COMPUTED if literals else Use.SHOWN
+    return Use.TEXT | Use.SORTED if "STRING" in literals else Use.COMPUTED

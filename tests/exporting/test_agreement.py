@@ -111,6 +111,28 @@ def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeyp
     assert exported == truth[log]
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select max(w) as top from (select * rename (ppm as w) from readings)",
+        "select max(w) as top from (select columns('^ppm$') as w from readings)",
+        "select max(value) as top from (unpivot (select time, ppm from readings) on ppm)",
+        "select ppm as top from readings order by (ppm is not null, ppm) desc limit 1",
+        "select ppm as top, count(*) from readings group by all order by all desc limit 1",
+        "create view x(w) as select ppm from readings; select max(w) as top from x",
+        "create macro highest(x) as max(x); select highest(ppm) as top from readings",
+    ],
+)
+@pytest.mark.parametrize("log", ENTRIES)
+def test_any_statement_is_right_or_names_the_option_that_makes_it_right(site, log, statement):
+    broker, truth = site
+    words = [f"--log={log}", f"--from=@{FROM_S * 1000}", f"--until=@{UNTIL_S * 1000}", "--data-dir", broker.data]
+    ran = highway("query", statement, "--json", *words)
+    if "--field ppm:float" in ran.err:
+        ran = highway("query", statement, "--json", "--field=ppm:float", *words)
+    assert json.loads(ran.out)["top"] == max(number for _, number in truth[log])
+
+
 def test_an_interrupted_export_continues_between_two_messages(site, tmp_path, monkeypatch):
     def save_and_fail(*arguments):
         save(*arguments)

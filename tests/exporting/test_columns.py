@@ -47,14 +47,22 @@ def test_failed_and_padded_values_do_not_turn_numbers_into_text(failed):
         "select list_max(list(coalesce(v, null))) from readings",
         "select distinct max(v) over () from readings",
         "with r as (select v as w from readings) select max(w) from r",
-        "select max(w) from (select v from readings) as r(w)",
-        "select max(w) from (select 0 as w union all select v from readings)",
         "select max(columns('^v$')) from readings",
         "set TimeZone = 'Asia/Tokyo'; create table t as from readings; select max(v) from t",
     ],
 )
 def test_a_statement_that_computes_gets_the_numbers_among_text(statement):
-    assert ask(statement, MOSTLY_TEXT) == ([(1189,)], "values that don't convert: 4 of v")
+    rows, warnings = ask(statement, MOSTLY_TEXT)
+    assert rows == [(1189,)]
+    assert "--field v:text" in warnings
+    assert "values that don't convert: 4 of v" in warnings
+
+
+def test_a_statement_that_computes_and_needs_the_text_is_refused():
+    with pytest.raises(SqlError, match="--field v:float"):
+        ask("select max(v) from readings where v <> 'error'", MOSTLY_TEXT)
+    with pytest.raises(SqlError, match="--field v:float"):
+        ask("select sin(v) from readings", MOSTLY_TEXT)
 
 
 @pytest.mark.parametrize(
@@ -63,12 +71,71 @@ def test_a_statement_that_computes_gets_the_numbers_among_text(statement):
         "select v from readings order by v",
         "select v as w from readings order by 1",
         "select * from readings order by all",
-        "select max(v) from readings where v <> 'error'",
+        "select * from readings order by 10",
+        "select * exclude (time) from readings order by 9",
+        "select * from (select v from readings) order by 1",
+        "select v from readings where v > '100'",
+        "select v from readings order by (v, time)",
+        "select max(trim(v)) from readings",
+        'select max("upper(v)") from (select upper(v) from readings)',
+        "select max(s.a) from (select {'a': v} as s from readings)",
+        "select list_filter(list(v), lambda x: x > '5') from readings",
+        "select list_sort(list(v)) from readings",
+        "select max(w) from (select v from readings) as r(w)",
+        "with r(w) as (select v from readings) select max(w) from r",
+        "select max(w) from (select '0' as w union all select v from readings)",
+        "select max(w) from (select * rename (v as w) from readings)",
+        "select max(#1) from (select v from readings)",
+        "select max(r) from (select v from readings) r",
+        "select max(value) from (unpivot (select time, v from readings) on v)",
+        "select * from query('select max(v) from read' || 'ings')",
+        "select min, max from (summarize readings) where column_name = 'v'",
+        "pivot readings on topic using max(v) group by log",
+        "create view x(a) as select v from readings; select max(a) from x",
+        "create table t as select v as w from readings; from t order by all",
+        "create macro top(x) as max(x); select top(v) from readings",
+        "set variable top = (select max(v) from readings); select getvariable('top')",
     ],
 )
-def test_a_statement_that_needs_the_text_and_the_order_of_numbers_is_refused(statement):
-    with pytest.raises(SqlError, match="--field v:float"):
-        ask(statement, MOSTLY_TEXT)
+def test_numbers_that_may_be_sorted_as_text_stay_text_with_a_warning(statement):
+    rows, warnings = ask(statement, MOSTLY_TEXT)
+    assert (rows, "") == ask(statement, MOSTLY_TEXT, fields=["v:text"])
+    assert "--field v:float" in warnings
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select * exclude (payload) from readings order by 1",
+        "select v, count(*) from readings where v like '9%' group by all order by 2, max(log_offset)",
+        "pivot readings on v using count(*) group by topic",
+        "select max(columns(['qos'])) from readings",
+        "select histogram(v) from readings",
+        "select count(v) from range(2) r(n), readings where n < 1",
+    ],
+)
+def test_text_that_is_not_sorted_stays_text_without_a_warning(statement):
+    assert ask(statement, MOSTLY_TEXT) == (ask(statement, MOSTLY_TEXT, fields=["v:text"])[0], "")
+
+
+def test_ids_lose_their_zeros_only_with_a_warning():
+    ids, grouped = with_v('"007"', '"07"', '"0012"'), "select v, count(*) from readings {} group by all order by all"
+    assert ask(grouped.format(""), ids)[0] == [("0012", 1), ("007", 1), ("07", 1)]
+    assert ask(grouped.format("where v = '07'"), ids)[0] == [("07", 1)]
+    assert ask(grouped.format(""), with_v('"10"', '"07"')) == ([("07", 1), ("10", 1)], "")
+    assert "--field v:text" in ask("select max(v) from readings", ids)[1]
+    ids += with_v(5)
+    assert "--field v:text" in ask("select count(distinct v), max(v) from readings", ids)[1]
+    assert "--field v:text" in ask("select count(*), max(v) from (select v from readings group by 1)", ids)[1]
+
+
+@pytest.mark.parametrize("renamed", ["* rename (v as w, time as ts)", r"columns('^v$') as w, columns('^time') as ts"])
+def test_a_renamed_column_has_its_values_and_its_warnings(renamed):
+    logs = {Description(time_field="at"): ['{"v": 2, "at": "2020-01-01T00:00Z"}'] * 2 + ['{"v": "low"}']}
+    assert ask(f"select avg(w), year(max(ts)) from (select {renamed} from readings)", logs) == (
+        [(2, 2020)],
+        "values that don't convert: 1 of time, 1 of v",
+    )
 
 
 def test_selecting_text_works_also_among_numbers():
