@@ -10,10 +10,20 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from highway.broker.descriptions import Description
+from highway.broker.descriptions import SENML, Description
 from highway.errors import HighwayError
 
-from .readings import BARE_OR_VALUE, WHOLE, Column, described_path, fields_of, parse_payload, path_of, value_at
+from .readings import (
+    BARE_OR_VALUE,
+    WHOLE,
+    Column,
+    described_path,
+    fields_of,
+    parse_payload,
+    path_of,
+    units_of,
+    value_at,
+)
 from .statements import Use, Uses
 from .values import CONVERTERS, is_long_integer, is_missing, to_number
 
@@ -35,6 +45,7 @@ class TableColumns:
         # Fields that the statement spells, and that the sample has only in another case. No message may have them.
         self.unseen: list[Column] = []
         self._uses = uses
+        self._sent_units: defaultdict[str, set[str]] = defaultdict(set)  # by field, in the sample
         self._widths: defaultdict[Column, set[int]] = defaultdict(set)  # of sorted text; 0 for any but digits
         self._has_numbers: set[Column] = set()
         self._fixed_names = fixed_names
@@ -67,6 +78,9 @@ class TableColumns:
         for description, payload in sample:
             descriptions[description] = None
             content = parse_payload(payload)
+            if description.readings == SENML:
+                for field, unit in units_of(content, description).items():
+                    self._sent_units[field].add(unit)
             for column in chosen:
                 examples[column].append(value_at(content, described_path(column, description)))
             for field, value in fields_of(content):
@@ -121,9 +135,11 @@ class TableColumns:
 
     def _described_kind(self, column: Column, descriptions: list[Description]) -> str | None:
         fields = [field for one in descriptions if (field := one.field(column.field)) is not None]
-        kinds, units = {field.kind for field in fields}, sorted({field.unit for field in fields if field.unit})
+        kinds = {field.kind for field in fields}
+        units = sorted({field.unit for field in fields if field.unit} | self._sent_units[column.field])
         if len(units) > 1 and self._uses.of(column.name):
-            self._notes.append(f"{column.name} mixes the units {' and '.join(units)}; select one with --topic")
+            remedy = "--topic, or by the column payload" if self._sent_units[column.field] else "--topic"
+            self._notes.append(f"{column.name} mixes the units {' and '.join(units)}; select one with {remedy}")
         if len(kinds) < 2:
             return next(iter(kinds), None)
         if kinds == {"float", "integer"}:

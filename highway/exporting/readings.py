@@ -116,7 +116,10 @@ def value_at(content: Any, path: FieldPath) -> Any:
     if isinstance(content, list):
         index = path[0]
         if index.isascii() and index.isdigit() and len(index) < 10 and int(index) < len(content):
-            return value_at(content[int(index)], path[1:])
+            item = content[int(index)]
+            # In SenML a name such as "0" comes before the record at that index.
+            named = senml.values_of(content) if len(path) == 1 and isinstance(item, dict) else {}
+            return named[index] if index in named else value_at(item, path[1:])
         content = senml.values_of(content)
     if isinstance(content, dict):
         for length in range(1, len(path) + 1):
@@ -214,6 +217,11 @@ class FieldReader:
     def find(self, content: Any) -> Any:
         """Return the value as it was sent."""
         return value_at(content, self._path)
+
+    def sent_unit(self, content: Any) -> str | None:
+        """Return the unit that a SenML pack gives the value."""
+        found = senml.by_name(content).get(".".join(self._path)) if isinstance(content, list) else None
+        return None if found is None else found.unit
 
     def level(self, found: Any) -> int | float | None:
         """Return the number that a chart shows for a value."""

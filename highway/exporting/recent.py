@@ -11,6 +11,7 @@ from .values import is_missing
 
 _DECIDING_READINGS = 16  # with numbers; they choose the default field
 _RECENT_READINGS = 100
+_MAX_READINGS = 10_000  # that are searched behind a backlog, or behind readings dated in the future
 _MAX_VALUES = 200
 _USUAL_SHARE = 4  # a field that is so many times rarer than another one isn't the default
 
@@ -36,18 +37,30 @@ class Recent:
         self._needs_field = needs_field
         self._described = next(iter(charted_fields(description)), None)
         self._readings = 0
+        self._stored_ms = 0  # of the message that was added last
         self._deciding = 0
         self._places: defaultdict[str, list[int]] = defaultdict(list)  # of a field in each deciding payload
         self._ranks: dict[str, Rank] = {}
 
     @property
+    def is_behind_backlog(self) -> bool:
+        """Whether the search has reached its limit while an earlier message could still have a newer value."""
+        return self._readings >= _MAX_READINGS and self._may_find_newer
+
+    @property
+    def _may_find_newer(self) -> bool:
+        return any(last.time_ms < self._stored_ms for last in self.values.values())
+
+    @property
     def has_enough(self) -> bool:
-        if self._readings - self.future >= _RECENT_READINGS or self.future >= _RECENT_READINGS**2:
+        has_last_values = self._readings - self.future >= _RECENT_READINGS and not self._may_find_newer
+        if has_last_values or self._readings >= _MAX_READINGS:
             return bool(self._described or self._ranks) or not self._needs_field
         return self._horizon_ms is None and (self._described is not None or self._deciding >= _DECIDING_READINGS)
 
-    def add(self, content: Any, time_ms: int) -> None:
-        """Add the parsed payload of the next older reading."""
+    def add(self, content: Any, time_ms: int, stored_ms: int) -> None:
+        """Add the parsed payload of the reading that arrived before the others, with its own time and its commit time."""
+        self._stored_ms = stored_ms
         self._readings += 1
         if self._described is None and self._deciding < _DECIDING_READINGS:
             self._note_places(content, time_ms)

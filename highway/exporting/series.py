@@ -6,7 +6,7 @@ from datetime import UTC, tzinfo
 from operator import itemgetter
 from typing import Any, TypeAlias
 
-from highway.broker.descriptions import UNDESCRIBED, Description
+from highway.broker.descriptions import SENML, UNDESCRIBED, Description
 
 from .readings import MAX_FIELDS, FieldReader, charted_fields, listed_fields, main_field, units_of
 from .times import step_start_ms
@@ -116,12 +116,13 @@ class Series:
     horizon_ms: int = sys.maxsize  # a later reading isn't the last one
     messages: int = 0
     missing: int = 0  # messages without the field
-    unconverted: int = 0  # messages in which it is no number
+    unconverted: int = 0  # messages in which it is no number, or has another unit
     last: Point | None = None
     fields: tuple[str, ...] = ()  # that a user could choose instead
     units: dict[str, str] = dataclass_field(default_factory=dict)  # by field
     _description: Description = UNDESCRIBED  # of the last message
     _reader: FieldReader | None = None
+    _sent_unit: str | None = None  # in SenML, of the first number that has one
 
     def add(self, content: Any, time_ms: int, description: Description = UNDESCRIBED) -> None:
         """Add the parsed payload of a reading."""
@@ -152,10 +153,18 @@ class Series:
             self._reader = FieldReader(self.field, self._description)
         found = self._reader.find(content)
         value = self._reader.level(found)
+        if value is not None and self._description.readings == SENML and (unit := self._reader.sent_unit(content)):
+            if self._sent_unit is None:
+                self._offer_fields(content)
+                self._sent_unit = unit
+            elif unit != self._sent_unit:
+                return None, True
         return value, value is not None or not is_missing(found)
 
     def _offer_fields(self, content: Any) -> None:
         numbers = [name for name, value in listed_fields(content, self._description) if to_level(value) is not None]
         self.fields = tuple(dict.fromkeys([*charted_fields(self._description), *self.fields, *numbers]))[:MAX_FIELDS]
         units = units_of(content, self._description)
+        if self._sent_unit is not None:
+            units.pop(self.field or "", None)
         self.units |= {name: units[name] for name in (*self.fields, self.field) if name is not None and name in units}

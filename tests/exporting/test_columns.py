@@ -198,3 +198,14 @@ def test_each_log_has_its_own_path_for_a_name_and_differences_are_named():
     )
     with pytest.raises(SqlError, match="float and integer and text"):
         ask("select max(temp) from readings", logs | {described("t", "text"): ["{}"]})
+
+
+def test_a_senml_name_with_several_units_is_named():
+    logs = {Description(readings="senml"): ['[{"n":"v","u":"%RH","v":20}]', '[{"n":"v","u":"lat","v":60}]']}
+    assert ask("select avg(v) from readings", logs)[1].startswith("v mixes the units %RH and lat")
+    assert ask("select count(*) from readings", logs)[1] == ""
+
+
+def test_a_described_name_hides_a_field_until_that_gets_another_name():
+    fields = DescribedField("raw", "temp", "float"), DescribedField("temp", "bme.t", "float")
+    assert ask("select temp, raw from readings", {Description(fields): ['{"temp": 1, "bme": {"t": 2}}']})[0] == [(2, 1)]

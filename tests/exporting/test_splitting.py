@@ -65,6 +65,11 @@ def test_senml_has_a_reading_for_each_time_and_device():
     ]
 
 
+def test_a_senml_name_comes_before_an_index():
+    pack = [{"bn": "adc/", "n": "1", "v": 1.5}, {"n": "0", "v": 2.5}]
+    assert readings(pack, SENML, "0", "1", "0.v") == [(0, 2.5, 1.5, 1.5)]
+
+
 def test_senml_values_with_one_name_and_different_units_are_not_mixed():
     pack = [{"bn": "dev", "bu": "%RH", "v": 40}, {"u": "lat", "v": 60.1}, {"t": -1, "v": 41}]
     assert readings(pack, SENML, "dev", "lat") == [(0, 40, 60.1), (-1000, 41, None)]

@@ -41,17 +41,17 @@ export class SensorCard {
   async load(signal) {
     const ask = async (path) => (await request(`${path}?${new URLSearchParams({ topic: this.topic })}`, { signal })).json();
     try {
-      const [{ values, future }, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
+      const [{ values, future, complete }, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
       this.values = values;
       this.showValues();
-      this.showState(device, future);
+      this.showState(device, future, complete);
       put(this.problem, "");
     } catch (error) {
       if (!signal.aborted) put(this.problem, error.message);
     }
   }
 
-  showState(device, future) {
+  showState(device, future, complete) {
     this.pill.hidden = !device;
     this.pill.className = `pill ${PILLS[device?.state] ?? ""}`;
     put(this.pill, device?.state ?? "");
@@ -63,6 +63,7 @@ export class SensorCard {
       device.refusal && `refused ${ago(device.refusal.when_ms)}: ${device.refusal.reason}`,
     ] : [this.values.length ? "Not in the list of devices" : "No message on this topic yet"];
     if (future) facts.push(`${number(future)} dated in the future and left out: check the sensor's clock`);
+    if (!complete) facts.push("its last messages arrived late: the chart may have newer values");
     put(this.about, facts.filter(Boolean).join(" \u00b7 "));
   }
 

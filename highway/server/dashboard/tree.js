@@ -41,7 +41,8 @@ class Row {
     put(this.count, topics ? `${number(topics)} ${topics === 1 ? "topic" : "topics"}` : "");
     if (!latest) return;
     this.name.href = `#/log/${encodeURIComponent(latest.log)}/${encodeURIComponent(path)}`;
-    put(this.value, latest.payload ?? `binary, ${number(latest.bytes)} B`);
+    const payload = latest.payload ?? `binary, ${number(latest.bytes)} B`;
+    put(this.value, latest.future ? `dated in the future: ${payload}` : payload);
     put(this.age, span(Math.max(0, (Date.now() - latest.timestamp) / 1000)));
     this.age.title = day(latest.timestamp);
     if (!this.points) return;

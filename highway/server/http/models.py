@@ -172,16 +172,23 @@ class LastValue(TypedDict):
 
 
 class LastValues(TypedDict):
-    """The last values of a topic, and its default field. `future` counts the readings left out as dated ahead."""
+    """The last values of a topic, and its default field. `future` counts the readings left out as dated ahead.
+
+    `complete` is false if the search has ended within a backlog, before which there may be newer values.
+    """
 
     topic: str
     field: str | None
     future: int
     values: list[LastValue]
+    complete: bool
 
 
 class Latest(_Payload):
-    """The newest message of a topic, with the start of its payload and its first number."""
+    """The newest message of a topic, with the start of its payload and its first number.
+
+    `future` says that all its readings are dated ahead.
+    """
 
     log: str
     offset: int
@@ -189,6 +196,7 @@ class Latest(_Payload):
     bytes: int
     number: float | None
     field: str | None
+    future: bool
 
 
 class TreeRow(TypedDict):

@@ -75,7 +75,7 @@ class RecentSearch:
             for readings in split(as_columns([self._core.storage.time.dated(record)]), description):
                 times = decoder.decode(readings).times
                 for payload, time_ms in zip(reversed(readings.payloads), reversed(times), strict=True):
-                    recent.add(parse_payload(payload), time_ms)
+                    recent.add(parse_payload(payload), time_ms, readings.times[0])
                     await self._turns.give_way()
             if recent.has_enough:
                 wanted.discard(topic)
@@ -108,7 +108,7 @@ class RecentSearch:
 
 @operation("get", "/api/v1/values", json_of("LastValues"), query("topic", "Topic name", required=True))
 async def values(api: Api, request: web.Request) -> web.Response:
-    """Return the last value of each field in the newest 100 readings of a topic, except those dated in the future."""
+    """Return the last value of each field of a topic, by the time of the reading, except those dated in the future."""
     topic = topic_filter_in(request)
     if has_wildcard(topic):
         raise Problem(400, "no topic name", "topic has a wildcard: name one topic, or ask history for aggregate=last")
@@ -116,7 +116,7 @@ async def values(api: Api, request: web.Request) -> web.Response:
     async with limited(api, _MAX_SEARCH_S, "try again when the broker is less busy"):
         recent = (await search.run(list(api.broker.logs.holding([topic])), {topic})).get(topic)
     if recent is None:
-        return web.json_response({"topic": topic.decode(), "field": None, "future": 0, "values": []})
+        return web.json_response({"topic": topic.decode(), "field": None, "future": 0, "values": [], "complete": True})
     found = [
         {
             "field": field,
@@ -129,4 +129,4 @@ async def values(api: Api, request: web.Request) -> web.Response:
         for field, last in recent.values.items()
     ]
     answer = {"topic": topic.decode(), "field": recent.default_field, "future": recent.future, "values": found}
-    return web.json_response(answer)
+    return web.json_response(answer | {"complete": not recent.is_behind_backlog})

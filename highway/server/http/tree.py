@@ -103,9 +103,9 @@ class TopicTable:
         if stored is not None:
             commit_ms, offset, log, size, payload = stored
             whole = payload if size == len(payload) else b""
-            field, number = _current_number(whole, self._wall_ms(commit_ms), self._description_of(log))
+            current = _current_number(whole, self._wall_ms(commit_ms), self._description_of(log))
             latest = {"log": log, "offset": offset, "timestamp": self._wall_ms(commit_ms)}
-            row["latest"] = latest | {"bytes": size, "number": number, "field": field}
+            row["latest"] = latest | {"bytes": size} | current
             row["latest"] |= preview_members(payload, size)
         return row
 
@@ -125,18 +125,17 @@ class TopicTable:
         return found, None
 
 
-def _current_number(payload: bytes, stored_ms: int, description: Description) -> tuple[str | None, float | None]:
+def _current_number(payload: bytes, stored_ms: int, description: Description) -> dict[str, Any]:
     """Return the main field of a message's newest reading, and its number. One that is dated ahead doesn't count."""
-    decoder, current = Decoder(description=description), []
+    decoder, timed = Decoder(description=description), list[tuple[int, bytes]]()
     for readings in split(as_columns([(0, 0, stored_ms, b"", b"", payload)]), description):
-        timed = zip(decoder.decode(readings).times, readings.payloads, strict=True)
-        current += [reading for reading in timed if reading[0] <= stored_ms + CLOCK_TOLERANCE_MS]
+        timed += zip(decoder.decode(readings).times, readings.payloads, strict=True)
+    current = [reading for reading in timed if reading[0] <= stored_ms + CLOCK_TOLERANCE_MS]
     content = parse_payload(max(reversed(current), key=lambda reading: reading[0])[1]) if current else None
     field = main_field(content, stored_ms, description)
-    if field is None:
-        return None, None
-    reader = FieldReader(field, description)
-    return field, reader.level(reader.find(content))
+    reader = None if field is None else FieldReader(field, description)
+    number = None if reader is None else reader.level(reader.find(content))
+    return {"number": number, "field": field, "future": bool(timed) and not current}
 
 
 KEEP_S = 60.0  # after the last request

@@ -233,3 +233,11 @@ def test_a_wrong_address_says_what_is_wrong(sensor):
     expect(page.locator("#plot")).to_have_text(re.compile("^No numbers in this range"))
     page.click("text=Download CSV")
     expect(page.locator("#plot-problem")).to_contain_text("Download CSV needs readings")
+
+
+def test_topics_marks_a_message_dated_in_the_future(broker, show):
+    publish_all(broker.port, "plant/ahead", [json.dumps({"v": 99.9, "ts": NOW + 365 * DAY}).encode()])
+    page = show("")
+    page.click("nav >> text=Topics")
+    page.fill("#search", "ahead")
+    expect(page.locator('[data-topic="plant/ahead"] .value')).to_contain_text("dated in the future")

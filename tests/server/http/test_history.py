@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 import pytest
 
 from highway import Broker
+from highway.exporting import recent
 from highway.exporting.readings import parse_payload
 from highway.exporting.series import Series, Thinned
 from highway.server.http import history as handlers
@@ -201,7 +202,26 @@ def test_a_reading_dated_in_the_future_is_not_current_and_does_not_stretch_a_cha
     assert (forecast["points"][-1]["value"], forecast["last"]) == (99, "2")
     last = [(one["field"], one["value"], one["time"]) for one in ask("values", topic="clock")["values"]]
     assert last == [("v", 2, now_ms), ("mode", "eco", now_ms - 9000)]
-    assert ask("tree", search="clock")["rows"][0]["latest"]["number"] is None
+    latest = ask("tree", search="clock")["rows"][0]["latest"]
+    assert (latest["number"], latest["future"]) == (None, True)
+
+
+def test_a_backlog_does_not_replace_the_last_value_or_the_answer_says_so(sensors, monkeypatch):
+    publish, ask = sensors
+    now_s = int(time.time())
+    publish("backlog", {"ts": now_s, "v": 25}, *({"ts": now_s - 86_400 + n, "v": 10} for n in range(120)))
+    answer = ask("values", topic="backlog")
+    assert (answer["values"][0]["value"], answer["complete"]) == (25, True)
+    monkeypatch.setattr(recent, "_MAX_READINGS", 110)
+    answer = ask("values", topic="backlog")
+    assert (answer["values"][0]["value"], answer["complete"]) == (10, False)
+
+
+def test_a_senml_series_has_one_unit_and_counts_the_others():
+    with Broker({"topics": [{"topic": "#", "log": "all", "readings": "senml"}]}) as broker:
+        publish_all(broker.port, "car", [b'[{"n":"0","u":"%RH","v":20}]', b'[{"n":"0","u":"lat","v":60}]'])
+        (series,) = request(broker.data_dir / "admin.sock", "/api/v1/series?topic=car&aggregate=mean").json()["series"]
+    assert (series["points"][0]["value"], series["unit"], series["unconverted"]) == (20, "%RH", 1)
 
 
 @pytest.mark.parametrize(
