@@ -2,8 +2,9 @@
 
 from typing import Any
 
+from highway.broker.access.authorisation import ALARMS
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
-from highway.config.topic_entries import DOLLAR_LOG, OTHER_FILTER, OTHER_LOG
+from highway.config.topic_entries import ALARMS_LOG, DOLLAR_LOG, OTHER_FILTER, OTHER_LOG
 from highway.config.units import format_duration, format_size
 from highway.config.yaml_loader import Document
 from highway.matching import DOLLAR_TOPICS
@@ -36,6 +37,14 @@ def dollar_entry(complete: ConfigFile) -> TopicSection | None:
         if entry.topic == OTHER_FILTER and not entry.per_topic and not entry.delay and entry.cleanup == "delete":
             return None
     return other_entry(LogKeys()).model_copy(update={"topic": DOLLAR_TOPICS.decode(), "log": DOLLAR_LOG})
+
+
+def alarms_entry(complete: ConfigFile) -> TopicSection | None:
+    """Return the entry of the log for alarms; None if no sensor is watched. The logs of clients get only their messages."""
+    if not any(entry.silent_after for entry in complete.topics):
+        return None
+    own = {"topic": f"{ALARMS.decode()}#", "log": ALARMS_LOG, "retention": 30 * DAY_MS}
+    return other_entry(LogKeys()).model_copy(update=own)
 
 
 def _chosen_limits(defaults: LogKeys) -> dict[str, Any]:

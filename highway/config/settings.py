@@ -18,11 +18,17 @@ from highway.config.access import (
     warn_of_weak_rules,
     with_listeners,
 )
-from highway.config.other_log import dollar_entry, has_built_in_retention, other_entry, warn_of_unused_limits
+from highway.config.other_log import (
+    alarms_entry,
+    dollar_entry,
+    has_built_in_retention,
+    other_entry,
+    warn_of_unused_limits,
+)
 from highway.config.problems import sorted_lines
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.text_files import TextFileError, read_bytes
-from highway.config.topic_entries import DOLLAR_LOG, OTHER_FILTER, OTHER_LOG, log_name
+from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG, log_name
 from highway.config.units import format_size
 from highway.config.yaml_loader import Document
 from highway.storage.settings import Durability, LogSettings, StorageSettings
@@ -122,8 +128,8 @@ def to_settings(
     file: ConfigFile, auth: AuthSettings, acl: tuple[AclRule, ...] | None, *, built_in_day: bool = False
 ) -> Settings:
     """Return the settings for a complete configuration. `built_in_day`: the operator chose no retention for `other`."""
-    dollar = dollar_entry(file)
-    topics = file.topics if dollar is None else [*file.topics, dollar]
+    built_in = [entry for entry in (alarms_entry(file), dollar_entry(file)) if entry is not None]
+    topics = [*file.topics, *built_in]
     logs = [
         LogSettings(topic.log, **{**topic.values_for(LogSettings), "durability": Durability[topic.durability]})
         for topic in topics
@@ -140,7 +146,7 @@ def to_settings(
                     topic.delay,
                     topic.per_topic,
                     topic.max_logs,
-                    retention_is_built_in=topic.log == DOLLAR_LOG or (built_in_day and topic.log == OTHER_LOG),
+                    retention_is_built_in=topic in built_in or (built_in_day and topic.log == OTHER_LOG),
                 )
                 for topic in topics
             ),

@@ -11,6 +11,7 @@ import pytest
 from highway import Broker
 from highway.broker.extensions.bridging import Trail
 from highway.broker.operations import listening
+from highway.config.loading import Source
 from highway.config.schema import TopicSection
 from highway.server import alarms
 from highway.server.devices import DeviceWatch
@@ -265,3 +266,13 @@ def test_a_bridge_that_keeps_the_name_of_alarms_gets_a_warning(tmp_path):
     (tmp_path / "highway.yaml").write_text(json.dumps({"bridges": {"up": bridge}}))
     ran = highway("config", "check", tmp_path / "highway.yaml")
     assert (ran.out.decode() + ran.err).count("give them a prefix") == 1
+
+
+def test_alarms_have_a_log_of_their_own_only_if_a_sensor_is_watched(tmp_path):
+    def logs(keys):
+        (tmp_path / "c.yaml").write_text(f"topics: [{{topic: road/#, log: road{keys}}}]")
+        entries = Source(tmp_path / "c.yaml", environ={}).load().broker.all_entries
+        return [(entry.topic_filter, entry.log) for entry in entries][1:]
+
+    assert logs("") == [(b"#", "other"), (b"$#", "other")]
+    assert logs(", silent_after: 1m") == [(b"#", "other"), (ALARMS.encode(), "_alarms"), (b"$#", "other")]
