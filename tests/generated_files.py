@@ -17,8 +17,9 @@ METRICS_PAGE = ROOT / "docs" / "metrics.md"
 
 _HEAD = """# Configuration
 
-All keys with their defaults. [highway.yaml](../config/highway.yaml) and [topics.yaml](../config/topics.yaml) show them in use, with
-the reasons. [Operations](operations.md#change-the-configuration) explains how to change the configuration of a running broker.
+This page lists all keys with their defaults. [highway.yaml](../config/highway.yaml) and [topics.yaml](../config/topics.yaml)
+show them in use, with the reasons. [Operations](operations.md#change-the-configuration) explains how to change the configuration of a
+running broker.
 
 ## Writing values
 
