@@ -8,11 +8,13 @@ from pathlib import Path
 
 from tests.benchmarks.peers import Peer
 from tests.benchmarks.report import Results, group_tables, markdown_table
-from tests.benchmarks.rows import FLEET, GATEWAYS, PACED, RETURN, STORED, TRAFFIC, WAKE
+from tests.benchmarks.rows import FEW_SENSORS, FLEET, GATEWAYS, PACED, RETURN, STORED, TRAFFIC, WAKE
 
 __all__ = ["PAGES", "update_pages"]
 
 PAGES = ("README.md", "docs/performance.md")
+
+_PAIRS = f"persistent pairs: {FEW_SENSORS} sensors"
 
 # The rows of the README: label, group, row and quantity.
 HEADLINES = [
@@ -24,6 +26,12 @@ HEADLINES = [
     ("8 gateways for 200 devices each: messages", TRAFFIC, GATEWAYS, "figure"),
     ("the same to 10 subscribers: deliveries", TRAFFIC, "the same to 10 subscribers", "figure"),
 ]
+STORED_HEADLINES = [
+    ("a sensor wakes, publishes and leaves: processor time", STORED, f"wake: {FEW_SENSORS} sensors", "cpu_us"),
+    ("a sensor returns to missed commands: processor time", STORED, f"return: {FEW_SENSORS} sensors", "cpu_us"),
+    ("single messages to persistent sessions: processor time for each", STORED, _PAIRS, "cpu_us"),
+    ("the same: messages", STORED, _PAIRS, "figure"),
+]
 
 _BLOCK = re.compile(r"<!-- bench: ([^>]+) -->\n.*?<!-- end -->", re.DOTALL)
 
@@ -33,15 +41,22 @@ def update_pages(root: Path, results: Results, peers: Sequence[Peer], about: Seq
     measured = results.groups()
     blocks = {group: group_tables(results, group, peers) for group in (FLEET, TRAFFIC, STORED) if group in measured}
     if FLEET in measured:
-        headlines = [
-            [label, *(results.shown(group, row, peer.name, quantity) for peer in peers)]
-            for label, group, row, quantity in HEADLINES
-        ]
-        blocks["headlines"] = markdown_table(["", *(peer.title for peer in peers)], headlines)
+        blocks["headlines"] = _headline_table(HEADLINES, results, peers)
         blocks["machine"] = list(about)
+    if STORED in measured:
+        storing = [peer for peer in peers if peer.writes_messages]
+        blocks["stored headlines"] = _headline_table(STORED_HEADLINES, results, storing)
     for name in PAGES:
         path = root / name
         path.write_text(_with_blocks(path.read_text("utf-8"), blocks), "utf-8")
+
+
+def _headline_table(rows: Sequence[tuple[str, str, str, str]], results: Results, peers: Sequence[Peer]) -> list[str]:
+    cells = [
+        [label, *(results.shown(group, row, peer.name, quantity) for peer in peers)]
+        for label, group, row, quantity in rows
+    ]
+    return markdown_table(["", *(peer.title for peer in peers)], cells)
 
 
 def _with_blocks(page: str, blocks: Mapping[str, Sequence[str]]) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from highway import __version__
 from highway.broker.sys_topics import Counters, sys_messages
 from highway.clock import SystemClock
 from tests.harness.broker_process import BrokerProcess, free_port
@@ -23,6 +24,9 @@ PAGES = [
     for folder in (ROOT, *(ROOT / name for name in ("docs", "examples", "highway", "systemd")))
     for path in (folder.glob("*.md") if folder == ROOT else folder.rglob("*.md"))
 ]
+MANUAL = sorted((ROOT / "docs").glob("*.md"))
+# These pages are for looking things up. All others are guides.
+REFERENCES = {"architecture.md", "configuration.md", "metrics.md", "performance.md"}
 
 
 def blocks(text: str, kind: str) -> list[str]:
@@ -55,6 +59,29 @@ def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_commands_have_no_comments_which_zsh_does_not_accept(page: Path) -> None:
     assert not re.findall(r"^\$ .*\s#\s.*", "\n".join(blocks(page.read_text("utf-8"), "console")), re.MULTILINE)
+
+
+def test_each_guide_ends_with_its_limits() -> None:
+    guides = [page for page in MANUAL if page.name not in {*REFERENCES, "cluster.md"}]
+    last_headings = {page.name: re.findall(r"^## (.+)", page.read_text("utf-8"), re.MULTILINE)[-1] for page in guides}
+    assert last_headings == dict.fromkeys(last_headings, "Limits")
+
+
+def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
+    numbers = re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    earlier = "|".join(re.escape(number) for number in numbers if number != __version__)
+    # An address such as 10.0.1.0 is no release.
+    mention = re.compile(
+        rf"(?<![\d.])(?:{earlier})(?!\.?\d)|\b(?:earlier|first|older|previous)\s+release", re.IGNORECASE
+    )
+    allowed = {"upgrading.md", "releasing.md", "cluster.md", "configuration.md"}
+    pages = [page for page in (ROOT / "README.md", *MANUAL) if page.name not in allowed]
+    assert [(page.name, found) for page in pages for found in mention.findall(page.read_text("utf-8"))] == []
+
+
+def test_the_readme_lists_every_page_of_the_manual() -> None:
+    listed = re.findall(r"^\| \[.+?\]\(docs/(.+?)\)", section(README, "Documentation"), re.MULTILINE)
+    assert sorted(listed) == [page.name for page in MANUAL]
 
 
 def alternatives(pattern: str) -> list[str]:
@@ -96,8 +123,7 @@ def run_command(command: str, expected: list[str], environment: dict[str, str], 
 def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None:
     # These are the default topic entries.
     topics = yaml.safe_load((ROOT / "config" / "topics.yaml").read_text("utf-8"))
-    http_port = free_port()
-    broker = BrokerProcess(tmp_path, topics=topics, http={"port": http_port})
+    broker = BrokerProcess(tmp_path, topics=topics, http={"port": free_port()})
     for name in ("mosquitto_pub", "mosquitto_sub"):
         (tmp_path / name).write_text(f"-h 127.0.0.1\n-p {broker.port}\n")
     environment = {**os.environ, "XDG_CONFIG_HOME": str(tmp_path)}  # with the port of mosquitto's clients
@@ -112,10 +138,10 @@ def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None
             else:
                 run_command(command, expected, environment, tmp_path)
         broker.kill()
-    # The test uses other ports.
-    printed = [line.replace(str(broker.port), "1883").replace(str(http_port), "8080") for line in broker.stderr]
-    logged = [line for line in printed if re.match(r"\d{4}-\d\d-\d\dT", line)]
-    assert [line for line in printed if line not in logged] == shown
+    logged = [line for line in broker.stderr if re.match(r"\d{4}-\d\d-\d\dT", line)]
+    printed = [line for line in broker.stderr if line not in logged]
+    # The README shows the last line of each of the two starts.
+    assert [printed[len(printed) // 2 - 1], printed[-1]] == shown
     assert [line for line in logged if " INFO " not in line] == []
 
 
@@ -140,6 +166,7 @@ def test_the_documented_steps_open_the_broker_to_the_network(tmp_path: Path) -> 
     script = script.replace("highway users", "echo secret | highway users")
     subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True, capture_output=True)
     folder = tmp_path / "my-broker"
+    assert [(folder / name).stat().st_mode & 0o077 for name in ("secrets.csv", "http-token")] == [0, 0]
     use = use.replace("SECRET", secret_of_sensor(folder))
     (folder / "conf.d" / "network.yaml").write_text(settings)
 
@@ -156,7 +183,7 @@ def test_the_documented_steps_open_the_broker_to_the_network(tmp_path: Path) -> 
         run_commands_to_try(broker, stored, environment, folder)
 
     # Close what is open on the machine itself.
-    settings = settings.replace("listeners:\n", "listeners:\n  local: null\n") + "http: null\n"
+    settings = settings.replace("listeners:\n", "listeners:\n  local: null\n").partition("http:")[0] + "http: null\n"
     (folder / "conf.d" / "network.yaml").write_text(settings)
     broker.environment = {"HIGHWAY__LISTENERS__SECURE__PORT": str(secure_port)}
     mark = len(broker.stderr)
