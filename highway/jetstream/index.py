@@ -1,8 +1,8 @@
 """The topic index of a log: which messages of its stream have which topics, for readers of few topics.
 
-The stream `HW_index-<log>` has a block for each 4 MiB of records. A block divides them into groups of 64 KiB or more, and
-lists the topics of each group. It is stored as 32 messages, and each topic belongs to one of them. So a reader of one
-topic gets a 32nd of the lists, and then those groups of the log that have its topic.
+The stream `HW_index-<log>` has a block for each 4 MiB of records or 4,096 messages. A block divides them into groups of
+64 KiB or 16 messages, and lists the topics of each group. It is stored as 32 messages, and each topic belongs to one of
+them. So a reader of one topic gets a 32nd of the lists, and then those groups of the log that have its topic.
 
 The log is authoritative. The broker reads it where a block is missing or damaged, and for the newest records, which
 have no block yet. Any node may add a block. The servers store it whole or not at all, and only after the last
@@ -48,10 +48,12 @@ from .node import Node
 
 PARTS = 32
 BLOCK_BYTES = 4 << 20  # of records; those without a block are in memory, too
+BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
+_GROUP_MESSAGES = 16  # with fewer, a block could have too many groups
 _MAX_READ_PARTS = 8  # for topics in more parts, reading the log is as fast
 _REMEMBERED_BLOCKS = 4
-_MAX_FILTERS = 64
+MAX_FILTERS = 64
 _READ_BLOCKS = 32  # at a time
 _READ_GROUPS = 16  # at a time
 
@@ -64,6 +66,11 @@ _MAX_GROUPS = 256  # in a block: the number of a group is the last 8 bits of a t
 _PART_SHIFT = 25
 
 _logger = logging.getLogger(__name__)
+
+
+def weight_of(batch: RecordBatch) -> int:
+    """Return the bytes that a message counts as. A small one costs more time and memory than its records do."""
+    return max(size_of(batch), BLOCK_BYTES // BLOCK_MESSAGES)
 
 
 class IndexedLog(Log, Protocol):
@@ -111,7 +118,7 @@ class TopicIndex:
 
     def follow(self, batch: RecordBatch, *, own: bool) -> None:
         """Note new records. When there are enough for a block, the node that stored the last ones adds it."""
-        size = size_of(batch)
+        size = weight_of(batch)
         self._new_bytes += size
         self._own_bytes += size
         if self._own_bytes >= BLOCK_BYTES:
@@ -173,7 +180,7 @@ class TopicIndex:
         async for chunk in self._log.chunks(start):
             for batch, end in chunk:
                 found.append((batch, end))
-                size += size_of(batch)
+                size += weight_of(batch)
                 if size >= BLOCK_BYTES:
                     block = await asyncio.to_thread(_encode_block, start, found, await self._known_topics(found))
                     messages = [(f"{self._subject}.{part}", data) for part, data in enumerate(block)]
@@ -198,13 +205,34 @@ class TopicIndex:
         why = f"all messages from {last - PARTS + 1} to {last} of stream {self._stream} are damaged"
         raise StorageError(why, "delete this stream: the broker creates it again")
 
-    async def end(self) -> int:
-        """Return the end of the last block; 0 if there is none, or if it can't be read now."""
+    async def end(self) -> Position:
+        """Return the end of the last block; the start of the stream if there is none, or if it can't be read now."""
         with suppress(StorageError):
             first, last = await self._sequences()
             if first <= last:
-                return (await self._end_of(last // PARTS - 1)).offset
-        return 0
+                return await self._end_of(last // PARTS - 1)
+        return Position(0, 0)
+
+    async def without_block(self, last: int) -> list[tuple[RecordBatch, Position]]:
+        """Return the messages after the last block, up to the message `last`. If they are many, add blocks first."""
+        found = await self._read_few(last)
+        if found is None and not self._is_adding:
+            self._is_adding = True
+            await self._add_blocks()
+            found = await self._read_few(last)
+        elif found is not None:
+            self._new_bytes += sum(weight_of(batch) for batch, _ in found)
+        return found or []
+
+    async def _read_few(self, last: int) -> list[tuple[RecordBatch, Position]] | None:
+        found: list[tuple[RecordBatch, Position]] = []
+        size = 0
+        async for chunk in self._log.chunks(await self.end(), last):
+            found += [(batch, end) for batch, end in chunk if end.sequence <= last]
+            size += sum(weight_of(batch) for batch, end in chunk if end.sequence <= last)
+            if size > BLOCK_BYTES * 3 // 2:
+                return None
+        return found
 
     async def shorten(self) -> None:
         """Delete the blocks whose records are all deleted from the log."""
@@ -236,7 +264,7 @@ class TopicIndex:
     async def read(self, offset: int, topics: frozenset[bytes]) -> RecordBatch | int:
         """Return the next records on `topics` from `offset` on, or the offset from which the log must be read."""
         end = offset
-        while found := await self._find(end, topics):
+        while self._log.read(end) is None and (found := await self._find(end, topics)):
             groups = [group for group in found.groups if group.end.offset > end]
             chosen = groups[:_READ_GROUPS]
             records = await self._records(chosen, topics, end, found.end)
@@ -268,10 +296,10 @@ class TopicIndex:
 
         Returns None if the log must be read at `offset`.
         """
-        needed = [set(map(_number_of, _words_of(topic))) for topic in islice(topics, _MAX_FILTERS + 1)]
+        needed = [set(map(_number_of, _words_of(topic))) for topic in islice(topics, MAX_FILTERS + 1)]
         numbers: set[int] = set().union(*needed)
         parts = {number >> _PART_SHIFT for number in numbers}
-        if len(needed) > _MAX_FILTERS or len(parts) > _MAX_READ_PARTS or not all(needed) or topics in self._wide:
+        if len(needed) > MAX_FILTERS or len(parts) > _MAX_READ_PARTS or not all(needed) or topics in self._wide:
             return None
         version = _VERSION if any(map(has_wildcard, topics)) else _WITHOUT_LEVELS
         try:
@@ -360,12 +388,13 @@ def _encode_block(
     """
     positions = [start]
     groups: list[set[bytes]] = [set()]
-    size = 0
+    size = count = 0
     for batch, end in messages:
-        if size >= GROUP_BYTES:
+        if size >= GROUP_BYTES or count >= _GROUP_MESSAGES:
             positions.append(start)
             groups.append(set())
-            size = 0
+            size = count = 0
+        count += 1
         groups[-1].update(known.get(batch.base_offset) or batch.topics)
         size += size_of(batch)
         start = end

@@ -1,9 +1,10 @@
 """One log: the records of a stream, with offsets.
 
-The newest records are in memory. For older ones, `_marks` has positions to start reading from; a search in the stream adds more.
+The newest records are in memory: see `tail.py`. For older ones, `_marks` has positions to start reading from; a search in the stream adds more.
 """
 
 from bisect import bisect_left, bisect_right, insort
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -16,16 +17,20 @@ from highway.storage.segment.records import JoinedBatch, encode_columns
 
 from .counting import position_before
 from .errors import UnavailableError
-from .format import Entry, Position, Put, Stored, batches, decode_entry, size_of
-from .index import TopicIndex
+from .format import Entry, Position, Put, Stored, batches, decode_entry
+from .index import TopicIndex, weight_of
 from .link import READ_MESSAGES
 from .node import Node
 from .stream import NS_PER_MS, EntryStream
+from .tail import Tail
 
 MAX_TAIL_BYTES = 8 << 20
 _MARK_DISTANCE = 128  # messages between two marks
 _NEAR = 8  # messages that a read may have to pass before it finds its offset
 _MAX_ENDS = 1024
+_FIRST_READ = 2 * _NEAR  # messages; a reader that continues where it has stopped gets more each time
+_LOADED_BATCHES = 4
+_FEW_RECORDS = 4  # in a message
 _MIN_AGE_MS = 100  # the servers accept no shorter retention
 
 
@@ -44,14 +49,16 @@ class StreamLog(EntryStream):
         self.read_error_ms = 0
         self.last_ms = 0
         self.stored_bytes = 0
-        self._tail: list[tuple[RecordBatch, Position]] = []  # the newest records, and the end of their message
-        self._tail_bytes = 0
+        self._tail = Tail()
+        self._is_filled = False  # whether the tail was asked to get the messages from before this node's start
+        self._loaded: deque[RecordBatch] = deque(maxlen=_LOADED_BATCHES)  # for readers that take one record at a time
         self._marks = [position]
         self._first = 0  # the first message that the stream still has; 0 if that isn't known
         self._was_empty = False  # that message didn't exist yet when this node looked for it
         self._moved_ms = 0  # its last commit time, if `highway migrate` has stored it
         self._oldest_ms: int | None = None  # the commit time of the first record, once it is known
-        self._ends: dict[int, Position] = {}  # of recent reads by their offset, because most readers continue there
+        # The ends of recent reads by their offset, because most readers continue there, and the size of the next read.
+        self._ends: dict[int, tuple[Position, int]] = {}
         self._index = TopicIndex(self, self.stream, node)
         self.own_topics = self._index.own_topics
         self.adds_blocks = self._index.adds_blocks
@@ -102,11 +109,26 @@ class StreamLog(EntryStream):
 
     async def open(self) -> None:
         await super().open()
-        end = await self._index.end()
+        end = (await self._index.end()).offset
         if end > self.high_watermark:
             await self.refresh()  # another node may have added the block since
         if end > self.high_watermark:  # the servers have lost the end of the log, so other records will get its offsets
             await self._index.delete()
+        if not self._is_filled and self.log_start_offset < self.high_watermark:
+            self._node.start(self._fill_tail())
+        self._is_filled = True
+
+    async def _fill_tail(self) -> None:
+        """Read the messages that the index has no block for. Otherwise each returning session would read them all."""
+        tail = self._tail
+        last = tail.messages[0][1].sequence - 1 if tail.messages else self.position.sequence
+        dropped = tail.dropped
+        with suppress(StorageError):  # readers find them in the stream
+            found = await self._index.without_block(last) if last else []
+            if tail.dropped == dropped and tail.weight + sum(weight_of(batch) for batch, _ in found) <= MAX_TAIL_BYTES:
+                tail.prepend(
+                    [(batch, end) for batch, end in found if batch.count and end.offset > self.log_start_offset]
+                )
 
     async def _begin(self) -> None:
         await self._index.delete()  # it may be that of an older stream, whose offsets had other records
@@ -148,16 +170,15 @@ class StreamLog(EntryStream):
                 self._marks.append(end)
             if batch.count:
                 self._tail.append((batch, end))
-                self._tail_bytes += size_of(batch)
                 self.last_ms = batch.last_ms
             self._index.follow(batch, own=entry.writer == self._node.writer)
         super()._extend(found)
         # First, because the broker takes the retained messages from the tail.
         if self.on_visible is not None:
             self.on_visible()
-        if self._tail_bytes > MAX_TAIL_BYTES:
-            del self._tail[: max(1, len(self._tail) // 4)]  # the topic index needs the others
-            self._tail_bytes = sum(size_of(batch) for batch, _ in self._tail)
+        if self._tail.weight > MAX_TAIL_BYTES:
+            tail = self._tail.messages
+            self._tail.drop_below(tail[max(1, len(tail) // 4) - 1][1].offset)  # the topic index needs the others
 
     def _reason_of_gap(self, entry: Entry) -> str:
         """Return why the offsets between the end of the log and a new entry have no records."""
@@ -239,17 +260,33 @@ class StreamLog(EntryStream):
         needed = [gap for gap in self.gaps if gap.reason == SKIPPED or gap.to_offset > start.offset]
         self.gaps = pass_gaps(needed, start.offset)
         self._marks = [start, *(mark for mark in self._marks if mark.sequence > start.sequence)]
-        self._tail = [(batch, end) for batch, end in self._tail if end.offset > start.offset]
-        self._tail_bytes = sum(size_of(batch) for batch, _ in self._tail)
+        self._tail.drop_below(start.offset)
+        self._loaded.clear()
 
     # Reading.
 
     def read(self, offset: int) -> RecordBatch | None:
-        tail = self._tail
+        found = self._read_tail(offset)
+        return found or next((one for one in self._loaded if one.base_offset <= offset < one.end_offset), None)
+
+    def _read_tail(self, offset: int) -> RecordBatch | None:
+        tail = self._tail.messages
         if not tail or (offset < tail[0][0].base_offset and self._skip(offset) < tail[0][0].base_offset):
             return None
-        index = bisect_right(tail, offset, key=lambda one: one[1].offset)
+        index = self._tail.index_of(offset)
         return tail[index][0] if index < len(tail) else None
+
+    def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
+        """See `storage.interface.SharedLog`."""
+        batch = self._read_tail(offset)
+        return offset if batch is None else max(offset, self._tail.first_match(batch, topics))
+
+    def finds_quickly(self, offset: int) -> bool:
+        """See `storage.interface.SharedLog`."""
+        if self._read_tail(offset) is not None:
+            return True
+        mark = self._marks[max(bisect_right(self._marks, offset, key=lambda one: one.offset), 1) - 1]
+        return self._count(mark.offset, self.high_watermark) <= _FEW_RECORDS * (self.position.sequence - mark.sequence)
 
     def _skip(self, offset: int) -> int:
         return skip_gaps(self.gaps, max(offset, self.log_start_offset))
@@ -265,9 +302,7 @@ class StreamLog(EntryStream):
         self._answer(self._load(self._skip(offset), topics), done)
 
     async def _load(self, offset: int, topics: frozenset[bytes]) -> RecordBatch:
-        found: RecordBatch | int | None = self.read(offset)
-        if found is None:
-            found = await self._index.read(offset, topics) if topics else offset
+        found = await self._index.read(offset, topics) if topics else offset
         return await self._batch_at(found) if isinstance(found, int) else found
 
     def _answer(self, result: Awaitable[Any], done: Callable[[Any], None]) -> None:
@@ -289,7 +324,8 @@ class StreamLog(EntryStream):
         batch = self.read(offset)
         if batch is not None:
             return batch
-        async for chunk in self.chunks(self._ends.get(offset) or await self._find(offset)):
+        start, count = self._ends.get(offset) or (await self._find(offset), _FIRST_READ)
+        async for chunk in self.chunks(start, at_once=count):
             found: list[RecordBatch] = []
             after = chunk[0][1]
             for batch, end in chunk:
@@ -301,24 +337,24 @@ class StreamLog(EntryStream):
             if found:
                 if len(self._ends) >= _MAX_ENDS:
                     self._ends.clear()
-                self._ends[after.offset] = after
-                return found[0] if len(found) == 1 else JoinedBatch(found)
+                self._ends[after.offset] = after, min(4 * count, READ_MESSAGES)
+                self._loaded.append(found[0] if len(found) == 1 else JoinedBatch(found))
+                return self._loaded[-1]
         raise self._not_found(offset)
 
     async def chunks(
-        self, start: Position, last: int | None = None
+        self, start: Position, last: int | None = None, at_once: int = READ_MESSAGES
     ) -> AsyncIterator[list[tuple[RecordBatch, Position]]]:
         """Yield the records and the end of some messages at a time, from a position up to the message `last`."""
         if self._first:
             start = max(start, self._marks[0])
         while (missing := (last or self.position.sequence) - start.sequence) > 0:
-            if self._tail and self._tail[0][1].sequence <= start.sequence + 1:
-                chunk = self._tail[bisect_right(self._tail, start.sequence, key=lambda one: one[1].sequence) :]
+            if (chunk := self._tail.after(start.sequence)) is not None:
                 if not chunk:  # the last messages have no records
                     return
             else:
                 messages = await self._node.link.read(
-                    f"HW_{self.stream}", min(missing, READ_MESSAGES), seq=start.sequence + 1
+                    f"HW_{self.stream}", min(missing, at_once), seq=start.sequence + 1
                 )
                 if messages and messages[0].sequence > start.sequence + 1:
                     # Readers must learn from the start of the log that they have missed something.
@@ -337,21 +373,26 @@ class StreamLog(EntryStream):
         marks = self._marks
         index = max(bisect_right(marks, offset, key=lambda one: one.offset), 1)
         low = marks[index - 1]
-        high = marks[index].sequence if index < len(marks) else self.position.sequence
-        while (distance := high - low.sequence) > _NEAR:
-            middle = (low.sequence + high) // 2
+        high = marks[index] if index < len(marks) else self.position
+        may_guess = True  # every other step halves the distance, because messages may differ much in their size
+        while (distance := high.sequence - low.sequence) > _NEAR and offset - low.offset > _NEAR:
+            share = (offset - low.offset) / max(1, high.offset - low.offset) if may_guess else 0.5
+            middle = low.sequence + min(max(int(distance * share), _NEAR // 2), distance - 1)
+            was_guess, may_guess = may_guess, not may_guess
             messages = await self._node.link.read(f"HW_{self.stream}", limit=1, seq=middle)
             if not messages:
                 break
             found = self._entry_position(messages[0])
-            if not low.sequence < found.sequence < high:
+            if not low.sequence < found.sequence < high.sequence:
+                if was_guess:
+                    continue
                 break
-            if distance > _MARK_DISTANCE:
+            if min(found.sequence - low.sequence, high.sequence - found.sequence) > _MARK_DISTANCE // 2:
                 insort(self._marks, found)
             if found.offset <= offset:
                 low = found
             else:
-                high = found.sequence
+                high = found
         return low
 
     def _entry_position(self, message: Stored) -> Position:

@@ -176,6 +176,12 @@ class SharedLog(Log, Protocol):
 
     retained_end: int  # no message from this offset on has changed a retained message
 
+    def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
+        """Return an offset below which no message from `offset` on matches a filter, as far as memory tells."""
+
+    def finds_quickly(self, offset: int) -> bool:
+        """Return whether a reader of few topics gets its messages from an offset on without decoding many others."""
+
 
 class RevisedValues(KeyValues, Protocol):
     """Values that several nodes change. The servers accept a change only from a node that knew the last value."""

@@ -92,6 +92,7 @@ def test_all_nodes_give_a_message_the_same_offset(nodes):
 
 def test_any_message_is_found_without_those_before_it(node, monkeypatch):
     monkeypatch.setattr(log_module, "_MARK_DISTANCE", 4)
+    monkeypatch.setattr(log_module, "MAX_TAIL_BYTES", 0)
     stored = {}
     for number in range(60):
         first = node.store("a", *[b"%d" % number] * (number % 5 + 1))

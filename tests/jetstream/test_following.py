@@ -43,7 +43,8 @@ def test_offsets_stay_when_retention_deletes_the_positions_that_writers_knew(nod
     assert node.contents("a") == {offset: b"%d" % offset for offset in range(2 * (first - 1), 80)}
 
 
-def test_a_reader_that_retention_overtakes_continues_with_the_oldest_message(node):
+def test_a_reader_that_retention_overtakes_continues_with_the_oldest_message(node, monkeypatch):
+    monkeypatch.setattr("highway.jetstream.log.MAX_TAIL_BYTES", 0)
     store_overlapping(node, 40, 2)
     node.follow()
     node.close()
