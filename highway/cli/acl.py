@@ -6,12 +6,13 @@ from pathlib import Path
 import click
 
 from highway.broker.access.authorisation import Right, deciding_rule
-from highway.cli.admin import check_topic_filter, config_option
+from highway.cli.admin import check_topic_filter
+from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
+from highway.cli.groups import Noun
 from highway.cli.tables import json_option, print_object
 from highway.cli.terminal import print_data, say
-from highway.config import Settings, Source
-from highway.config.last_run import find_source
+from highway.config import Settings
 from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
 from highway.config.text_files import read_text
 from highway.errors import ConfigError
@@ -20,7 +21,7 @@ ACTIONS = ("publish", "subscribe", "replay", "fetch")
 _MAX_ACL_BYTES = 16 * 1024 * 1024
 
 
-@click.group()
+@click.group(cls=Noun, listing=None)
 def acl() -> None:
     """Test the access rules, and import those of mosquitto."""
 
@@ -29,7 +30,7 @@ def acl() -> None:
 @click.argument("user")
 @click.argument("action", type=click.Choice(ACTIONS))
 @click.argument("topic")
-@config_option(help="The broker's configuration.  [default: as for `highway serve`]")
+@config_option()
 @click.option("-i", "--id", "client", help="Client id, for rules with `client` or %c.  [default: none]")
 @click.option("--listener", help="Name of the client's listener, for rules with `listener`.")
 @json_option
@@ -40,7 +41,7 @@ def test(user: str, action: str, topic: str, config_file: Path | None, client: s
     all of it. Plugins are not asked. Exit code 6 when it is denied.
     """
     check_topic_filter(topic)
-    source = find_source(Source(config_file))
+    source = find_configuration(config_file)
     settings = source.load()
     rules, listener = settings.broker.acl, _listener_of(settings, listener)
     if rules is None:

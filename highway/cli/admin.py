@@ -1,63 +1,30 @@
-"""What many commands share: checks of arguments, finding a running broker, and requests to its admin socket."""
+"""What many commands share: checks of arguments, and requests to the admin socket of a running broker."""
 
 from __future__ import annotations
 
-import functools
 import json
-import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import click
 
 from highway.cli.exits import CommandError, Exit
-from highway.clock import SystemClock
 from highway.errors import ConfigError, MqttError
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
 
-if TYPE_CHECKING:
-    from highway.broker.extensions.replay_requests import From
-
 # The same as in `highway.server.http`. Importing that would load the whole broker.
 ADMIN_SOCKET = "admin.sock"
-DEFAULT_DATA_DIR = Path("highway-data")
 ANSWER_TIMEOUT_S = 30.0
 _NAMES_SHOWN = 10
 _WHERE = "name its configuration with -c FILE, or its data directory with --data-dir"
 
 _EXITS = {400: Exit.NOT_FOUND, 403: Exit.REFUSED, 404: Exit.NOT_FOUND, 409: Exit.REFUSED}
-
-config_option = functools.partial(click.option, "-c", "--config", "config_file", type=click.Path(path_type=Path))
-
-
-def broker_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options -c and --data-dir to `command`, which gets the broker's data directory as `data_dir`."""
-
-    @config_option(help="The broker's configuration.")
-    @click.option(
-        "--data-dir", type=click.Path(path_type=Path), help="The broker's data directory.  [default: ./highway-data]"
-    )
-    @functools.wraps(command)
-    def with_broker(*args: Any, config_file: Path | None, data_dir: Path | None, **options: Any) -> Any:
-        return command(*args, data_dir=_find(config_file, data_dir), **options)
-
-    return with_broker
-
-
-def parse_position(text: str, option: str) -> From:
-    """Return the position in a log that the value of `option` means. Raises BadParameter if it is invalid."""
-    from highway.broker.extensions.replay_requests import parse_from  # noqa: PLC0415  slow to import
-
-    try:
-        return parse_from(text.encode(), SystemClock().now_ms())
-    except (MqttError, UnicodeEncodeError) as error:
-        raise click.BadParameter(getattr(error, "detail", str(error)), param_hint=option) from error
 
 
 def check_topic_name(text: str) -> None:
@@ -80,16 +47,6 @@ def in_path(name: str) -> str:
     return quote(name, safe="")
 
 
-def _find(config_file: Path | None, data_dir: Path | None) -> Path:
-    if data_dir is not None:
-        return data_dir
-    if config_file is None and "HIGHWAY__DATA_DIR" not in os.environ:
-        return DEFAULT_DATA_DIR
-    from highway.config.loading import Source, find_data_dir  # noqa: PLC0415  importing pydantic takes longer than the request
-
-    return find_data_dir(Source(config_file))
-
-
 def ask(data_dir: Path, method: str, path: str, **query: str | None) -> Any:
     """Send a request to the broker on `data_dir`, without the parameters that are None. Return the JSON answer, a list for JSON Lines, None without a body.
 
@@ -110,10 +67,13 @@ def ask(data_dir: Path, method: str, path: str, **query: str | None) -> Any:
 def _sentence(problem: dict[str, Any]) -> str:
     """Return the text of a problem detail, with the names of existing logs if the log doesn't exist."""
     detail, logs = str(problem.get("detail", problem)), problem.get("logs")
-    if not logs:
-        return detail
-    more = f" and {len(logs) - _NAMES_SHOWN:,} more" if len(logs) > _NAMES_SHOWN else ""
-    return f"{detail}; existing logs: {', '.join(logs[:_NAMES_SHOWN])}{more}"
+    return f"{detail}; existing logs: {listed(logs)}" if logs else detail
+
+
+def listed(names: Collection[str]) -> str:
+    """Return the first of these names for a message, and how many more there are."""
+    more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
+    return (", ".join(sorted(names)[:_NAMES_SHOWN]) or "none") + more
 
 
 def _request(data_dir: Path, method: str, url: str) -> tuple[int, Any]:

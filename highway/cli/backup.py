@@ -1,5 +1,6 @@
 """`highway backup`: copies of a data directory, also while the broker runs."""
 
+import os
 from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import asdict
@@ -8,10 +9,11 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import broker_options
 from highway.cli.cluster import cluster_of, move_to_cluster, readable_directory, scratch_directory
+from highway.cli.config_search import DEFAULT_DATA_DIR, broker_options
 from highway.cli.directory import check_directory, finding_fields, finding_lines, verification_fields
 from highway.cli.exits import CommandError, Exit
+from highway.cli.groups import Noun
 from highway.cli.tables import json_option, print_object, progress, remark
 from highway.config.last_run import copy_last_run
 from highway.storage.backup.backup import create_backup
@@ -22,7 +24,7 @@ from highway.storage.checking.verification import directory_bytes
 _path = click.Path(path_type=Path)
 
 
-@click.group()
+@click.group(cls=Noun, listing=None)
 def backup() -> None:
     """Make, check and restore copies of a data directory."""
 
@@ -85,12 +87,14 @@ def restore(
     Exit code 3 when SRC is not a backup, 5 when a file is damaged or offsets are missing, 6 when the data directory
     isn't empty.
     """
+    given = click.get_current_context().params
+    if not (given["data_dir"] or given["config_file"] or "HIGHWAY__DATA_DIR" in os.environ):
+        data_dir = DEFAULT_DATA_DIR  # a directory that is in use isn't empty
     if target is not None:
-        given = click.get_current_context().params
         if given["data_dir"] or given["config_file"]:
             raise click.UsageError("TARGET excludes --data-dir and -c")
         data_dir = target
-    cluster = cluster_of(data_dir) if click.get_current_context().params["config_file"] else None
+    cluster = cluster_of(data_dir) if given["config_file"] else None
     with nullcontext(data_dir) if cluster is None else scratch_directory(data_dir) as directory:
         try:
             with progress("restored", directory_bytes(source)) as advance:

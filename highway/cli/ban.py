@@ -5,14 +5,16 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask, broker_options
-from highway.cli.tables import json_option, print_object
+from highway.cli.admin import ask
+from highway.cli.config_search import broker_options
+from highway.cli.groups import Noun
+from highway.cli.tables import Row, json_option, print_object, print_objects
 from highway.log_lines import counted
 
 _reason = click.option("--reason", help="A note that `highway ban list` shows.")
 
 
-@click.group()
+@click.group(cls=Noun)
 def ban() -> None:
     """Keep users, client ids and addresses from connecting to the running broker.
 
@@ -61,10 +63,12 @@ def address(network: str, reason: str | None, data_dir: Path) -> None:
 @json_option
 def list_(data_dir: Path) -> None:
     """List the bans, with their times and reasons."""
-    for found in ask(data_dir, "GET", "bans"):
-        since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(found["since_ms"] // 1000))
-        line = f"{found['kind']:<8} {found['name']:<24} {since} {found['reason']}"
-        print_object(found, [line.rstrip()])
+    print_objects(ask(data_dir, "GET", "bans"), _row, "no bans")
+
+
+def _row(found: Row) -> dict[str, str]:
+    since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(found["since_ms"] // 1000))
+    return {"KIND": found["kind"], "NAME": found["name"], "SINCE": since, "REASON": found["reason"]}
 
 
 @ban.command()

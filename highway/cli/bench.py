@@ -10,8 +10,11 @@ import click
 
 from highway.cli.admin import check_topic_filter, check_topic_name
 from highway.cli.client import Connection, connection_options, explained
+from highway.cli.config_search import config_option, find_data_directory
 from highway.cli.disk import Disk, measure_disk
+from highway.cli.groups import Noun
 from highway.cli.load import Ingest, Measured, fanout as measure_fanout, ingest, quantile, replay as measure_replay
+from highway.cli.positions import POSITION
 from highway.cli.tables import json_option, print_object
 
 # Faster than any medium can sync. The data goes to memory, to a cache with a battery, or the disk ignores syncs.
@@ -19,7 +22,7 @@ _IMPLAUSIBLE_MS = 0.05
 _SLOW_P99 = 10  # times the median
 
 
-@click.group()
+@click.group(cls=Noun, listing=None)
 def bench() -> None:
     """Measure the disk of this machine, or a running broker.
 
@@ -65,6 +68,7 @@ def _print(fields: dict[str, Any], verdict: str) -> None:
 
 @bench.command()
 @connection_options
+@config_option()
 @_load_options(publishers=8)
 @click.option("-q", "--qos", type=click.IntRange(0, 2), default=1, help="QoS to publish at.")
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=10.0, help="Stop after this time.")
@@ -111,6 +115,7 @@ def _publish_verdict(load: Ingest, done: Measured) -> str:
 
 @bench.command()
 @connection_options
+@config_option()
 @_load_options(publishers=2)
 @click.option("--subscribers", type=click.IntRange(1, 10_000), default=10, help="Number of subscribers.")
 @click.option("-q", "--qos", type=click.IntRange(0, 1), default=0, help="QoS to subscribe at.")
@@ -137,8 +142,9 @@ def fanout(connection: Connection, load: Ingest, subscribers: int, qos: int) -> 
 
 @bench.command()
 @connection_options
+@config_option()
 @click.option("-t", "--topic", default="#", help="Topic filter to replay.")
-@click.option("--from", "start", default="earliest", help="Start of the replay, as for `highway sub`.")
+@click.option("--from", "start", type=POSITION, default="earliest", help="Start of the replay.")
 @click.option("-n", "--messages", type=click.IntRange(min=1), default=1_000_000, help="Stop after this many messages.")
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=10.0, help="Stop after this time.")
 @json_option
@@ -168,14 +174,21 @@ def _replay_verdict(done: Measured) -> str:
 
 
 @bench.command()
-@click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), default=".")
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), required=False)
 @click.option("--seconds", type=click.FloatRange(0.1, 600), default=3.0, help="Duration of the measurement.")
+@config_option(help="Measure the disk of this configuration's data directory.")
 @json_option
-def disk(directory: Path, seconds: float) -> None:
+def disk(directory: Path | None, config_file: Path | None, seconds: float) -> None:
     """Measure how fast the disk of DIRECTORY syncs, and so what durability SAFE costs. Needs no broker.
 
-    Writes a file of 64 MiB there, and deletes it at the end.
+    Writes a file of 64 MiB there, and deletes it at the end. Without DIRECTORY and -c, it measures in this folder.
     """
+    if config_file is not None:
+        if directory is not None:
+            raise click.UsageError("DIRECTORY excludes -c, which names the data directory")
+        data_dir = find_data_directory(config_file).absolute()
+        directory = next(path for path in (data_dir, *data_dir.parents) if path.is_dir())  # it may not exist yet
+    directory = directory or Path()
     found = measure_disk(directory, seconds)
     fields = {
         "directory": str(directory.resolve()),

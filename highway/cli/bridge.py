@@ -5,16 +5,20 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask, broker_options, check_topic_name, config_option, in_path, parse_position
+from highway.cli.admin import ask, check_topic_name, in_path, listed
+from highway.cli.config_search import broker_options, config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
-from highway.cli.tables import json_option, number, print_object, print_objects, size, span, table
+from highway.cli.groups import Noun
+from highway.cli.positions import POSITION
+from highway.cli.tables import json_option, number, print_object, print_objects, remark, size, span, table
 from highway.log_lines import counted
 
 
-@click.group()
+@click.group(cls=Noun)
 def bridge() -> None:
-    """Show, pause and resume the bridges to other brokers, and test their topics. Sinks are listed, too.
+    """Show, pause and resume the bridges to other brokers, and test their topics.
 
+    These commands also take the sinks, which `highway sink` shows by themselves.
     Exit code 1 when no broker runs on the data directory, 3 when the bridge doesn't exist.
     """
 
@@ -24,12 +28,33 @@ def bridge() -> None:
 @json_option
 def list_(data_dir: Path) -> None:
     """List every bridge and sink: state, lag, rate, and the time until it has caught up."""
-    print_objects(ask(data_dir, "GET", "bridges"), _row)
+    print_objects(_all(data_dir), _row)
+
+
+def _noun() -> str:
+    """Return "bridge" or "sink": both have these commands."""
+    parent = click.get_current_context().parent
+    assert parent is not None
+    return str(parent.command.name)
+
+
+def _all(data_dir: Path) -> list[dict[str, Any]]:
+    """Return what the noun stands for. A broker of an earlier release doesn't say which ones are sinks."""
+    found = ask(data_dir, "GET", "bridges")
+    return [one for one in found if _noun() == "bridge" or one.get("kind", "sink") == "sink"]
+
+
+def _path(data_dir: Path, name: str) -> str:
+    """Return the path of a bridge or sink. Raises CommandError if `highway sink` is given another name than a sink's."""
+    path = f"bridges/{in_path(name)}"
+    if _noun() == "sink" and name not in (sinks := [one["bridge"] for one in _all(data_dir)]):
+        raise CommandError(f"there is no sink {name!r}; existing sinks: {listed(sinks)}", Exit.NOT_FOUND)
+    return path
 
 
 def _row(one: dict[str, Any]) -> dict[str, str]:
     return {
-        "BRIDGE": one["bridge"],
+        _noun().upper(): one["bridge"],
         "STATE": one["state"],
         "ADDRESS": one["address"] or "-",
         "LAG": number(one["lag_records"]),
@@ -48,7 +73,7 @@ def _row(one: dict[str, Any]) -> dict[str, str]:
 @json_option
 def show(name: str, data_dir: Path) -> None:
     """Show the bridge or sink NAME: its counters, its position in each log, and what the target has refused."""
-    found = ask(data_dir, "GET", f"bridges/{in_path(name)}")
+    found = ask(data_dir, "GET", _path(data_dir, name))
     logs = [
         {"LOG": log["log"], "POSITION": str(log["position"]), "END": str(log["end"]), "LAG": number(log["lag"])}
         for log in found["logs"]
@@ -79,25 +104,23 @@ def retry(name: str, data_dir: Path) -> None:
 
     Correct the cause first: `highway bridge show NAME` names it. A message that is refused again is set aside again.
     """
-    found = ask(data_dir, "POST", f"bridges/{in_path(name)}/retry")
+    found = ask(data_dir, "POST", f"{_path(data_dir, name)}/retry")
     print_object(found, [f"sending {counted(found['waiting'], 'message')} again"])
 
 
 @bridge.command()
 @click.argument("name")
-@click.option("--to", "to", metavar="FROM", required=True, help="New position, as --from of `highway sub`.")
+@click.option("--to", "to", type=POSITION, required=True, help="New position.")
 @click.option("--log", metavar="LOG", help="Move only the position in this log.")
 @broker_options
 @json_option
 def seek(name: str, to: str, log: str | None, data_dir: Path) -> None:
     """Move the bridge or sink NAME to FROM: back to send messages again, or forward to leave them out.
 
-    FROM is earliest, latest, an offset (1234), the last n messages (-100), a time (@2026-11-29T18:00:00Z) or an age
-    (15m, 7d). An offset needs --log if NAME reads several logs. Another Highway and a Parquet sink store only the
-    messages that they lack. PostgreSQL and other brokers get all of them again.
+    An offset needs --log if NAME reads several logs. Another Highway and a Parquet sink store only the messages that
+    they lack. PostgreSQL and other brokers get all of them again.
     """
-    parse_position(to, "--to")
-    found = ask(data_dir, "POST", f"bridges/{in_path(name)}/seek", to=to, log=log)
+    found = ask(data_dir, "POST", f"{_path(data_dir, name)}/seek", to=to, log=log)
     print_object(found, [f"{moved}: continues at {offset}" for moved, offset in sorted(found["positions"].items())])
 
 
@@ -106,7 +129,7 @@ def seek(name: str, to: str, log: str | None, data_dir: Path) -> None:
 @broker_options
 def pause(name: str, data_dir: Path) -> None:
     """Disconnect the bridge or sink NAME until it is resumed, also after a restart. Messages wait in the logs."""
-    ask(data_dir, "POST", f"bridges/{in_path(name)}/pause")
+    ask(data_dir, "POST", f"{_path(data_dir, name)}/pause")
 
 
 @bridge.command()
@@ -114,26 +137,27 @@ def pause(name: str, data_dir: Path) -> None:
 @broker_options
 def resume(name: str, data_dir: Path) -> None:
     """Connect the bridge or sink NAME again after a pause, or after it has stopped because of an error."""
-    ask(data_dir, "POST", f"bridges/{in_path(name)}/resume")
+    ask(data_dir, "POST", f"{_path(data_dir, name)}/resume")
 
 
 @bridge.command()
 @click.argument("topic")
-@config_option(required=True, help="The broker's configuration.")
+@config_option()
 @json_option
-def test(topic: str, config_file: Path) -> None:
-    """Print where a message on TOPIC goes with the configuration in a file. No broker needs to run.
+def test(topic: str, config_file: Path | None) -> None:
+    """Print where a message on TOPIC goes, according to the configuration. No broker needs to run.
 
     The direction `out` is that of messages which clients publish here, and `in` that of messages from the other broker.
     Exit code 3 when no bridge forwards the topic.
     """
     from highway.config.bridges import rule_for  # noqa: PLC0415  slow to import
-    from highway.config.loading import Source  # noqa: PLC0415
 
     check_topic_name(topic)
     name = topic.encode()
-    found = []
-    for bridge_name, section in Source(config_file).load().file.bridges.items():
+    source, found = find_configuration(config_file), []
+    if hint := unused_file_hint(source):
+        remark(hint)
+    for bridge_name, section in source.load().file.bridges.items():
         for inbound in (False, True):
             rule = rule_for([rule for rule in section.rules() if rule.inbound == inbound], name)
             if rule is not None:

@@ -3,6 +3,7 @@
 import functools
 import os
 import select
+import socket
 import ssl
 import sys
 import time
@@ -12,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import click
 from paho.mqtt import client as paho
@@ -20,7 +21,13 @@ from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from highway.cli.config_search import find_configuration, may_find_file
 from highway.cli.exits import CommandError, Exit
+from highway.cli.tables import remark
+from highway.errors import ConfigError
+
+if TYPE_CHECKING:
+    from highway.config import Source
 
 # Time-out for an answer. It is long, since the broker may pause publishers while its disk is slow.
 ANSWER_TIMEOUT_S = 60.0
@@ -28,6 +35,7 @@ NEVER = 0xFFFF_FFFF  # the session expiry interval of a session that never expir
 # Unacknowledged messages. One sync of the broker's disk covers all of them.
 _WINDOW = 100
 _MAX_STRING_BYTES = 65_535  # of a field in an MQTT packet
+_HOST, _PORT, _TLS_PORT = "127.0.0.1", 1883, 8883
 _PING_CHECK_S = 10.0  # paho sends pings only when it is called
 
 
@@ -59,7 +67,7 @@ class _AskOption(click.Option):
 
 
 def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of a connection to `command`, which gets them as `connection`."""
+    """Add the options of a connection to `command`, which gets them as `connection`. It also needs `config_file`."""
 
     @click.option("-h", "--host", help="Host of the broker.  [default: 127.0.0.1]")
     @click.option(
@@ -89,17 +97,19 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
         cafile: str | None,
         cert: str | None,
         key: str | None,
-        config_file: Path | None = None,
+        config_file: Path | None,
         **options: Any,
     ) -> Any:
         if ask and username is None:
             raise click.UsageError("--password needs a user name (-u)")
         tls = _tls_context(cafile, cert, key)
         password = _ask_password() if ask else None
+        address = _HOST, _PORT if tls is None else _TLS_PORT
         if config_file is not None:
-            configured_host, configured_port = _address(config_file, secure=tls is not None)
-            host, port = host or configured_host, port or configured_port
-        host, port = host or "127.0.0.1", port or (1883 if tls is None else 8883)
+            address = _address(find_configuration(config_file), secure=tls is not None)
+        elif host is None and port is None and may_find_file():
+            address = _address_in_use(address, secure=tls is not None)
+        host, port = host or address[0], port or address[1]
         try:
             host.encode("idna")  # as for a look-up
         except UnicodeError as error:
@@ -114,16 +124,34 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_connection
 
 
-def _address(config_file: Path, *, secure: bool) -> tuple[str, int]:
-    """Return host and port of the first listener for TCP, or with `secure` for TLS, of a broker on this machine."""
-    from highway.config.loading import Source  # noqa: PLC0415  slow to import
+def _address_in_use(usual: tuple[str, int], *, secure: bool) -> tuple[str, int]:
+    """Return the address of the broker in this folder, unless another one has the `usual` address.
 
-    for listener in Source(config_file).load().file.listeners.values():
+    A script that names no broker must reach the same one in every folder, and whatever is wrong with a file there.
+    """
+    try:
+        source = find_configuration(None)
+        found = usual if source.path is None else _address(source, secure=secure)
+    except (ConfigError, click.UsageError):
+        return usual
+    if found == usual:
+        return usual
+    with socket.socket() as probe:
+        probe.settimeout(ANSWER_TIMEOUT_S)
+        if probe.connect_ex(usual) != 0:
+            return found
+    remark(f"highway: using {usual[0]}:{usual[1]}; for the broker at {found[0]}:{found[1]}, add: -c {source}")
+    return usual
+
+
+def _address(source: "Source", *, secure: bool) -> tuple[str, int]:
+    """Return host and port of the first listener for TCP, or with `secure` for TLS, of a broker on this machine."""
+    for listener in source.load().file.listeners.values():
         if listener.is_direct_tcp and (listener.tls is not None) == secure:
             host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listener.bind, listener.bind)
             return host, listener.port
     hint = "" if secure else "; use --cafile for one with TLS"
-    raise click.UsageError(f"{config_file} has no listener for {'TLS' if secure else 'TCP without TLS'}{hint}")
+    raise click.UsageError(f"{source} has no listener for {'TLS' if secure else 'TCP without TLS'}{hint}")
 
 
 def _tls_context(cafile: str | None, cert: str | None, key: str | None) -> ssl.SSLContext | None:

@@ -5,13 +5,14 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask, broker_options
+from highway.cli.admin import ask
+from highway.cli.config_search import broker_options, config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
+from highway.cli.groups import Noun
 from highway.cli.reload import print_plan
 from highway.cli.tables import json_option, print_object, remark, wants_json
 from highway.cli.terminal import print_data, say
 from highway.config import Source
-from highway.config.last_run import find_source, unused_file_hint
 from highway.config.loading import find_data_dir, load_document, shipped_text
 from highway.config.other_log import describe_unmatched
 from highway.config.plan import make_plan
@@ -23,33 +24,40 @@ from highway.errors import ConfigError
 _file = click.argument("file", required=False, type=click.Path(path_type=Path))
 
 
-@click.group()
+@click.group(cls=Noun, listing=None)
 def config() -> None:
     """Check, show and compare configurations.
 
-    Without FILE, the commands find the configuration as `highway serve` does without -c: ./highway.yaml if
-    ./highway-data last ran with it, or else the built-in one. Environment variables HIGHWAY__* have the same effect as for `highway serve`.
+    FILE is the same as -c FILE. Environment variables HIGHWAY__* have the same effect as for `highway serve`.
     """
+
+
+def _find(file: Path | None, config_file: Path | None) -> Source:
+    """Return the configuration that FILE or -c names, or else the one that is in use here."""
+    if file is not None and config_file not in (None, file):
+        raise click.UsageError(f"{file} and {config_file} are two configurations; give FILE or -c, not both")
+    return find_configuration(file or config_file)
 
 
 @config.command()
 @_file
+@config_option()
 @json_option
-def check(file: Path | None) -> int:
+def check(file: Path | None, config_file: Path | None) -> int:
     """Check FILE, and print every problem as `file:line:column: key: what is wrong`.
 
     This also checks the files that it names: topic entries, conf.d/, passwords, certificates. Warnings are about
     settings that are valid but probably a mistake, such as a topic entry that never applies.
     """
     try:
-        source = find_source(Source(file))
+        source = _find(file, config_file)
         settings = source.load()
     except ConfigError as error:
         if not wants_json():
             raise
         print_object({"valid": False, "problems": error.problems, "warnings": []}, [])
         return Exit.USAGE
-    if hint := unused_file_hint(source, ""):
+    if hint := unused_file_hint(source):
         remark(hint)
     for warning in settings.warnings:
         remark(f"warning: {warning}")
@@ -65,8 +73,9 @@ def check(file: Path | None) -> int:
 @config.command()
 @_file
 @click.option("--effective", is_flag=True, help="Print the origin of each value.")
+@config_option()
 @json_option
-def show(file: Path | None, *, effective: bool) -> None:
+def show(file: Path | None, config_file: Path | None, *, effective: bool) -> None:
     """Print the whole configuration: FILE, its conf.d/, the environment, and all defaults.
 
     The output is a valid configuration file, except that secrets are hidden.
@@ -74,7 +83,10 @@ def show(file: Path | None, *, effective: bool) -> None:
     With --effective, each value has a line of its own, with its origin: a
     place in a file (file:line:column), an environment variable, or the default.
     """
-    settings, document = load_document(find_source(Source(file)))
+    source = _find(file, config_file)
+    if hint := unused_file_hint(source):
+        remark(hint)
+    settings, document = load_document(source)
     if not effective:
         tree = shown_tree(settings)
         print_data(json.dumps(tree, indent=2) if wants_json() else dump_yaml(tree).rstrip())
@@ -98,11 +110,11 @@ def diff(file: Path | None, against: Path | None, data_dir: Path) -> None:
     The running broker makes this plan, because only it knows which offsets a shorter retention would delete. It reads
     FILE, or the file that it was started with. -c, --data-dir or else FILE names the data directory of the broker.
     """
+    given = click.get_current_context().params
     if against is not None:
-        new = find_source(Source(file)).load()
+        new = find_configuration(file or given["config_file"]).load()
         print_plan(make_plan(Source(against).load(), new).to_json(), nothing="nothing would change")
         return
-    given = click.get_current_context().params
     if file is not None and not (given["data_dir"] or given["config_file"]):
         data_dir = find_data_dir(Source(file))
     plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask, broker_options, check_topic_filter
+from highway.cli.admin import ask, check_topic_filter
+from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import Row, age, json_option, number, print_object, print_objects, span, wants_json
 from highway.cli.terminal import say

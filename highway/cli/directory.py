@@ -9,6 +9,7 @@ from typing import Any
 
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.cli.exits import CommandError, Exit
+from highway.cli.log_names import is_topic, nothing_found, several_logs
 from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
@@ -37,6 +38,28 @@ def view_of(directory: Path, logs: Sequence[str]) -> DirectoryView:
         held = f"it has {', '.join(known)}" if known else "it has none"
         raise CommandError(f"{directory} has no log {', '.join(map(repr, missing))}; {held}", Exit.NOT_FOUND)
     return view
+
+
+def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tuple[str, str | None]:
+    """Return the log and the topic filter that LOG|TOPIC and --topic mean. Raises ClickException without one log."""
+    logs = view.logs
+    if not is_topic(name, logs, topic_filter):
+        return name, topic_filter
+    lost: dict[str, list[Lost]] = {log: [] for log in logs}
+    holding = [log for log, stored in logs.items() if _has_topic(stored, name, lost[log].append)]
+    holding = holding or [log for log in logs if lost[log]]  # reading it reports the damage
+    if not holding:
+        raise nothing_found(name, logs)
+    if len(holding) > 1:
+        raise several_logs(name, holding, "this command reads one, and `highway query` reads all")
+    return holding[0], name
+
+
+def _has_topic(log: RecoveredLog, topic_filter: str, on_lost: Callable[[Lost], None]) -> bool:
+    if own_topic := log.state.name.partition("/")[2]:
+        return matches(topic_filter.encode(), own_topic.encode())
+    records = iterate_records(log, log.state.log_start, log.end, on_lost, topic_names(topic_filter))
+    return any(map(topic_test(topic_filter), records))
 
 
 def finding_lines(findings: Sequence[Finding]) -> Iterator[str]:

@@ -15,10 +15,12 @@ import click
 from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
-from highway.cli.admin import broker_options, check_topic_filter, parse_position
 from highway.cli.cluster import readable_directory
-from highway.cli.directory import offsets_between, selected_messages, view_of
+from highway.cli.config_search import broker_options
+from highway.cli.directory import choose_log, offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
+from highway.cli.log_names import log_or_topic_argument
+from highway.cli.positions import POSITION, parse_position
 from highway.cli.tables import json_option, print_object, progress, remark, wants_json
 from highway.cli.terminal import say, shown_data
 from highway.config.last_run import descriptions_of
@@ -38,11 +40,9 @@ from highway.exporting.rows import parse_columns
 from highway.exporting.selection import NO_END, Period, Selection, searched
 from highway.extras import install_command
 from highway.storage import Record
-from highway.storage.checking.directory_view import look_at
+from highway.storage.checking.directory_view import DirectoryView, look_at
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
-
-_START_HELP = "First record: earliest, latest, an offset (1234), the last n (-100), @TIME, or an age (2h)."
 
 
 def _parse_fields(_context: click.Context, _option: click.Parameter, texts: tuple[str, ...]) -> list[Column]:
@@ -76,15 +76,13 @@ time_field_option = click.option(
 
 
 def range_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options for the records of a log, as `export_records` takes them."""
+    """Add the argument and the options that select records."""
     for add in (
-        click.option("--topic", metavar="FILTER", help="Only records whose topic matches."),
-        click.option(
-            "--until", metavar="FROM", help="End, exclusive, in the same form.  [default: the current end of the log]"
-        ),
-        click.option("--from", "start", metavar="FROM", default="earliest", help=_START_HELP),
+        click.option("--topic", metavar="FILTER", help="Only records of LOG whose topic matches."),
+        click.option("--until", type=POSITION, help="End, exclusive.  [default: the current end of the log]"),
+        click.option("--from", "start", type=POSITION, default="earliest", help="First record."),
         broker_options,
-        click.argument("log", metavar="LOG"),
+        log_or_topic_argument,
     ):
         command = add(command)
     return command
@@ -115,7 +113,7 @@ def export(
     verbatim: bool,
     **options: Any,
 ) -> int:
-    """Export the records of LOG for other programs. FORMAT is jsonl (JSON Lines), csv or parquet.
+    """Export the records of a log or topic for other programs. FORMAT is jsonl (JSON Lines), csv or parquet.
 
     Each record is a row: offset, time (UTC), time_ms, topic, qos, retain, the fields that --field selects from a JSON
     payload, and the payload. A payload that isn't UTF-8 text is in payload_base64, or with Parquet in payload_bytes. In
@@ -138,7 +136,12 @@ def export(
     if wants_json() and output is None:
         raise click.UsageError("--json needs -o, because the records go to standard output without it")
     partial = None if output is None else partial_of(output)
-    description = descriptions_of(options["data_dir"]).get(entry_of(options["log"]), UNDESCRIBED)
+    if form == "parquet" and partial is None:
+        raise click.UsageError("parquet can't go to standard output: name a file with -o")
+    data_dir = options.pop("data_dir")
+    view = _view_of_any_engine(data_dir, options["log"], options["start"])
+    options["log"], options["topic"] = choose_log(view, options["log"], options["topic"])
+    description = descriptions_of(data_dir).get(entry_of(options["log"]), UNDESCRIBED)
     columns = described_columns(columns, description)
     decoder = Decoder(columns, time_field, description)
     selected: dict[str, Any] = {"columns": decoder, "payload": payload}
@@ -149,9 +152,8 @@ def export(
         writer = _text_output(
             partial, functools.partial(encode_csv, **selected, verbatim=verbatim), csv_header(columns, payload=payload)
         )
-    elif partial is None:
-        raise click.UsageError("parquet can't go to standard output: name a file with -o")
     else:
+        assert partial is not None
         try:
             from highway.exporting.parquet import ParquetOutput  # noqa: PLC0415  optional, and slow to import
         except ImportError as error:
@@ -164,16 +166,18 @@ def export(
         described.append([verbatim, decoder.time_field])
     if description != Description(time_field=description.time_field):
         described.append(description)
-    return _export_from_any_engine(
-        functools.partial(export_records, output, writer, described, decoder=decoder), **options
-    )
+    return export_records(output, writer, described, view=view, decoder=decoder, **options)
 
 
-def _export_from_any_engine(run: Callable[..., int], *, data_dir: Path, log: str, start: str, **options: Any) -> int:
-    first = parse_position(start, "--from")
-    starts = {log: first.value if first.kind is FromKind.OFFSET else 0}
-    with readable_directory(data_dir, data_dir, starts) as directory:
-        return run(data_dir=directory, log=log, start=start, **options)
+def _view_of_any_engine(data_dir: Path, name: str, start: str) -> DirectoryView:
+    """Return the view of a data directory, or of a copy of a cluster: of the log `name`, or else of all logs."""
+    first, context = parse_position(start), click.get_current_context()
+    starts = {name: first.value if first.kind is FromKind.OFFSET else 0}
+    directory = context.with_resource(readable_directory(data_dir, data_dir, starts))
+    view = view_of(directory, [])
+    if name in view.logs or directory == data_dir:
+        return view
+    return view_of(context.with_resource(readable_directory(data_dir, data_dir, dict.fromkeys(view.logs, 0))), [])
 
 
 def _text_output(partial: Path | None, encode: Callable[[Sequence[Record]], bytes], header: bytes = b"") -> TextOutput:
@@ -188,8 +192,8 @@ def export_records(
     output: Output,
     form: list[Any],
     *,
+    view: DirectoryView,
     log: str,
-    data_dir: Path,
     start: str,
     until: str | None,
     topic: str | None,
@@ -203,11 +207,8 @@ def export_records(
     `decoder` is that of the output. Without it, times are commit times.
     """
     decoder = decoder or Decoder(time_field=COMMIT_TIME)
-    if topic is not None:
-        check_topic_filter(topic)
     if target is not None and target.exists() and not overwrite:
         raise CommandError(f"{target} already exists; --overwrite replaces it", Exit.REFUSED)
-    view = view_of(data_dir, [log])
     started = time.monotonic()
     running = Export(output, target, {"log": log, "from": start, "until": until, "topic": topic, "format": form})
     if restart:
@@ -232,12 +233,12 @@ def export_records(
     except BrokenPipeError:  # the reader, such as `head`, has ended
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return Exit.SUCCESS
-    return _print_result(log, data_dir, target, state, time.monotonic() - started, decoder)
+    return _print_result(log, view.layout.directory, target, state, time.monotonic() - started, decoder)
 
 
 def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, time_field: str | None) -> Progress:
     """Return the range of a new export. It doesn't include records that arrive while it runs."""
-    first, last = parse_position(start, "--from"), parse_position("latest" if until is None else until, "--until")
+    first, last = parse_position(start), parse_position("latest" if until is None else until)
     committed = search = offsets_between(log, first, last, topic)
     period = Period.between(first, last)
     if period != Period() and first.kind is not FromKind.LAST:  # the last n records are counted from the end

@@ -4,8 +4,9 @@ import json
 
 import click
 
-from highway.cli.admin import check_topic_name, config_option
+from highway.cli.admin import check_topic_name
 from highway.cli.client import Client, Connection, connection_options
+from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
 from highway.cli.tables import json_option, wants_json
 from highway.cli.terminal import print_data, say
@@ -13,7 +14,7 @@ from highway.cli.terminal import print_data, say
 
 @click.command()
 @connection_options
-@config_option(help="Find the broker by its configuration.")
+@config_option()
 @click.argument("topic")
 @click.argument("offset", type=click.IntRange(min=0))
 @click.option(

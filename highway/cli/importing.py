@@ -5,13 +5,14 @@ from pathlib import Path
 
 import click
 
+from highway.cli.groups import Noun
 from highway.cli.tables import json_option, print_object, remark
 from highway.log_lines import counted
 
 _folder = click.Path(path_type=Path, file_okay=False)
 
 
-@click.group("import")
+@click.group("import", cls=Noun, listing=None)
 def importing() -> None:
     """Move in from another broker."""
 

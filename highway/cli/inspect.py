@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import broker_options
+from highway.cli.config_search import broker_options
 from highway.cli.directory import view_of
 from highway.cli.exits import Exit
 from highway.cli.tables import json_option, number, print_objects, remark, size, wants_json

@@ -1,22 +1,27 @@
 """`highway log`: inspect, check and repair logs on disk, mostly also while the broker runs."""
 
+import copy
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
-from highway.cli.admin import broker_options
+from highway.cli.config_search import broker_options
 from highway.cli.directory import (
     check_directory,
+    choose_log,
     finding_fields,
     finding_lines,
     stale_lines,
     verification_fields,
+    view_of,
 )
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import export_records, range_options
+from highway.cli.groups import Noun
 from highway.cli.inspect import inspect
+from highway.cli.status import topics
 from highway.cli.tables import json_option, number, print_object, print_objects, progress, wants_json
 from highway.cli.terminal import say, shown_data, shown_lines
 from highway.exporting.export import TextOutput, encode_jsonl
@@ -31,12 +36,13 @@ from highway.storage.disk.filesystem import DISK
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
 
 
-@click.group()
+@click.group(cls=Noun)
 def log() -> None:
-    """Inspect, check and repair logs on disk."""
+    """List the logs, and inspect, check and repair them on disk."""
 
 
 log.add_command(inspect)
+log.add_command(copy.copy(topics), "list")  # the copy gets its own examples
 
 
 @log.command()
@@ -168,11 +174,8 @@ def _print_repair(findings: list[Finding], left: list[Finding], verdict: str, **
 @range_options
 @click.option("--limit", type=click.IntRange(min=1), help="Maximum number of records.")
 @json_option
-def dump(**options: Any) -> int:
-    """Print the records of LOG, one per line: offset, time, QoS, topic and payload.
-
-    FROM is earliest, latest, an offset (1234), the last n records (-100), a time (@1790000000000,
-    @2026-11-29T18:00:00Z) or an age (90s, 15m, 2h, 7d).
+def dump(data_dir: Path, **options: Any) -> int:
+    """Print the records of a log or topic, one per line: offset, time, QoS, topic and payload.
 
     The command only reads, so a broker may be running. It doesn't see records that are still in the broker's memory.
     Ranges that can't be read are reported on standard error.
@@ -180,7 +183,9 @@ def dump(**options: Any) -> int:
     Exit code 5 when something couldn't be read.
     """
     encode = _json_lines if wants_json() else _lines
-    return export_records(None, TextOutput(None, encode), [], **options)
+    view = view_of(data_dir, [])
+    options["log"], options["topic"] = choose_log(view, options["log"], options["topic"])
+    return export_records(None, TextOutput(None, encode), [], view=view, **options)
 
 
 def _json_lines(records: Sequence[Record]) -> bytes:

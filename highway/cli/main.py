@@ -9,8 +9,9 @@ from collections.abc import Sequence
 import click
 
 from highway import __version__, speedups
+from highway.cli.config_search import RULE, UNUSED_OPTION
 from highway.cli.exits import Exit, exit_code_of
-from highway.cli.manual import EXIT_CODES, add_epilogs
+from highway.cli.manual import EXIT_CODES, complete_help
 from highway.cli.terminal import say, say_lines
 from highway.errors import ConfigError, HighwayError
 from highway.log_lines import counted
@@ -18,33 +19,28 @@ from highway.log_lines import counted
 # Only `serve` prints log lines. The results of all other commands contain the same information.
 logging.getLogger("highway").addHandler(logging.NullHandler())
 
-_COMMANDS = [
-    "acl",
-    "backup",
-    "ban",
-    "bench",
-    "bridge",
-    "completion",
-    "config",
-    "devices",
-    "export",
-    "fetch",
-    "import",
-    "log",
-    "migrate",
-    "pub",
-    "query",
-    "reload",
-    "retained",
-    "retention",
-    "serve",
-    "sessions",
-    "status",
-    "sub",
-    "tail",
-    "topics",
-    "users",
-]
+# The headings of `highway --help`, and their commands.
+_SECTIONS = {
+    "Run the broker": ("serve", "status", "reload", "config"),
+    "Publish and read messages": ("pub", "sub", "tail", "fetch", "query", "export"),
+    "Look at sensors and clients": ("devices", "sessions", "retained"),
+    "Control access": ("users", "acl", "ban"),
+    "Forward messages": ("bridge", "sink"),
+    "Look after the stored data": ("log", "topics", "retention", "backup"),
+    "Move in or move on": ("import", "migrate"),
+    "Tools": ("bench", "completion"),
+}
+_COMMANDS = sorted(name for names in _SECTIONS.values() for name in names)
+
+
+def _join_family(command: click.Command, name: str) -> None:
+    """Give a command, and all commands in a group, what they have in common: their help, and the option -c."""
+    complete_help(command, name)
+    if isinstance(command, click.Group):
+        for word, below in command.commands.items():
+            _join_family(below, f"{name} {word}")
+    elif not any("--config" in parameter.opts for parameter in command.params):
+        command.params.append(UNUSED_OPTION)
 
 
 class _Commands(click.Group):
@@ -58,7 +54,16 @@ class _Commands(click.Group):
             return None
         name = "importing" if cmd_name == "import" else cmd_name  # a keyword can't name a module or function
         module = importlib.import_module(f"highway.cli.{'status' if name == 'topics' else name}")
-        return add_epilogs(getattr(module, name), f"highway {cmd_name}")
+        command: click.Command = getattr(module, name)
+        _join_family(command, f"highway {cmd_name}")
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, _COMMANDS))
+        for heading, names in _SECTIONS.items():
+            commands = {name: self.get_command(ctx, name) for name in names}
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), one.short_help or "") for name, one in commands.items() if one])
 
 
 def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:  # noqa: FBT001  click's signature
@@ -69,7 +74,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
         context.exit()
 
 
-@click.group(cls=_Commands, context_settings={"show_default": True}, epilog=EXIT_CODES)
+@click.group(cls=_Commands, context_settings={"show_default": True}, epilog=f"{RULE}\n\n{EXIT_CODES}")
 @click.option(
     "--version",
     is_flag=True,

@@ -1,8 +1,10 @@
-"""The exit codes and examples at the end of each command's help."""
+"""What the help of every command has: a whole summary, the forms of FROM, exit codes and examples."""
 
 import re
 
 import click
+
+from highway.cli.positions import FORMS, POSITION
 
 EXIT_CODES = (
     "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 not found or out of range, 4 time-out, "
@@ -47,6 +49,7 @@ highway devices --silent
 highway devices probe-7
 highway devices --forget 'highway/A7/#'
 highway export csv telemetry --from 7d > week.csv
+highway export csv highway/A1/telemetry --from 2026-12-24 --until 2026-12-25 > day.csv
 highway export jsonl telemetry --from 7d > week.jsonl
 highway export parquet telemetry --from 7d -o week.parquet
 highway fetch highway/A1/telemetry 81233 > message.json
@@ -54,10 +57,12 @@ highway import mosquitto /etc/mosquitto/mosquitto.conf --to /srv/highway
 highway log compact state
 highway log compact state --apply
 highway log dump telemetry --from -10
+highway log dump highway/A1/telemetry --from 2026-12-25
 highway log dump telemetry --topic 'highway/A1/#' --json
 highway log gaps
 highway log gaps telemetry --json
 highway log inspect telemetry
+highway log list
 highway log repair
 highway log repair --apply --data-dir /var/lib/highway
 highway log verify
@@ -86,11 +91,18 @@ highway sessions list --json | jq .lag
 highway sessions reset dashboard --to 2h
 highway sessions reset dashboard --to earliest
 highway sessions show dashboard
+highway sink list
+highway sink pause archive
+highway sink resume archive
+highway sink retry archive
+highway sink seek archive --to 2026-12-25
+highway sink show archive
 highway status
 highway status --json -c /etc/highway/highway.yaml
 highway sub -t 'highway/#' -v
 highway sub -t 'highway/+/telemetry' --from 2h -C 100 --json
 highway tail telemetry
+highway tail 'highway/A1/#'
 highway tail control -n 0 -t 'highway/A1/#' --json
 highway topics
 highway topics --json | jq '{log, bytes}'
@@ -103,11 +115,9 @@ highway users rm alice --file passwd
 """
 
 
-def add_epilogs(command: click.Command, name: str) -> click.Command:
-    """Add exit codes and examples to the help of `command`, and of all commands in a group. Return `command`."""
-    if isinstance(command, click.Group):
-        for word, below in command.commands.items():
-            add_epilogs(below, f"{name} {word}")
+def complete_help(command: click.Command, name: str) -> None:
+    """Give a command its summary, which is the first sentence of its help, and the end of its help."""
+    command.short_help = " ".join(re.split(r"(?<=\.)\s", command.help or "", maxsplit=1)[0].split())
+    forms = f"{FORMS}\n\n" if any(parameter.type is POSITION for parameter in command.params) else ""
     examples = re.findall(rf"^.*\b{name}\b.*$", _EXAMPLES, re.MULTILINE)
-    command.epilog = "\n  ".join([f"{EXIT_CODES}\n\n\b\nExamples:", *examples])
-    return command
+    command.epilog = "\n  ".join([f"{forms}{EXIT_CODES}\n\n\b\nExamples:", *examples])

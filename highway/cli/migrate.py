@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
 from highway.cli.tables import json_option, print_object, progress
 from highway.config import Source
@@ -15,10 +16,11 @@ _config = click.Path(path_type=Path)
 
 
 @click.command()
-@click.option("--from", "source", metavar="FILE", type=_config, required=True, help="Configuration of the old broker.")
+@click.option("--from", "source", metavar="FILE", type=_config, help="Configuration of the old broker; the same as -c.")
 @click.option("--to", "target", metavar="FILE", type=_config, required=True, help="Configuration of the new one.")
+@config_option()
 @json_option
-def migrate(source: Path, target: Path) -> int:
+def migrate(source: Path | None, target: Path, config_file: Path | None) -> int:
     """Move everything that a broker has stored from a data directory to NATS servers, or back.
 
     The key `storage` of the two configurations says where the data is. Messages keep their offsets and times, so each
@@ -27,8 +29,11 @@ def migrate(source: Path, target: Path) -> int:
     First stop the old broker, or all nodes of the cluster. The old data isn't changed. After an interruption, run the
     same command again: it continues where it stopped. At the end, everything is read back and compared.
     """
+    if source is not None and config_file not in (None, source):
+        raise click.UsageError(f"{source} and {config_file} are two old configurations; give --from or -c, not both")
+    old = find_configuration(source or config_file)
     started = time.monotonic()
-    moved = asyncio.run(run_migration(Source(source).load(), Source(target).load(), progress))
+    moved = asyncio.run(run_migration(old.load(), Source(target).load(), progress))
     seconds = time.monotonic() - started
     fields = {**moved._asdict(), "logs": [log._asdict() for log in moved.logs], "seconds": round(seconds, 3)}
     state = f"{moved.sessions:,} sessions and {moved.retained:,} retained messages"

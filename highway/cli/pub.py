@@ -11,6 +11,7 @@ import click
 
 from highway.cli.admin import check_topic_name
 from highway.cli.client import Client, Connection, connection_options
+from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
 
@@ -20,6 +21,7 @@ _MAX_BYTES = MAX_REMAINING_LENGTH - 5  # of topic and payload; the length of the
 
 @click.command()
 @connection_options
+@config_option()
 @click.option("-t", "--topic", required=True, help="Topic to publish to.")
 @click.option("-q", "--qos", default=1, type=click.IntRange(0, 2), help="Quality of service.")
 @click.option("-r", "--retain", is_flag=True, help="Publish as the retained message of the topic.")

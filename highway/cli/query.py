@@ -17,11 +17,13 @@ import click
 
 from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import From
-from highway.cli.admin import broker_options, check_topic_filter, parse_position
+from highway.cli.admin import check_topic_filter
 from highway.cli.cluster import readable_directory
+from highway.cli.config_search import broker_options
 from highway.cli.directory import offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
+from highway.cli.positions import POSITION, parse_position
 from highway.cli.tables import json_option, table, wants_json
 from highway.cli.terminal import print_data, say
 from highway.config.last_run import descriptions_of
@@ -124,8 +126,8 @@ def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) 
 @click.command()
 @click.argument("statement", metavar="SQL")
 @click.option("--topic", metavar="FILTER", default="#", help="Only messages whose topic matches.")
-@click.option("--from", "start", metavar="FROM", default="earliest", help="First reading: @TIME, or an age (7d).")
-@click.option("--until", metavar="FROM", default="latest", help="End, exclusive, in the same form.")
+@click.option("--from", "start", type=POSITION, default="earliest", help="First reading.")
+@click.option("--until", type=POSITION, default="latest", help="End, exclusive.")
 @click.option("--log", "names", metavar="LOG", multiple=True, help="Only this log. May be repeated.")
 @field_option
 @time_field_option
@@ -167,7 +169,7 @@ def query(
     if not statement.strip().encode():
         raise click.UsageError("the statement is empty; try: describe readings")
     check_topic_filter(topic)
-    logs = _Logs(data_dir, names, topic, parse_position(start, "--from"), parse_position(until, "--until"), time_field)
+    logs = _Logs(data_dir, names, topic, parse_position(start), parse_position(until), time_field)
     try:
         with sql.run_query(statement, logs, columns, memory) as result:
             if result.names:

@@ -5,7 +5,8 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask, broker_options
+from highway.cli.admin import ask
+from highway.cli.config_search import broker_options
 from highway.cli.tables import json_option, print_object, remark
 
 

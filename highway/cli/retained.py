@@ -5,8 +5,10 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask, broker_options, check_topic_filter
+from highway.cli.admin import ask, check_topic_filter
+from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
+from highway.cli.groups import Noun
 from highway.cli.tables import Row, age, json_option, print_object, print_objects, size
 from highway.log_lines import counted
 
@@ -14,7 +16,7 @@ _PAGE_ROWS = "5000"
 _SHOWN_CHARS = 60
 
 
-@click.group()
+@click.group(cls=Noun)
 def retained() -> None:
     """List and delete the retained messages of the running broker."""
 

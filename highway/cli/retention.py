@@ -6,15 +6,18 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask, broker_options
+from highway.cli.admin import ask
+from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
+from highway.cli.groups import Noun
+from highway.cli.positions import POSITION
 from highway.cli.tables import json_option, number, print_objects, size
 from highway.cli.terminal import say
 
 _NOTHING = "nothing to delete"
 
 
-@click.group()
+@click.group(cls=Noun, listing="plan")
 def retention() -> None:
     """Show what the running broker will delete, and delete old messages by hand.
 
@@ -24,9 +27,7 @@ def retention() -> None:
 
 @retention.command("plan")
 @click.argument("log", required=False)
-@click.option(
-    "--before", metavar="FROM", help="Show what a trim up to here would delete: an offset, @TIME, or an age (7d)."
-)
+@click.option("--before", type=POSITION, help="Show what a trim up to here would delete.")
 @broker_options
 @json_option
 def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
@@ -42,7 +43,7 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
 
 @retention.command()
 @click.argument("log")
-@click.option("--before", metavar="FROM", required=True, help="First record to keep: an offset, @TIME, or an age (7d).")
+@click.option("--before", type=POSITION, required=True, help="First record to keep.")
 @click.option("--apply", "is_applied", is_flag=True, help="Delete without confirmation.")
 @broker_options
 @json_option

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import config_option
+from highway.cli.config_search import config_option, unused_file_hint
 from highway.config import Settings, Source
-from highway.config.last_run import find_source, unused_file_hint
+from highway.config.last_run import find_source
 from highway.config.other_log import describe_unmatched
 from highway.log_lines import LogHandler, counted
 
 
 @click.command()
-@config_option(help="Configuration file.  [default: built-in]")
+@config_option()
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Data directory, overriding the file.")
 @click.option("--listen", metavar="HOST:PORT", help="MQTT listener, replacing those of the file.")
 @click.option("--http", metavar="HOST:PORT", help="Address of the HTTP API, overriding the file.")
@@ -31,8 +31,8 @@ def serve(
     """Run the broker until SIGTERM or SIGINT.
 
     Without a file, the broker serves MQTT on 127.0.0.1:1883 and HTTP on 127.0.0.1:8080 for all clients on this machine,
-    and stores its data in ./highway-data. `highway config show` prints all settings. If the data directory last ran
-    with a file, the broker uses ./highway.yaml if that is the file, and otherwise stops and names it.
+    and stores its data in ./highway-data. `highway config show` prints all settings. If the broker in this folder
+    last ran with a file, it uses ./highway.yaml if that is the file, and otherwise stops and names it.
 
     The broker is ready when it prints `highway: ready` to standard error. When the disk fails, it ends with exit code
     74.
@@ -47,7 +47,7 @@ def serve(
     log_handler.configure(settings.file.logging.format, settings.file.logging.level)
     if source.path != config_file:
         log_handler.announce(f"using {source}, which this data directory last ran with")
-    elif hint := unused_file_hint(source, "-c "):
+    elif hint := unused_file_hint(source):
         log_handler.announce(hint)
     for warning in settings.warnings:
         log_handler.announce(f"warning: {warning}", logging.WARNING)

@@ -6,23 +6,18 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask, broker_options, in_path, parse_position
+from highway.cli.admin import ask, in_path
+from highway.cli.config_search import broker_options
+from highway.cli.groups import Noun
+from highway.cli.positions import POSITION
 from highway.cli.tables import age, json_option, number, print_object, print_objects, span, table
 from highway.clock import SystemClock
 from highway.log_lines import counted, rfc3339
 
 
-class _ListFirst(click.Group):
-    """A group with `list` as its default command."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        is_named = bool(args) and (not args[0].startswith("-") or args[0] == "--help")
-        return super().parse_args(ctx, args if is_named else ["list", *args])
-
-
-@click.group(cls=_ListFirst)
+@click.group(cls=Noun)
 def sessions() -> None:
-    """List, show, move and end the sessions of the running broker. The default command is `list`.
+    """List, show, move and end the sessions of the running broker.
 
     Exit code 1 when no broker runs on the data directory, 3 when the session doesn't exist.
     """
@@ -178,18 +173,15 @@ def _position(item: dict[str, Any]) -> dict[str, str]:
 
 @sessions.command()
 @click.argument("client")
-@click.option("--to", "to", metavar="FROM", required=True, help="New position, as --from of `highway sub`.")
+@click.option("--to", "to", type=POSITION, required=True, help="New position.")
 @broker_options
 @json_option
 def reset(client: str, to: str, data_dir: Path) -> None:
     """Move the subscriptions of CLIENT to FROM. Shared subscriptions and replays stay where they are.
 
-    FROM is earliest, latest, an offset (1234), the last n messages (-100), a time (@1790000000000,
-    @2026-11-29T18:00:00Z) or an age (90s, 15m, 2h, 7d). The broker still resends messages that the client hasn't
-    acknowledged. Exit code 3 also when the log has no such offset, or the offset doesn't say which of several logs it
-    means.
+    The broker still resends messages that the client hasn't acknowledged. Exit code 3 also when the log has no such
+    offset, or the offset doesn't say which of several logs it means.
     """
-    parse_position(to, "--to")
     found = ask(data_dir, "POST", f"sessions/{in_path(client)}/reset", to=to)
     print_object(found, [f"{log}: continues at {offset}" for log, offset in found["positions"].items()])
 

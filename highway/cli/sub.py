@@ -3,22 +3,40 @@
 import contextlib
 import json
 import sys
+from itertools import pairwise
 from math import inf
+from pathlib import Path
 
 import click
 from paho.mqtt.client import MQTTMessage
 
-from highway.cli.admin import check_topic_filter, parse_position
+from highway.cli.admin import check_topic_filter
 from highway.cli.client import Client, Connection, connection_options
 from highway.cli.exits import CommandError, Exit
+from highway.cli.positions import POSITION
 from highway.cli.tables import json_option, wants_json
 from highway.cli.terminal import shown_lines
 
 
-@click.command()
+class _TwoMeaningsOfC(click.Command):
+    """`-c FILE` names the configuration, as in all commands. `-c` alone keeps the session, as in mosquitto_sub."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # The command has no arguments, so a word after -c can't be anything else.
+        words = [
+            "--config" if word == "-c" and not following.startswith("-") else word
+            for word, following in pairwise([*args, "-"])
+        ]
+        return super().parse_args(ctx, words)
+
+
+@click.command(cls=_TwoMeaningsOfC)
 @connection_options
+@click.option(
+    "--config", "config_file", type=click.Path(path_type=Path), help="The broker's configuration; also -c PATH."
+)
 @click.option("-t", "--topic", "filters", required=True, multiple=True, help="Topic filter; may be repeated.")
-@click.option("--from", "start", metavar="FROM", help="Replay from here, then continue live.")
+@click.option("--from", "start", type=POSITION, help="Replay from here, then continue live.")
 @click.option("-q", "--qos", default=0, type=click.IntRange(0, 2), help="Quality of service.")
 @click.option("-c", "--disable-clean-session", is_flag=True, help="Keep the session when the command ends; needs -i.")
 @click.option("-C", "--count", type=click.IntRange(min=1), help="Exit after this many messages.")
@@ -40,8 +58,7 @@ def sub(
 ) -> None:
     """Print messages as they arrive, one per line.
 
-    FROM is earliest, latest, an offset (1234), the last n messages (-100), a time (@1790000000000,
-    @2026-11-29T18:00:00Z) or an age (90s, 15m, 2h, 7d). The stored messages come first, in order, then the live ones.
+    With --from, the stored messages come first, in order, then the live ones.
 
     Exit code 4 when SECONDS have passed, 3 when the broker refuses FROM, 6 when it refuses a topic filter.
     """
@@ -79,8 +96,7 @@ def _line(message: MQTTMessage, topic: str, *, verbose: bool) -> bytes:
 
 
 def replay_filter(start: str, topic_filter: str) -> str:
-    """Return the filter that replays `topic_filter` from `start`. Raises UsageError if `start` is invalid."""
-    parse_position(start, "--from")
+    """Return the filter that replays `topic_filter` from `start`."""
     if topic_filter.startswith("$share/"):
         _, group, rest = (*topic_filter.split("/", 2), "", "")[:3]
         return f"$share/{group}/$replay/{start}/{rest}"

@@ -1,58 +1,142 @@
-"""`highway tail`: print the last records of a log, then new ones."""
+"""`highway tail`: print the last records of a log or topic, then new ones."""
 
 import contextlib
+import heapq
 import sys
 import time
-from math import inf
+from collections import deque
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
 import click
 
-from highway.cli.admin import ask, broker_options, check_topic_filter, in_path
-from highway.cli.tables import json_option, print_object
+from highway.cli.admin import ask, in_path
+from highway.cli.config_search import broker_options
+from highway.cli.exits import CommandError, Exit
+from highway.cli.log_names import is_topic, log_or_topic_argument, nothing_found, several_logs
+from highway.cli.positions import POSITION
+from highway.cli.tables import Row, json_option, print_object, remark
 from highway.log_lines import rfc3339
 
 # Delay before the next request when the log had no new records.
 INTERVAL_S = 0.2
-# Maximum number of records per request.
+# Maximum number of records per request. Several logs share it, down to the minimum.
 MAX_RECORDS = 1000
+_MIN_RECORDS = 10
 
 
 @click.command()
-@click.argument("log")
+@log_or_topic_argument
 @click.option("-n", "--lines", default=10, type=click.IntRange(min=0), help="Start with the last N records.")
-@click.option("--from", "start", metavar="FROM", help="Start here instead: an offset, @TIME, an age (15m), earliest.")
-@click.option("-t", "--topic", metavar="FILTER", help="Only records whose topic matches.")
+@click.option("--from", "start", type=POSITION, help="Start here instead.")
+@click.option("-t", "--topic", metavar="FILTER", help="Only records of LOG whose topic matches.")
 @click.option("-C", "--count", type=click.IntRange(min=1), help="Exit after this many records.")
 @broker_options
 @json_option
 def tail(data_dir: Path, log: str, lines: int, start: str | None, topic: str | None, count: int | None) -> None:
-    """Print the last records of LOG, then each new one, until Ctrl-C. Each line has offset, time, topic and payload.
+    """Print the last records of a log or topic, then each new one, until Ctrl-C.
+
+    Each line has offset, time, topic and payload. TOPIC may have wildcards, and is followed in all its logs.
 
     Unlike `highway sub`, this uses the socket in the broker's data directory and not MQTT. So it needs no listener, no
     password and no permissions. It sees delayed messages when subscribers do.
     """
-    if topic is not None:
-        check_topic_filter(topic)
-    query = {"from": start or (f"-{lines}" if lines else "latest"), "topic": topic}
-    path, left = f"logs/{in_path(log)}", count or inf
+    start = start or (f"-{lines}" if lines else "latest")
+    logs = _known_logs(data_dir, log)
+    page = min(count or MAX_RECORDS, MAX_RECORDS)
+    if is_topic(log, logs, topic):
+        follower = _Follower(data_dir, None, log, page)
+        _check_topic(follower, log, start, logs)
+    else:
+        follower = _Follower(data_dir, log, topic, page)
     with contextlib.suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to end
-        while left > 0:
-            limit = min(left, MAX_RECORDS)
-            end = str(ask(data_dir, "GET", path)["high_watermark"])
-            is_new = query["from"] != end
-            found = ask(data_dir, "GET", f"{path}/records", **query, until=end, limit=str(limit)) if is_new else []
-            for record in found:
-                _print(record)
+        for number, record in enumerate(follower.follow(start), 1):
+            _print(record)
+            if number == count:
+                return
+
+
+def _known_logs(data_dir: Path, name: str) -> list[str]:
+    """Return the names of all logs, or only `name` if that is one: a broker may have thousands."""
+    try:
+        return [ask(data_dir, "GET", f"logs/{in_path(name)}")["log"]]
+    except CommandError as error:
+        if error.exit_code != Exit.NOT_FOUND:
+            raise
+    return [log["log"] for log in ask(data_dir, "GET", "topics")]
+
+
+class _Follower:
+    """Reads one log, or without `log` all logs of a topic filter, also those that are created later."""
+
+    def __init__(self, data_dir: Path, log: str | None, topic_filter: str | None, page: int) -> None:
+        """`page` is the maximum number of records per request."""
+        self._data_dir = data_dir
+        self._log = log
+        self._topic_filter = topic_filter
+        self._page = page
+
+    def ends(self) -> dict[str, str]:
+        """Return the end offset of each log."""
+        if self._log is None:
+            logs = ask(self._data_dir, "GET", "topics", topic=self._topic_filter)
+        else:
+            logs = [ask(self._data_dir, "GET", f"logs/{in_path(self._log)}")]
+        return {log["log"]: str(log["high_watermark"]) for log in logs}
+
+    def has_messages(self, ends: dict[str, str]) -> bool:
+        """Return whether any stored message matches."""
+        return any(next(self._read(log, "-1", end, 1), None) for log, end in ends.items())
+
+    def follow(self, start: str) -> Iterator[Row]:
+        """Yield the records from `start` on, for ever."""
+        ends = self.ends()
+        stored = self._merged(dict.fromkeys(ends, start), ends)
+        if start.startswith("-") and len(ends) > 1:
+            stored = deque(stored, maxlen=int(start[1:]))  # each log has given its last n
+        yield from stored
+        asking_s = 0.0
+        while True:
             sys.stdout.flush()
-            left -= len(found)
-            query["from"] = str(found[-1]["offset"] + 1) if len(found) == limit else end
-            if len(found) < limit:
-                time.sleep(INTERVAL_S)
+            _pause(asking_s)
+            started = time.monotonic()
+            starts, ends = ends, self.ends()
+            asking_s = time.monotonic() - started
+            yield from self._merged(starts, ends)
+
+    def _merged(self, starts: dict[str, str], ends: dict[str, str]) -> Iterable[Row]:
+        """Return the records of all logs in the order of their times. A log without a start is new."""
+        page = min(self._page, max(_MIN_RECORDS, MAX_RECORDS // max(1, len(ends))))
+        logs = [self._read(log, starts.get(log, "earliest"), end, page) for log, end in ends.items()]
+        return heapq.merge(*logs, key=itemgetter("timestamp"))
+
+    def _read(self, log: str, start: str, end: str, page: int) -> Iterator[Row]:
+        while start != end:
+            query = {"from": start, "until": end, "topic": self._topic_filter, "limit": str(page)}
+            found = ask(self._data_dir, "GET", f"logs/{in_path(log)}/records", **query)
+            yield from found if self._log else (record | {"log": log} for record in found)
+            start = str(found[-1]["offset"] + 1) if len(found) == page else end
 
 
-def _print(record: dict[str, Any]) -> None:
+def _pause(asking_s: float) -> None:
+    """Wait for new records; longer if the broker needs long to list the logs, so that this doesn't keep it busy."""
+    time.sleep(max(INTERVAL_S, 4 * asking_s))
+
+
+def _check_topic(follower: _Follower, topic_filter: str, start: str, logs: list[str]) -> None:
+    """Raise CommandError for a misspelt log, or for an offset that doesn't say which log it means."""
+    ends = follower.ends()
+    if start.isdigit() and len(ends) > 1:
+        raise several_logs(topic_filter, ends, "each has its own offsets")
+    if follower.has_messages(ends):
+        return
+    if not set(topic_filter) & set("/+#"):
+        raise nothing_found(topic_filter, logs)
+    remark(f"highway: no stored message matches {topic_filter!r}; waiting for one")
+
+
+def _print(record: Row) -> None:
     payload = record.get("payload", f"base64:{record.get('payload_base64')}")
     when = rfc3339(record["timestamp"])
     print_object(record, [f"{record['offset']} {when} {record['topic']} {payload}"])

@@ -10,8 +10,9 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import config_option
+from highway.cli.config_search import config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
+from highway.cli.groups import Noun
 from highway.cli.name_lists import read_names
 from highway.cli.tables import json_option, print_object
 from highway.cli.terminal import say
@@ -36,7 +37,7 @@ _MAX_NAMES = 500_000  # about as many as a password file can have
 _OWN_HEADINGS = re.compile(r"\W*user\W+secret\W*")
 
 
-@click.group()
+@click.group(cls=Noun)
 def users() -> None:
     """Manage the users in the password file of `auth: password_file:`.
 
@@ -48,8 +49,10 @@ def users() -> None:
 def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options -c and --file to `command`, which gets the password file as `path`."""
 
-    @config_option(help="Configuration that names the password file.")
-    @click.option("--file", "file", type=click.Path(path_type=Path), help="Password file.")
+    @config_option()
+    @click.option(
+        "--file", "file", type=click.Path(path_type=Path), help="Password file.  [default: that of the configuration]"
+    )
     @functools.wraps(command)
     def with_file(*args: Any, config_file: Path | None, file: Path | None, **options: Any) -> Any:
         return command(*args, path=file if file is not None else _find(config_file), **options)
@@ -59,8 +62,11 @@ def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _find(config_file: Path | None) -> Path:
     """Return the password file that a configuration names. It may not exist yet."""
+    source = find_configuration(config_file)
+    config_file = source.path
     if config_file is None:
-        raise click.UsageError("name the password file with --file, or its configuration with -c")
+        advice = "name the password file with --file, or its configuration with -c"
+        raise click.UsageError(unused_file_hint(source) or advice)
     path = find_password_file(config_file)
     if path is None:
         raise CommandError(

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from highway.broker.descriptions import Description
-from highway.config.loading import Source, find_data_dir
+from highway.config.loading import Source, find_data_dir, named_data_dir
 from highway.config.rendering import to_tree
 from highway.config.settings import Settings
 from highway.config.text_files import TextFileError, read_text
@@ -151,15 +151,46 @@ def _has_outline(settings: Settings, earlier: dict[str, Any]) -> bool:
     return outline == earlier
 
 
+def data_dir_in_use(source: Source) -> Path:
+    """Return the data directory that a command uses. Raises ConfigError.
+
+    Without a file, it is the usual one. If that doesn't exist, it is the one that last ran with ./highway.yaml.
+    """
+    data_dir = find_data_dir(source)
+    if source.path is not None or data_dir.exists() or not LOCAL_FILE.is_file():
+        return data_dir
+    other = named_data_dir(replace(source, path=LOCAL_FILE))
+    return other if other is not None and _is_local(_last_file(other)) else data_dir
+
+
 def find_source(source: Source) -> Source:
-    """Return the configuration that a command uses: the file of `source`, or else as `choose_source` says."""
-    return source if source.path is not None else choose_source(source, find_data_dir(source))
+    """Return the configuration to start a broker with: the file of `source`, or else as `choose_source` says."""
+    return source if source.path is not None else choose_source(source, data_dir_in_use(source))
 
 
-def unused_file_hint(source: Source, option: str) -> str:
-    """Return how to use ./highway.yaml if the built-in configuration is used in its place, or ""."""
-    is_unused = source.path is None and LOCAL_FILE.is_file()
-    return f"using the built-in configuration; to use {LOCAL_FILE}, add: {option}{LOCAL_FILE}" if is_unused else ""
+def source_in_use(source: Source) -> Source:
+    """Return the configuration for a command that starts no broker: like `find_source`, but the file may have any name.
+
+    The file must still name the data directory. Otherwise that is a copy, and the file belongs to the original.
+    """
+    if source.path is not None:
+        return source
+    data_dir = data_dir_in_use(source)
+    file = _last_file(data_dir)
+    if file is not None and not _is_local(file):
+        named = named_data_dir(replace(source, path=file))
+        if named is not None and named.resolve() == data_dir.resolve():
+            return replace(source, path=file)
+    return choose_source(source, data_dir)
+
+
+def _last_file(data_dir: Path) -> Path | None:
+    last = read_last_run(data_dir)
+    return None if last is None else last.file
+
+
+def _is_local(file: Path | None) -> bool:
+    return file is not None and file.resolve() == LOCAL_FILE.resolve()
 
 
 def choose_source(source: Source, data_dir: Path) -> Source:
@@ -187,7 +218,7 @@ def choose_source(source: Source, data_dir: Path) -> Source:
         file, remedy = f"{last.file}, which is gone", "name a file with -c; `highway config init` writes a new one"
         if (data_dir / LAST_GOOD).exists():
             remedy += f", and {copy} has the last settings"
-    elif last.file.resolve() == LOCAL_FILE.resolve():
+    elif _is_local(last.file):
         # Relative paths and conf.d begin at the folder that was named, also if the file is a link.
         return local if last.file.parent.samefile(".") else replace(source, path=last.file)
     else:

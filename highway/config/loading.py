@@ -38,6 +38,7 @@ from highway.config.topic_entries import check_topic_entries
 from highway.config.units import parse_address
 from highway.config.yaml_errors import MISSING_SPACE
 from highway.config.yaml_loader import Document, Node, load_yaml, plain_scalar
+from highway.errors import ConfigError
 
 # The name in marks and messages if there is no file.
 BUILT_IN = "built-in configuration"
@@ -125,6 +126,16 @@ def find_data_dir(source: Source) -> Path:
         # An error may hide the key, so the whole configuration has to be valid.
         return source.load().data_dir
     return Path(os.path.normpath(document.folder / named))
+
+
+def named_data_dir(source: Source) -> Path | None:
+    """Return the data directory that a configuration seems to name, whatever is wrong with it; None if it can't be read."""
+    try:
+        document = _read_all(source)
+    except ConfigError:
+        return None
+    named = document.tree.get("data_dir", ConfigFile().data_dir)
+    return Path(os.path.normpath(document.folder / named)) if isinstance(named, str | Path) else None
 
 
 def find_password_file(path: Path) -> Path | None:

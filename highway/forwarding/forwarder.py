@@ -319,6 +319,7 @@ class Forwarder(ABC):
             lag_bytes += track.lag * log.stored_bytes // max(1, log.high_watermark - log.log_start_offset)
         return {
             "bridge": self.name,
+            "kind": self.kind,
             "state": self.state,
             "address": self.address,
             "client": self.client_id,

@@ -133,7 +133,7 @@ def test_sessions_without_a_subcommand_is_a_list(admin, highway):
 
 
 def test_an_unknown_log_is_an_error_that_lists_the_existing_ones(admin):
-    ran = admin("tail", "a/b")
+    ran = admin("retention", "plan", "a/b")
     assert (ran.code, ran.err) == (Exit.NOT_FOUND, "Error: there is no log 'a/b'; existing logs: a, other\n")
 
 
@@ -166,7 +166,7 @@ def test_a_session_can_be_moved_and_deleted(admin, broker):
         (["drop", "nobody"], Exit.NOT_FOUND, "there is no session of client 'nobody'"),
         (["reset", "nobody", "--to", "latest"], Exit.NOT_FOUND, "there is no session of client 'nobody'"),
         (["reset", "away", "--to", "999"], Exit.NOT_FOUND, "offset 999 is beyond the end of log 'a'"),
-        (["reset", "away", "--to", "soon"], Exit.USAGE, "Invalid value for --to"),
+        (["reset", "away", "--to", "soon"], Exit.USAGE, "Invalid value for '--to'"),
         (["reset", "away"], Exit.USAGE, "Missing option '--to'"),
     ],
 )

@@ -8,6 +8,7 @@ import click
 import pytest
 
 from highway.cli.exits import Exit
+from highway.cli.positions import POSITION
 from highway.cli.sub import replay_filter
 
 
@@ -93,4 +94,4 @@ def test_the_from_option_becomes_part_of_the_filter(start, topic_filter, expecte
 @pytest.mark.parametrize("start", ["", "-0", "1.5", "@", "2y", "Earliest"])
 def test_an_invalid_from_is_wrong_usage(start):
     with pytest.raises(click.BadParameter):
-        replay_filter(start, "a")
+        POSITION(start)

@@ -129,7 +129,7 @@ def test_init_writes_valid_files_and_replaces_files_only_with_force(highway, tmp
 def test_commands_without_a_file_find_the_one_that_serve_uses(highway, tmp_path):
     file = tmp_path / "highway.yaml"
     file.write_text("auth: {anonymous: true, acl: [{allow: publish, topic: plant/#}]}")
-    assert "to use highway.yaml, add: highway.yaml" in highway("config", "check").err
+    assert "to use highway.yaml, add: -c highway.yaml" in highway("config", "check").err
     (tmp_path / "highway-data").mkdir()
     record_run(Source(file).load(), Source(file))
     assert highway("acl", "test", "", "publish", "office/door")[:2] == (Exit.REFUSED, "denied: no rule matches\n")

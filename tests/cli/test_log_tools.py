@@ -199,7 +199,8 @@ def test_a_missing_data_directory_has_exit_code_3(words, highway):
 def test_an_unknown_log_has_exit_code_3(command, highway, data):
     ran = highway("log", command, "nope")
     assert (ran.code, ran.out) == (Exit.NOT_FOUND, "")
-    assert "has no log 'nope'; it has control, telemetry" in ran.err
+    assert "no log 'nope'" in ran.err
+    assert "control, telemetry" in ran.err
 
 
 def test_a_newer_format_is_refused(highway, data):

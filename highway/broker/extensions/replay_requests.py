@@ -5,7 +5,8 @@
     1234                          offset 1234, inclusive
     -100                          the last 100 matching messages
     @1790000000000                the first message at or after that time, Unix milliseconds
-    @2026-11-29T18:00:00Z         the same as RFC 3339
+    2026-11-29T18:00:00Z          the same as RFC 3339; it may begin with @, too
+    2026-11-29                    the same for the start of that day in UTC
     90s, 15m, 2h, 7d              the first message that is at most that old
 
 MQTT, the command line and HTTP use the same grammar. Invalid text is refused with the rule that it breaks, because a
@@ -42,9 +43,12 @@ TOPIC_FILTER_INVALID = 0x8F  # the MQTT 5 reason code; a 3.1.1 SUBACK has 0x80 i
 MAX_OFFSET = 2**63 - 1
 
 _FROM_RULE = (
-    "<from> is earliest, latest, an offset (1234), the last n (-100), a time (@ and Unix milliseconds or RFC 3339) "
-    "or an age (90s, 15m, 2h, 7d)"
+    "<from> is earliest, latest, an offset (1234), the last n (-100), an age (90s, 15m, 2h, 7d), a day (2026-11-29), "
+    "a time (2026-11-29T18:00:00Z), or @ and Unix milliseconds"
 )
+_TIME_RULE = "a time must be a day in UTC (2026-11-29), RFC 3339 with its zone (2026-11-29T18:00:00Z), or @ and Unix milliseconds"
+_YEAR = re.compile(rb"[0-9]{4}-")
+_DAY = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 _DIGITS = re.compile(rb"[0-9]{1,19}")
 _AGE = re.compile(rb"([0-9]{1,12})([smhd])")
 _RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)", re.ASCII)
@@ -103,7 +107,7 @@ def parse_from(text: bytes, now_ms: int) -> From:
         if count == 0:
             raise _refusal("the number of messages after `-` must be at least 1", text)
         return From(FromKind.LAST, count)
-    if text.startswith(b"@"):
+    if text.startswith(b"@") or _YEAR.match(text):
         return From(FromKind.TIME, _time_ms(text))
     age = _AGE.fullmatch(text)
     if age:
@@ -120,12 +124,15 @@ def _number(digits: bytes, what: str, text: bytes) -> int:
 
 
 def _time_ms(text: bytes) -> int:
-    """Return the Unix milliseconds of `@<milliseconds>` or `@<RFC 3339>`."""
-    if text[1:].isdigit():
-        return _number(text[1:], "a time in Unix milliseconds", text)
-    shown = text[1:].decode("ascii", "replace").upper()
+    """Return the Unix milliseconds of `@<milliseconds>`, or of a day or a time in RFC 3339 with or without `@`."""
+    bare = text.removeprefix(b"@")
+    if bare.isdigit():
+        return _number(bare, "a time in Unix milliseconds", text)
+    shown = bare.decode("ascii", "replace").upper()
+    if _DAY.fullmatch(shown):
+        shown += "T00:00:00Z"
     if not _RFC3339.fullmatch(shown):
-        raise _refusal("a time must be @ and Unix milliseconds, or @ and RFC 3339 as in @2026-11-29T18:00:00Z", text)
+        raise _refusal(_TIME_RULE, text)
     # RFC 3339 allows :60 for a leap second, which is the same time as :00 of the next minute.
     is_leap = shown[17:19] == "60"
     try:

@@ -420,9 +420,10 @@ class RefusedMessage(TypedDict):
 
 
 class Bridge(TypedDict):
-    """A bridge or a sink."""
+    """A bridge or a sink; `kind` says which."""
 
     bridge: str
+    kind: str
     state: str
     address: str
     client: str

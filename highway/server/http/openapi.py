@@ -22,7 +22,7 @@ Handler: TypeAlias = Callable[..., Awaitable[web.StreamResponse]]
 
 FROM = (
     "`earliest`, `latest`, an offset (`1234`), the last n messages (`-100`), a time (`@1790000000000`,"
-    " `@2026-11-29T18:00:00Z`), or how long ago (`15m`, `2h`, `7d`)"
+    " `2026-11-29T18:00:00Z`), a day in UTC (`2026-11-29`), or how long ago (`15m`, `2h`, `7d`)"
 )
 
 TEXT: Schema = {"type": "string"}

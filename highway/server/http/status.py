@@ -19,7 +19,7 @@ from highway.broker.logs.starting import Starts, find_starts
 from highway.broker.operations import administration
 from highway.callbacks import result_of
 
-from .api import Api
+from .api import Api, log_filter_in
 from .authorisation import AUTHORISED
 from .openapi import FROM, PLAIN_TEXT, document, json_of, list_of, operation, query
 from .problems import Problem
@@ -73,10 +73,14 @@ def _configuration(api: Api) -> dict[str, Any]:
     }
 
 
-@operation("get", "/api/v1/topics", list_of("Log"))
-async def topics(api: Api, _: web.Request) -> web.Response:
+@operation("get", "/api/v1/topics", list_of("Log"), query("topic", "Only logs that may hold messages of this filter"))
+async def topics(api: Api, request: web.Request) -> web.Response:
     """List every log."""
-    return web.json_response([await _describe(api, feed) for feed in list(api.broker.logs.feeds.values())])
+    feeds = list(api.broker.logs.feeds.values())
+    if topic_filter := log_filter_in(request):
+        holding = api.broker.logs.holding([topic_filter])
+        feeds = [feed for feed in feeds if feed in holding]
+    return web.json_response([await _describe(api, feed) for feed in feeds])
 
 
 @operation("get", "/api/v1/logs/{log}", json_of("Log"))

@@ -1,0 +1,44 @@
+"""LOG|TOPIC: the argument of the commands that read messages. It is a log if one has that name, or else a topic filter."""
+
+import shlex
+from collections.abc import Collection
+
+import click
+
+from highway.cli.admin import check_topic_filter, listed
+from highway.cli.exits import CommandError, Exit
+
+
+def _not_empty(_context: click.Context, _argument: click.Parameter, name: str) -> str:
+    if not name:
+        raise click.UsageError("the name is empty")
+    return name
+
+
+log_or_topic_argument = click.argument("log", metavar="LOG|TOPIC", callback=_not_empty)
+
+
+def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool:
+    """Return whether the argument is a topic filter. Raises ClickException if it can't be either."""
+    if topic_option is not None:
+        check_topic_filter(topic_option)
+    if name in logs:
+        return False
+    if topic_option is not None:
+        text = f"there is no log {name!r}, and --topic selects within a log; existing logs: {listed(logs)}"
+        raise CommandError(text, Exit.NOT_FOUND)
+    check_topic_filter(name)
+    return True
+
+
+def nothing_found(name: str, logs: Collection[str]) -> CommandError:
+    """Return the error for an argument that is no log, and matches no stored message."""
+    text = f"there is no log {name!r}, and no stored message on such a topic; existing logs: {listed(logs)}"
+    return CommandError(text, Exit.NOT_FOUND)
+
+
+def several_logs(topic_filter: str, logs: Collection[str], reason: str) -> CommandError:
+    """Return the error for a topic filter whose messages are in several logs, where only one is possible."""
+    example = f"{shlex.quote(min(logs))} --topic {shlex.quote(topic_filter)}"
+    text = f"{topic_filter!r} is in several logs: {listed(logs)}; {reason}; name one, as in: {example}"
+    return CommandError(text, Exit.USAGE)

@@ -1,0 +1,38 @@
+"""FROM: a position in a log, as the value of an option. `replay_requests` has the grammar."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from highway.clock import SystemClock
+from highway.errors import MqttError
+
+if TYPE_CHECKING:
+    from highway.broker.extensions.replay_requests import From
+
+FORMS = (
+    "FROM is earliest, latest, an offset (1234), the last n messages (-100), an age (90s, 15m, 2h, 7d), a day in UTC "
+    "(2026-12-25), a time (2026-12-25T18:00:00Z), or @ and Unix milliseconds."
+)
+
+
+def parse_position(text: str) -> From:
+    """Return the position that a value of POSITION means now."""
+    from highway.broker.extensions.replay_requests import parse_from  # noqa: PLC0415  slow to import
+
+    return parse_from(text.encode(), SystemClock().now_ms())
+
+
+def _checked(value: Any) -> str:
+    """Return the text of a position in a form that may be a level of a topic filter. Raises BadParameter."""
+    try:
+        position = parse_position(value)
+    except MqttError as error:
+        raise click.BadParameter(error.detail) from error
+    return f"@{position.value}" if "+" in value else str(value)
+
+
+POSITION = click.types.FuncParamType(_checked)
+POSITION.name = "from"

@@ -1,0 +1,252 @@
+"""The rules that make the commands one family. Most tests walk over all commands, so that a new one can't miss a rule."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import socket
+from pathlib import Path
+
+import click
+import pytest
+
+from highway.cli import client, config_search, main
+from highway.cli.exits import Exit
+from highway.cli.groups import Noun
+from highway.cli.positions import POSITION
+from highway.config import Source
+from highway.config.last_run import record_run
+from tests.cli.data_directory import stopped
+from tests.cli.test_main import COMMANDS, LEAVES
+from tests.harness.broker_process import BrokerProcess
+from tests.harness.publisher import publish_all
+
+GROUPS = {("highway",): main.highway} | {words: one for words, one in COMMANDS.items() if words not in LEAVES}
+WITHOUT_CONFIGURATION = {
+    "acl import",
+    "backup verify",
+    "completion",
+    "config init",
+    "config schema",
+    "import mosquitto",
+}
+WITHOUT_LIST = {"acl", "backup", "bench", "config", "import"}
+
+
+def name_of(words):
+    return " ".join(words[1:])
+
+
+def example_of(words):
+    """Return the arguments of the command's first example, without those that name a configuration or a broker."""
+    line = next(line for line in COMMANDS[words].epilog.splitlines() if " ".join(words) in line)
+    line = line[line.index(" ".join(words)) :].split("|")[0].split(">")[0].rstrip(')" ')
+    return shlex.split(re.sub(r" (-c |--from )\S+\.yaml| highway\.yaml| --(data-dir|file) \S+| \.$", "", line))[1:]
+
+
+def test_the_help_has_groups_and_whole_summaries(highway):
+    assert len(re.findall(r"^\w[\w ,]+:$", highway("--help").out, re.MULTILINE)) > 5
+    for words, group in GROUPS.items():
+        text = " ".join(highway(*words[1:], "--help").out.split())
+        for name in group.list_commands(click.Context(group)):
+            command = COMMANDS[(*words, name)]
+            assert f"{name} {command.short_help} " in text
+            assert f"{' '.join(command.help.split())} ".startswith(f"{command.short_help[:-1]}. ")
+
+
+class SearchedError(Exception):
+    """Ends a command when it looks for its configuration."""
+
+
+@pytest.mark.parametrize("given", [[], ["-c", "site.yaml"], ["--config", "site.yaml"]])
+def test_every_command_takes_c_and_leaves_the_search_to_one_module(given, highway, monkeypatch, tmp_path):
+    def search(source):
+        raise SearchedError(source.path)
+
+    (tmp_path / "highway.yaml").write_text("")
+    for function in ("find_source", "source_in_use", "data_dir_in_use"):
+        monkeypatch.setattr(f"highway.config.last_run.{function}", search)
+    monkeypatch.setattr("highway.cli.serve.find_source", search)
+    for words in LEAVES:
+        if name_of(words) in WITHOUT_CONFIGURATION or (words[1:] == ("bench", "disk") and not given):
+            continue
+        with pytest.raises(SearchedError) as searched:
+            highway(*example_of(words), *given)
+        assert searched.value.args == (Path("site.yaml") if given else None,), words
+
+
+def test_a_command_that_needs_no_configuration_says_that_c_has_no_effect(highway):
+    unused = {name_of(words) for words in LEAVES if config_search.UNUSED_OPTION in COMMANDS[words].params}
+    assert unused == WITHOUT_CONFIGURATION
+    ran = highway("config", "schema", "-c", "site.yaml")
+    assert (ran.code, ran.out) == (0, highway("config", "schema").out)
+    assert "-c has no effect" in ran.err
+
+
+def ran_with(file, text):
+    file.write_text(text)
+    settings = Source(file).load()
+    stopped(settings.data_dir)
+    record_run(settings, Source(file))
+
+
+@pytest.mark.parametrize(
+    ("name", "data_dir"), [("highway.yaml", "highway-data"), ("highway.yaml", "data"), ("site.yaml", "highway-data")]
+)
+def test_commands_find_the_configuration_that_the_broker_last_ran_with(name, data_dir, highway, tmp_path):
+    (tmp_path / "passwd").touch(0o600)
+    ran_with(tmp_path / name, f"data_dir: {data_dir}\nauth: {{password_file: passwd}}\n")
+    assert highway("users", "generate", "alice").code == 0
+    assert highway("users").out.startswith("alice")
+    assert f"{name}: valid" in highway("config", "check").out
+    assert highway("log", "verify", "telemetry").code == 0
+    assert "no bridge forwards" in highway("bridge", "test", "a").err
+    (tmp_path / name).write_text(f"data_dir: {data_dir}\nlistners: {{}}\n")
+    assert highway("config", "check").code == Exit.USAGE
+
+
+def test_the_copy_of_a_data_directory_does_not_lead_to_the_files_of_the_original(highway, tmp_path):
+    (tmp_path / "original").mkdir()
+    ran_with(tmp_path / "original/highway.yaml", "auth: {anonymous: true}")
+    (tmp_path / "original/highway-data").rename(tmp_path / "highway-data")
+    ran = highway("users", "generate", "alice")
+    assert ran.code == Exit.USAGE
+    assert "original/highway.yaml" in ran.err
+
+
+def test_a_backup_is_not_restored_to_the_directory_that_is_in_use(highway, tmp_path):
+    ran_with(tmp_path / "highway.yaml", "data_dir: data")
+    assert highway("backup", "create", "saved").code == highway("backup", "restore", "saved").code == 0
+    assert (tmp_path / "highway-data").is_dir()
+
+
+def test_two_configurations_are_refused(highway):
+    ran = highway("config", "check", "a.yaml", "-c", "b.yaml")
+    assert ran.code == Exit.USAGE
+    assert "a.yaml and b.yaml" in ran.err
+
+
+def test_every_position_may_be_a_date_or_a_time_without_at():
+    options = [one for words in LEAVES for one in COMMANDS[words].params if words[1] != "migrate"]
+    positions = [one for one in options if {"--from", "--until", "--before"} & {*one.opts} or one.name == "to"]
+    assert len(positions) > 10
+    assert all(one.type is POSITION for one in positions)
+    for text in ("2026-12-25", "@2026-12-25", "2026-12-25T00:00:00Z"):
+        assert POSITION(text) == text
+    assert POSITION("2026-12-25T01:00:00+01:00") == "@1798156800000", "a topic filter can't have that +"
+    with pytest.raises(click.BadParameter, match="with its zone"):
+        POSITION("2026-12-25 10:00")
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("family")
+    topics = [
+        {"topic": "plant/+/heat", "log": "heat", "durability": "SAFE"},
+        {"topic": "plant/+/door", "log": "doors", "durability": "SAFE", "per_topic": True},
+    ]
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        bridges = {"up": {"addresses": [f"127.0.0.1:{closed.getsockname()[1]}"], "topics": [{"from": "none/#"}]}}
+        sinks = {"files": {"topics": ["none/#"], "parquet": {"directory": str(folder / "files")}}}
+        with BrokerProcess(folder, topics=topics, bridges=bridges, sinks=sinks) as running:
+            for topic in ("plant/a/heat", "plant/b/heat", "plant/a/door"):
+                publish_all(running.port, topic, [f"{topic} {number}".encode() for number in range(2)])
+            yield running
+
+
+@pytest.fixture
+def admin(broker, highway):
+    return lambda *words: highway(*words, "--data-dir", broker.data)
+
+
+def test_a_noun_alone_lists(admin):
+    del (nouns := dict(GROUPS))[("highway",)]
+    assert all(isinstance(group, Noun) for group in nouns.values())
+    assert {name_of(words) for words, group in nouns.items() if group.listing is None} == WITHOUT_LIST
+    for words, group in nouns.items():
+        if group.listing is not None and words[1] != "users":
+            alone, named = admin(words[1]), admin(words[1], group.listing)
+            assert (alone.code, alone.out.split()[:1]) == (0, named.out.split()[:1]), words
+    assert admin("log").out.split()[0] == "LOG"
+
+
+def test_bans_are_listed_below_a_heading(admin):
+    admin("ban", "user", "eve")
+    assert admin("ban").out.split()[:6] == ["KIND", "NAME", "SINCE", "REASON", "user", "eve"]
+
+
+def test_sinks_are_found_under_sink_and_still_under_bridge(admin):
+    assert admin("sink").out.split()[0] == "SINK"
+    for noun, names in ("sink", ["files"]), ("bridge", ["up", "files"]):
+        assert [json.loads(line)["bridge"] for line in admin(noun, "--json").out.splitlines()] == names
+    assert set(GROUPS["highway", "sink"].commands) == set(GROUPS["highway", "bridge"].commands) - {"test"}
+    for verb in (["show"], ["pause"], ["resume"], ["retry"], ["seek", "--to", "2026-01-01"]):
+        assert admin("sink", *verb, "up")[::2] == (3, "Error: there is no sink 'up'; existing sinks: files\n")
+    assert admin("sink", "pause", "files").code == admin("sink", "resume", "files").code == 0
+    assert json.loads(admin("sink", "show", "files", "--json").out)["kind"] == "sink"
+
+
+READERS = [["tail", "--json", "-C", "2"], ["log", "dump", "--json"], ["export", "jsonl"]]
+
+
+def payloads(ran):
+    assert ran.code == 0, ran.err
+    return [json.loads(line)["payload"] for line in ran.out.splitlines()]
+
+
+def test_every_command_that_reads_messages_of_a_log_takes_a_topic():
+    for words in LEAVES:
+        parameters = {one.name: one for one in COMMANDS[words].params}
+        if "start" in parameters and "log" in parameters:
+            assert parameters["log"].metavar == "LOG|TOPIC"
+            assert list(words[1:]) in [reader[: len(words) - 1] for reader in READERS]
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_a_topic_is_read_in_its_log(reader, admin):
+    assert payloads(admin(*reader, "plant/b/heat", "--from", "2020-01-01")) == ["plant/b/heat 0", "plant/b/heat 1"]
+    assert payloads(admin(*reader, "+/+/door")) == ["plant/a/door 0", "plant/a/door 1"]
+    ran = admin(*reader, "haet")
+    assert ran.code == Exit.NOT_FOUND
+    assert "no log 'haet'" in ran.err
+    assert "heat, other" in ran.err
+    assert "--topic" in admin(*reader, "plant/b/heat", "--topic", "#").err
+    assert admin(*reader, "plant/#/heat").code == Exit.USAGE
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_an_offset_in_several_logs_is_refused_with_their_names(reader, admin):
+    ran = admin(*reader, "plant/a/#", "--from", "1")
+    assert (ran.code, ran.out) == (Exit.USAGE, "")
+    assert "doors/plant/a/door, heat" in ran.err
+    assert "--topic 'plant/a/#'" in ran.err
+
+
+def test_tail_follows_a_filter_in_all_its_logs_also_in_new_ones(admin, broker, monkeypatch):
+    monkeypatch.setattr("highway.cli.tail._pause", lambda _: publish_all(broker.port, "plant/a2/door", [b"new"]))
+    found = payloads(admin("tail", "plant/#", "-n", "5", "-C", "6", "--json"))
+    assert (len(set(found)), found[-1]) == (6, "new")
+    assert "plant/a/door 1" in found
+
+
+def test_clients_use_the_listener_of_the_configuration_unless_the_usual_port_answers(highway, monkeypatch, tmp_path):
+    def connect(connection, **_):
+        raise SearchedError(connection.port)
+
+    def port_of(*words):
+        with pytest.raises(SearchedError) as used:
+            highway("sub", "-t", "a", *words)
+        return used.value.args[0]
+
+    ran_with(tmp_path / "highway.yaml", "listeners: {local: {port: 5}}")
+    monkeypatch.setattr("highway.cli.sub.Client", connect)
+    with socket.socket() as usual:
+        usual.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(client, "_PORT", usual.getsockname()[1])
+        assert (port_of(), port_of("-c", "-i", "me"), port_of("-p", "6")) == (5, 5, 6)
+        usual.listen()
+        assert (port_of(), port_of("-c", "highway.yaml")) == (usual.getsockname()[1], 5)
+        (tmp_path / "highway.yaml").write_text("listners: {}")
+        assert port_of() == usual.getsockname()[1]
