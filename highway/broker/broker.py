@@ -77,7 +77,7 @@ class Broker:
         self.logs = Logs(core, deliver, parts.feed_type)
         self._rounds = 0  # in which positions were stored
         self.router: Router = Router(core, self.logs)
-        self.dispatcher: Dispatcher = Dispatcher(core, self.router)
+        self.dispatcher: Dispatcher = Dispatcher(core, self.router, parts.retained_type)
         wills = Wills(core, self.dispatcher)
         self.sessions = Registry(core, self.router, self.dispatcher, wills, authenticator, parts.group_type)
         parts.start(self.sessions)

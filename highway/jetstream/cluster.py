@@ -91,6 +91,10 @@ class NatsCluster:
         return self.nodes.has_lease
 
     @property
+    def leads(self) -> bool:
+        return self.nodes.is_oldest
+
+    @property
     def unsafe(self) -> StorageError | None:
         return self._node.unsafe
 

@@ -20,7 +20,7 @@ Records that `highway migrate` has moved here keep their times, from `first` to 
 on. If the log has these offsets already, the message is a repetition: its writer was killed while it sent the same one.
 
 The puts of each append follow its number, because the puts of a key are in several streams: the highest number is the
-last value.
+last value. A key with `PLACED` (see `highway/storage/interface.py`) ends with the index of a record in the message.
 
 A message with number 0 is a mark: it only names a position. If it has a writer, it is a fence for that node.
 """

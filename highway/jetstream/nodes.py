@@ -77,6 +77,10 @@ class Nodes:
         return [node for node in self._members() if node != self._own]
 
     @property
+    def is_oldest(self) -> bool:
+        return self._members()[:1] == [self._own]
+
+    @property
     def is_changing(self) -> bool:
         """Whether a node has come or gone since the last `refresh`."""
         return self._revision != self._owners.revision(_MEMBERS)

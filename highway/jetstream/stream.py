@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from highway.errors import DiskFullError, NodeExpelledError, RecordTooLargeError, StorageError
-from highway.storage import RecordBatch
+from highway.storage import PLACED, RecordBatch
 
 from .errors import FULL, NO_SPACE, ConflictError, MissingStreamError, RefusedError, UnavailableError
 from .following import REPUBLISHED_S, FollowedStream
@@ -43,7 +43,8 @@ _RETRY_S = 0.5
 _UNSEEN_MESSAGES = 10_000  # more than another node can have stored before this one sees them
 _REFUSED_RETRY_S = 2.0
 _FRESH_S = 3.0
-_RETAINED = b"r/"  # the prefix of the keys of retained messages
+_RETAINED = (b"r/", PLACED)  # the prefixes of the keys of retained messages, and of those that wait for a delay
+_OFFSET_BYTES = 8
 
 _NO_RECORDS = RecordBatch(0, 0, 0, 0, b"", ())
 
@@ -58,6 +59,21 @@ class _Append(NamedTuple):
     changes: Sequence[Put]
     puts: bytes  # what `changes` was encoded to
     placed: Callable[[int], None] | None
+    names_records: bool  # whether a key begins with PLACED
+
+    def behind(self, records: int) -> "_Append":
+        """Return this append for a message in which other records come before its own."""
+        changes = [_shifted(put, records) for put in self.changes]
+        return self._replace(changes=changes, puts=encode_puts(self.number, changes))
+
+
+def _shifted(put: Put, records: int) -> Put:
+    """Return a put whose key ends with a number that is higher by `records`, if it is one with PLACED."""
+    key, value = put
+    if not key.startswith(PLACED):
+        return put
+    number = int.from_bytes(key[-_OFFSET_BYTES:], "big") + records
+    return key[:-_OFFSET_BYTES] + number.to_bytes(_OFFSET_BYTES, "big"), value
 
 
 class EntryStream(FollowedStream):
@@ -183,8 +199,12 @@ class EntryStream(FollowedStream):
         if size > limit:
             why = f"{self.stream}: an append has {size} B, and the NATS servers accept {limit} B"
             raise RecordTooLargeError(why, "raise max_payload in the configuration of the servers")
-        node.meta.put((number, node.writer), puts)
-        self.unstored.append(_Append(number, time.monotonic(), floor, batch, tuple(puts), encoded, placed))
+        known = [put for put in puts if not put[0].startswith(PLACED)] if batch.count else puts
+        node.meta.put((number, node.writer), known)
+        names_records = len(known) < len(puts)
+        self.unstored.append(
+            _Append(number, time.monotonic(), floor, batch, tuple(puts), encoded, placed, names_records)
+        )
         self.backlog_bytes += size
         node.backlog_bytes += size
         if not self._is_sending:
@@ -240,7 +260,7 @@ class EntryStream(FollowedStream):
             is_full = size > limit or records > MAX_RECORDS
             if appends and (is_full or append.floor or appends[0].floor):
                 break
-            appends.append(append)
+            appends.append(append.behind(records - append.batch.count) if append.names_records else append)
         return appends
 
     async def _store(self, entry: Entry) -> None:
@@ -320,27 +340,29 @@ class EntryStream(FollowedStream):
                         append.placed(offset)
                     offset += append.batch.count
             for number, puts in changes:
-                self._apply(entry.writer, number, puts, end)
+                self._apply(entry.writer, number, puts, batch.base_offset, end)
         if found:
             self._extend(found)
             self._moved.set()
 
-    def _apply(self, writer: int, number: int, puts: Sequence[Put], end: Position) -> None:
-        """Change the state by the puts of a stored append."""
+    def _apply(self, writer: int, number: int, puts: Sequence[Put], start: int, end: Position) -> None:
+        """Change the state by the puts of a stored append, whose message begins at the offset `start`."""
         node = self._node
         if not node.has_started:
             puts = [put for put in puts if not came_too_late(node.meta, *put)]
         changed = node.meta.put_stored((number, writer), [put for put in puts if not put[0].startswith(_RETAINED)])
         if writer == node.writer:
             changed = []
-        if retained := [put for put in puts if put[0].startswith(_RETAINED)]:
+        if retained := [_shifted(put, start) for put in puts if put[0].startswith(_RETAINED)]:
+            is_placed = any(key.startswith(PLACED) for key, _ in retained)
+            retained = [(key.removeprefix(PLACED), value) for key, value in retained] if is_placed else retained
             # The last message in the stream is retained, also if its node had not seen the one before.
             self.retained_rank, self.retained_end = max(self.retained_rank + 1, number), end.offset
             node.number = max(node.number, self.retained_rank)
             if writer == node.writer and self._has_retention:
                 self.retained_changes.add(self.retained_rank, retained, end)
             retained = node.meta.put_stored((self.retained_rank, writer), retained)
-            if writer != node.writer or self.retained_rank != number:
+            if writer != node.writer or self.retained_rank != number or is_placed:
                 changed += retained
         if changed and node.on_changes is not None:
             node.on_changes(changed)

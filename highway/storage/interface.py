@@ -21,6 +21,10 @@ from .recovery.report import RecoveryReport
 from .segment.records import Record, RecordBatch
 from .settings import Durability, LogSettings
 
+# Begins a key in the puts of `SharedLog.append` that ends with the index of one of its messages, u64. The engine stores it
+# without this byte and with the offset of that message, and tells `on_changes` at all nodes.
+PLACED = b"@"
+
 
 class KeyValues(Protocol):
     """The broker's state: sessions, positions, retained messages. `Engine.put` and `Log.append` change it."""
@@ -228,6 +232,10 @@ class Cluster(Protocol):
     @property
     def has_lease(self) -> bool:
         """Whether this node has reached the servers recently. Otherwise another one may take over at any time."""
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node does what must be done once for all. The one that did so before stores nothing more."""
 
     @property
     def unsafe(self) -> StorageError | None:

@@ -4,7 +4,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
@@ -15,6 +15,7 @@ from highway.broker.extensions.generations import Generations
 from highway.broker.logs.feed import Feed
 from highway.broker.message import Message
 from highway.broker.peers import Peers
+from highway.broker.publishing.retained import Retained
 from highway.broker.scheduling import Steps
 from highway.broker.sessions.inflight import decode_entry
 from highway.errors import ProtocolError
@@ -24,6 +25,7 @@ from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_
 from .handover import Handover
 from .shared_feed import SharedFeed
 from .shared_groups import SharedGroup
+from .shared_retained import SharedRetained
 
 logger = logging.getLogger("highway.broker")
 
@@ -38,15 +40,16 @@ class Parts(NamedTuple):
     peers: Peers
     feed_type: type[Feed]
     group_type: type[Group]
+    retained_type: type[Retained]
     start: Callable[[Registry], None]  # to call when the sessions are loaded
 
 
 def parts_for(storage: Engine) -> Parts:
     """Return the parts of a broker on an engine. No other code of the broker asks whether there is a cluster."""
     if storage.cluster is None:
-        return Parts(Peers(), Feed, Group, lambda _: None)
+        return Parts(Peers(), Feed, Group, Retained, lambda _: None)
     peers = ClusterPeers(storage.cluster)
-    return Parts(peers, SharedFeed, SharedGroup, peers.start)
+    return Parts(peers, SharedFeed, SharedGroup, SharedRetained, peers.start)
 
 
 class _OneGeneration(Generations):
@@ -181,8 +184,8 @@ class ClusterPeers(Peers):
                 self._core.scheduler.call_soon(self._registry.disconnect_banned)
             elif kind == b"i/":
                 self._registry.dispatcher.producers.restore([(key, value)])
-            elif kind == b"r/":
-                self._registry.dispatcher.take_retained(key[2:])
+            elif kind in (b"r/", b"d/"):
+                cast("SharedRetained", self._registry.dispatcher.retained).follow(key, value)
             elif key.startswith(GROUPS):
                 group = self._registry.groups.get(source_of(key))
                 feed = self._registry.router.logs.feeds.get(log_of(key))

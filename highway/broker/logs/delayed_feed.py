@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from highway.broker.core import Core, Puts
+from highway.broker.core import Core
 from highway.broker.scheduling import TURN_S
 from highway.errors import StorageError
-from highway.storage import Durability, Log, RecordBatch
+from highway.storage import Log, RecordBatch
 
 from .delays import Span
 from .feed import NO_LIMIT, Batch, Deliver, Feed
@@ -25,7 +25,7 @@ MIN_STEP_S, MAX_STEP_S = 0.02, 1.0
 class DelayedFeed(Feed):
     """The feed of a delayed log, which asks for the visible end at regular intervals."""
 
-    __slots__ = ("_appended", "_asked", "_earlier", "_timer_set", "_when_known", "is_known")
+    __slots__ = ("_asked", "_earlier", "_timer_set", "_when_known", "is_known")
 
     is_delayed = True
 
@@ -34,7 +34,6 @@ class DelayedFeed(Feed):
         self._earlier = earlier
         self.is_known = log.log_start_offset == log.log_end_offset
         self._when_known: list[Callable[[None], None]] = []
-        self._appended = 0  # end of the last appended batch, which a shared log may not have yet
         self._asked = False
         self._timer_set = False
         # Nothing is visible until the log has determined the visible end.
@@ -45,14 +44,6 @@ class DelayedFeed(Feed):
     def accepted(self) -> int:
         """Return the visible end: a new subscription also gets the messages that are still delayed."""
         return self.visible
-
-    @property
-    def next_offset(self) -> int:
-        return max(self.log.log_end_offset, self._appended)
-
-    def append(self, batch: Batch, durability: Durability, puts: Puts | tuple[()]) -> None:
-        super().append(batch, durability, puts)
-        self._appended = batch.end_offset
 
     def add_invisible(self, batch: Batch) -> None:
         """Add a batch only if it sets retained messages: all messages are read from the log when they are due."""

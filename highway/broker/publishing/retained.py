@@ -48,16 +48,22 @@ class Retained:
             self._bytes += _size(message)
             self._note_expiry(message)
         for log, offset, message in load_delayed(core.storage.meta):
-            feed, placed = feeds.get(log), message._replace(log=log, offset=offset)
-            self._delayed.setdefault(message.topic_name, []).append((log, offset))
-            if feed is not None and feed.is_delayed:
-                batch = Batch()
-                batch.base_offset = offset
-                batch.payloads.append(message.payload)
-                batch.retained_changes.append(placed)
-                feed.invisible.append(batch)
-            else:  # the log has no delay any more
-                self.set(placed, is_stored=False)
+            self._add_delayed(message._replace(log=log, offset=offset), feeds.get(log))
+
+    def _add_delayed(self, message: Message, feed: Feed | None) -> None:
+        """Take a change that is stored for a delayed log."""
+        self._delayed.setdefault(message.topic_name, []).append((message.log, message.offset))
+        self._set_when_due(message, feed)
+
+    def _set_when_due(self, message: Message, feed: Feed | None) -> None:
+        if feed is not None and feed.is_delayed:
+            batch = Batch()
+            batch.base_offset = message.offset
+            batch.payloads.append(message.payload)
+            batch.retained_changes.append(message)
+            feed.invisible.append(batch)
+        else:  # the log has no delay any more
+            self.set(message, is_stored=False)
 
     def prepare(self, batch: Batch, feed: Feed) -> Puts:
         """Set the `retained_changes` of a batch that is about to be appended, and return the changes to store with it.
@@ -65,7 +71,7 @@ class Retained:
         [MQTT-3.3.1-5]. Messages without RETAIN don't change the retained message: 3.1.1 [MQTT-3.3.1-12], 5.0
         [MQTT-3.3.1-8].
         """
-        now_ms, log, base_offset = self._core.storage.time.now_ms(), feed.log.name, feed.next_offset
+        now_ms, log, base_offset = self._core.storage.time.now_ms(), feed.log.name, feed.log.log_end_offset
         latest: dict[bytes, Message] = {}
         for index, client_id in batch.retained_by.items():
             topic_name, flags = batch.routes[index].topic_name, batch.flags[index]
@@ -76,13 +82,21 @@ class Retained:
             )
         batch.retained_changes = list(latest.values())
         if feed.is_delayed:
-            for message in batch.retained_changes:
-                self._delayed.setdefault(message.topic_name, []).append((log, message.offset))
-            return [delayed_put(message, log, message.offset) for message in batch.retained_changes]
+            return self._delayed_puts(batch)
         puts = [retained_put(message) for message in batch.retained_changes]
         # A topic may have left a delayed log, whose changes must not replace these when they are due.
-        older = [place for name in latest for place in self._delayed.get(name, ())] if self._delayed else ()
+        older = [place for name in latest for place in self._delayed_places(name)]
         return [*puts, *(delayed_drop(*place) for place in older)]
+
+    def _delayed_puts(self, batch: Batch) -> Puts:
+        """Return what stores the changes of a batch until they are due."""
+        for message in batch.retained_changes:
+            self._delayed.setdefault(message.topic_name, []).append((message.log, message.offset))
+        return [delayed_put(message, message.log, message.offset) for message in batch.retained_changes]
+
+    def _delayed_places(self, topic_name: bytes) -> Sequence[tuple[str, int]]:
+        """Return the log and the offset of each change of a topic that is stored for a delayed log."""
+        return self._delayed.get(topic_name, ())
 
     def set(self, message: Message, *, is_stored: bool = True) -> None:
         """Set the retained message of a topic, or delete it if the payload is empty or a limit is exceeded.
@@ -97,7 +111,7 @@ class Retained:
         puts: Puts = [delayed_drop(*place) for place in settled]
         # The topic may have moved to another log, where a newer message became visible first.
         is_replaced = not is_stored and (message.log, message.offset) not in settled
-        if not is_replaced and (before is None or message.offset < 0 or message.offset >= before.offset):
+        if not is_replaced and (before is None or self._follows(message, before)):
             is_current = is_stored  # whether the change is in storage already
             if message.payload and self._is_refused(message):
                 # The older message is out of date, and deleted. A newer one that isn't visible yet stays stored.
@@ -116,6 +130,10 @@ class Retained:
                 puts.append(retained_put(message))
         core.store(puts)
         core.counters.retained = len(retained)
+
+    def _follows(self, message: Message, before: Message) -> bool:
+        """Return whether a message replaces the retained one. The offsets of a topic increase, also across logs."""
+        return message.offset < 0 or message.offset >= before.offset
 
     def _take_delayed(self, message: Message) -> list[tuple[str, int]]:
         """Forget the delayed changes of a topic up to a message, and return their logs and offsets."""

@@ -158,10 +158,15 @@ def delayed_drop(log: str, offset: int) -> tuple[bytes, None]:
 def load_delayed(meta: KeyValues) -> Iterator[tuple[str, int, Message]]:
     """Yield (log, offset, message) for each message that `delayed_put` stored, by log and offset."""
     for key, value in sorted(meta.items(b"d/")):
-        log, offset = key[2 : -_OFFSET.size - 1], key[-_OFFSET.size :]
-        (length,) = _LENGTH.unpack_from(value)
-        start = _LENGTH.size + length
-        yield log.decode(), _OFFSET.unpack(offset)[0], _decode_retained(value[_LENGTH.size : start], value[start:])
+        yield decode_delayed(key, value)
+
+
+def decode_delayed(key: bytes, value: bytes) -> tuple[str, int, Message]:
+    """Return the log, the offset and the message of a `delayed_put`."""
+    log, offset = key[2 : -_OFFSET.size - 1], key[-_OFFSET.size :]
+    (length,) = _LENGTH.unpack_from(value)
+    start = _LENGTH.size + length
+    return log.decode(), _OFFSET.unpack(offset)[0], _decode_retained(value[_LENGTH.size : start], value[start:])
 
 
 # After damage to the journal, which may lose the last changes, the stored state is older than the logs. Old state is mostly

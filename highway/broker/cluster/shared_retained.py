@@ -1,0 +1,140 @@
+"""Retained messages in a cluster. The stored state decides, because only it has one order for all logs and nodes.
+
+A change in a delayed log is stored under its offset, which the engine fills in. Each node uses it from the moment when it
+is due there. Only the leading node stores it as the retained message: a slower one would bring an older value back.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+from itertools import takewhile
+
+from highway.broker.core import Core, Puts
+from highway.broker.logs.feed import Batch, Feed
+from highway.broker.message import Message
+from highway.broker.publishing.retained import Retained
+from highway.broker.sessions.stored import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
+from highway.storage import PLACED
+
+_SETTLE_S = 1.0  # between two times at which due changes are stored
+
+
+class SharedRetained(Retained):
+    """The retained messages at one node."""
+
+    def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
+        assert core.storage.cluster is not None
+        self._cluster = core.storage.cluster
+        self._feeds = feeds
+        self._changes: dict[bytes, dict[str, deque[Message]]] = {}  # by topic and delayed log
+        self._due: set[bytes] = set()  # topics with such a change that is due
+        self._stale: set[bytes] = set()  # topics whose stored value has changed
+        self._is_settling = False
+        super().__init__(core, feeds)
+
+    def _add_delayed(self, message: Message, feed: Feed | None) -> None:
+        self._changes.setdefault(message.topic_name, {}).setdefault(message.log, deque()).append(message)
+        self._set_when_due(message, feed)
+
+    def _delayed_puts(self, batch: Batch) -> Puts:
+        changes, batch.retained_changes = batch.retained_changes, []  # they come back through `follow`
+        first = self._feeds[changes[0].log].log.log_end_offset
+        puts = [delayed_put(message, message.log, message.offset - first) for message in changes]
+        return [(PLACED + key, value) for key, value in puts]
+
+    def _delayed_places(self, topic_name: bytes) -> list[tuple[str, int]]:
+        if topic_name not in self._changes:
+            return []
+        return [(one.log, one.offset) for changes in self._stored_changes(topic_name) for one in changes]
+
+    def follow(self, key: bytes, value: bytes | None) -> None:
+        """Apply the change of a key `r/` or `d/` that the engine reports."""
+        if key.startswith(b"r/"):
+            if not self._stale:
+                self._core.scheduler.call_soon(
+                    self._refresh
+                )  # most come with their log before that, and have an offset
+            self._stale.add(key[2:])
+        elif value is not None:
+            log, offset, message = decode_delayed(key, value)
+            self._add_delayed(message._replace(log=log, offset=offset), self._feeds.get(log))
+
+    def _refresh(self) -> None:
+        while self._stale:
+            topic_name = self._stale.pop()
+            self._show(self._last_due(topic_name) or read_retained(self._core.storage.meta, topic_name))
+
+    def set(self, message: Message, *, is_stored: bool = True) -> None:
+        topic_name = message.topic_name
+        if is_stored:
+            self._stale.discard(topic_name)
+            super().set(self._last_due(topic_name) or message)
+        elif (due := self._last_due(topic_name)) is not None:
+            self._show(due)
+            self._due.add(topic_name)
+            self._settle_later()
+
+    def _follows(self, message: Message, before: Message) -> bool:  # noqa: ARG002
+        """Return True: while the nodes move a topic one after the other, its offsets don't increase."""
+        return True
+
+    def _show(self, message: Message) -> None:
+        """Set a retained message, unless it is set already and so may have its offset."""
+        before = self._core.retained.get(message.topic_name)
+        if before is None or retained_put(before) != retained_put(message):
+            super().set(message)
+
+    def _stored_changes(self, topic_name: bytes) -> list[deque[Message]]:
+        """Return the changes of a topic in each delayed log that no node has settled or replaced, by offset."""
+        by_log, meta = self._changes.get(topic_name, {}), self._core.storage.meta
+        for log, changes in list(by_log.items()):
+            while changes and meta.get(delayed_drop(log, changes[0].offset)[0]) is None:  # the oldest ones go first
+                changes.popleft()
+            if not changes:
+                del by_log[log]
+        if not by_log:
+            self._changes.pop(topic_name, None)
+        return list(by_log.values())
+
+    def _is_due(self, change: Message) -> bool:
+        feed = self._feeds.get(change.log)
+        return feed is None or not feed.is_delayed or change.offset < feed.visible
+
+    def _last_due(self, topic_name: bytes) -> Message | None:
+        if topic_name not in self._changes:
+            return None
+        due = [list(takewhile(self._is_due, changes)) for changes in self._stored_changes(topic_name)]
+        return max((some[-1] for some in due if some), key=lambda one: (one.stored_ms, one.log), default=None)
+
+    def _settle_later(self) -> None:
+        if self._due and not self._is_settling:
+            self._is_settling = True
+            self._core.scheduler.call_later(_SETTLE_S, self._settle_if_leading)
+
+    def _settle_if_leading(self) -> None:
+        if self._cluster.leads:
+            self._core.storage.when_current(self._settle)  # the node that has led before may have been further
+        else:
+            self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
+            self._settled()
+
+    def _settle(self) -> None:
+        topic_names, self._due = self._due, set()
+        self._core.for_each(topic_names, self._settle_topic, self._settled)
+
+    def _settle_topic(self, topic_name: bytes) -> None:
+        """Store the last due change of a topic as its retained message, and delete the earlier ones."""
+        last = self._last_due(topic_name)
+        if last is None:
+            return
+
+        def is_replaced(one: Message) -> bool:
+            return self._is_due(one) or (one.log != last.log and one.stored_ms < last.stored_ms)
+
+        earlier = [one for changes in self._stored_changes(topic_name) for one in takewhile(is_replaced, changes)]
+        self._core.store([retained_put(last), *(delayed_drop(one.log, one.offset) for one in earlier)])
+        self._stored_changes(topic_name)
+        self._show(last)  # this deletes it again if a limit doesn't allow it
+
+    def _settled(self) -> None:
+        self._is_settling = False
+        self._settle_later()
