@@ -1,4 +1,4 @@
-"""Requests from one node to another: compressed JSON on the subject `hw.node.<node>`. An empty one is a ping."""
+"""Requests from one node to another: compressed JSON on the subject `hw.node.<node>`."""
 
 import json
 from collections.abc import Awaitable, Callable, Coroutine
@@ -12,10 +12,11 @@ from highway.errors import HighwayError, StorageError
 
 from .errors import NoResponderError, UnavailableError
 from .link import Link
+from .versions import FORMAT, other_version
 
 PING_S = 1.0
 _SUBJECT = "hw.node."
-_FENCED_WRITER = b"2"  # the answer to a ping; that of a node whose appends can't be fenced is empty
+_PING = "format"
 
 
 def _encode(content: object) -> bytes:
@@ -40,7 +41,8 @@ class Calls:
         await self._link.connection.subscribe(_SUBJECT + node, received)
 
     async def _answer(self, message: Msg) -> None:
-        answer = _encode(await self._handle(message.data)) if message.data else _FENCED_WRITER
+        # An empty request is the ping of 0.2.0, and an empty answer keeps that release from starting.
+        answer = _encode(await self._handle(message.data)) if message.data else b""
         if len(answer) > self._link.max_message_bytes:
             answer = _encode({"error": "the answer is larger than max_payload of the NATS servers"})
         with suppress(StorageError):  # the other node notices that it gets no answer
@@ -48,6 +50,8 @@ class Calls:
 
     async def _handle(self, request: bytes) -> dict[str, Any]:
         name, argument = json.loads(zstandard.decompress(request))
+        if name == _PING:
+            return {"result": FORMAT}
         if name not in self.handlers:
             return {"error": "it is starting or stopping"}
         try:
@@ -67,14 +71,13 @@ class Calls:
         return answer["result"]
 
     async def may_be_online(self, node: str) -> bool:
-        """Return False if a node isn't connected to the servers. Raises StorageError if it has an earlier version."""
+        """Return False if a node isn't connected to the servers. Raises StorageError if it has another format."""
         try:
-            answer = await self._link.ask(_SUBJECT + node, b"", PING_S)
+            answer = await self._link.ask(_SUBJECT + node, _encode([_PING, None]), PING_S)
         except NoResponderError:
             return False
         except UnavailableError:
             return True
-        if not answer:
-            why = "a node with an earlier version of Highway is running"
-            raise StorageError(why, "stop all nodes first; the NATS servers must run")
+        if not answer or json.loads(zstandard.decompress(answer)).get("result") != FORMAT:
+            raise other_version(node)
         return True

@@ -1,13 +1,15 @@
-"""Stay connected to one of the NATS servers.
+"""Stay connected to one of the NATS servers that have a quorum.
 
 Each connection has a new client of nats-py, whose own reconnecting is off. It gives up for good after most errors that
 a server reports, and before it leaves a silent server it waits until that server has read all buffered bytes.
 """
 
 import asyncio
+import json
 import logging
 import random
 import ssl
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -32,6 +34,11 @@ _logger = logging.getLogger(__name__)
 
 class _Client(Client):
     """The client of nats-py, with two of its private methods changed."""
+
+    @property
+    def server_id(self) -> str:
+        """The name of the server's process."""
+        return str(self._server_info.get("server_id"))
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
@@ -62,10 +69,12 @@ class Connection:
 
     def __init__(self, servers: Sequence[str], access: Access) -> None:
         self.reconnects = 0  # how often the connection was lost and made again
+        self.has_failed = False  # whether JetStream couldn't answer a request since the last check of the server
+        self.stored_at = time.monotonic()  # when the servers last stored or refused a message of this node
         self._addresses = deque(random.sample(servers, len(servers)))  # the current one is the last
         self._configured = set(servers)
         self._access = access
-        self._client = Client()
+        self._client = _Client()
         self._subscriptions: dict[str, Callable[[Msg], Awaitable[None]]] = {}
         self._deadlines: set[asyncio.Timeout] = set()  # of the requests without an answer
         self._ended = asyncio.Event()  # of the current connection
@@ -140,20 +149,23 @@ class Connection:
             raise StorageError(why, "Highway needs {}.{} or later".format(*MIN_VERSION))
 
     async def _keep(self) -> None:
-        """Connect to the next server whenever the current one closes the connection or is silent."""
+        """Connect to another server whenever the current one closes the connection, is silent or stores nothing."""
         while True:
-            await self._watch()
-            _logger.warning("connection to a NATS server lost: %s", hide_credentials(self._addresses[-1]))
+            better = await self._watch()
+            what = "leaving a NATS server that stores nothing" if better else "connection to a NATS server lost"
+            _logger.warning("%s: %s", what, hide_credentials(self._addresses[-1]))
             self._ended.set()
             for deadline in self._deadlines:  # these requests get no answer any more
                 if not deadline.expired():
                     deadline.reschedule(0)
             self._add_advertised()
+            if better:
+                self._addresses = deque([better, *(one for one in self._addresses if one != better)])
             await _close(self._client)
             await self._reconnect()
 
-    async def _watch(self) -> None:
-        """Return when the connection doesn't work any more."""
+    async def _watch(self) -> str:
+        """Return "" when the connection doesn't work any more, or the address of a server that may work better."""
         with suppress(UnavailableError):
             while True:
                 with suppress(TimeoutError):
@@ -161,6 +173,36 @@ class Connection:
                         await self._ended.wait()
                 async with self.request("ping", SILENT_S) as client:
                     await client.flush(2 * SILENT_S)
+                has_failed, self.has_failed = self.has_failed, False
+                if has_failed and self._stores_nothing:
+                    self._add_advertised()
+                    found = await asyncio.gather(*map(self._if_better, self._addresses))
+                    if any(found) and self._stores_nothing:
+                        return next(filter(None, found))
+        return ""
+
+    @property
+    def _stores_nothing(self) -> bool:
+        return time.monotonic() - self.stored_at > SILENT_S
+
+    async def _if_better(self, address: str) -> str:
+        """Return an address if another server is behind it, and that one reaches the leader of all servers; else "".
+
+        The current address may be that of a load balancer. The current server's own answer would prove nothing: a
+        leader that is cut off gives it for up to 20 seconds.
+        """
+        probe = Connection([address], self._access)
+        try:
+            await probe._connect(address)
+            if probe._client.server_id == self._client.server_id:
+                return ""
+            async with probe.request("quorum", _PING_S) as client:
+                answer = await client.request("$JS.API.INFO", timeout=2 * _PING_S)
+            return "" if "error" in json.loads(answer.data) else address
+        except StorageError:
+            return ""
+        finally:
+            await probe.close()
 
     def _add_advertised(self) -> None:
         """Add the other servers that the last one has named, with its scheme and login, in place of earlier ones."""
@@ -186,6 +228,7 @@ class Connection:
                 await asyncio.sleep(_RETRY_S)
             else:
                 self.reconnects += 1
+                self.has_failed, self.stored_at = False, time.monotonic()  # the new server gets its time
                 return
 
     @asynccontextmanager

@@ -35,6 +35,7 @@ from .retained import create_retained_stream
 from .servers import Servers
 from .stream import EntryStream
 from .upgrading import move_groups, read_groups
+from .versions import FORMAT, other_version
 
 _UNSEEN_APPENDS = 1 << 24  # more than another node can make before it sees an append of this one
 STATE = "state"  # the stream for puts without messages
@@ -152,6 +153,7 @@ class JetStream(Node):
         """
         engine = cls(await Link.open(servers, access), clock, 0, Servers((), None))
         try:
+            await engine.link.stored_format()
             await engine.cluster.ask_for_copy()
             await engine._owners.refresh()  # first, because a message leaves the claims after its session has stored it
             await engine._read_state(create=False)
@@ -178,6 +180,7 @@ class JetStream(Node):
         return engine
 
     async def _start(self, logs: Sequence[LogSettings], choose_logs: ChooseLogs | None) -> None:
+        await self._check_format()
         await self.cluster.ask_for_copy()
         await self._read_state()
         await self._owners.refresh()
@@ -222,6 +225,27 @@ class JetStream(Node):
         self.start(self._repeat(_CHECK_S, self._check_servers))
         self.start(self._repeat(_REFRESH_S, self._nodes.renew))
         self.start(self._repeat(_CHECK_S, self._nodes.check))
+        self.start(self._repeat(_REFRESH_S, self._restore_streams))
+
+    async def _check_format(self) -> None:
+        """Raise StorageError unless this node may give the streams its format: see `versions.py`."""
+        if await self.link.stored_format() < FORMAT:
+            await self._read_state(create=False)  # it has the nodes of 0.1.0
+            await self._owners.refresh()
+            online = await self._nodes.online()
+            if online and await self.link.stored_format() < FORMAT:  # else a new node has started meanwhile
+                raise other_version(online[0])
+
+    async def _restore_streams(self) -> None:
+        """Undo what others have changed in the settings of the streams, or else stop."""
+        if self.link.changed_streams:
+            await self.cluster.check_settings()  # new topic entries change them, too
+            try:
+                await self.link.restore_streams()
+            except UnavailableError:
+                raise
+            except StorageError as error:
+                self.expelled(f"the settings of a stream were changed, and can't be restored: {error}")
 
     async def _read_state(self, *, create: bool = True) -> None:
         created = await self._copy.open(create=create)
@@ -297,7 +321,7 @@ class JetStream(Node):
 
     async def _check_servers(self) -> None:
         """Ask the servers for their settings, and refuse messages while these break the promise of SAFE."""
-        holders = set().union(*(stream.holders for stream in self._streams.values()))  # these run before they are asked
+        holders = [one for stream in self._streams.values() for one in stream.holders.items()]  # before they are asked
         before = self.room_bytes
         await self._servers.ask()
         self.room_bytes = self._servers.room_bytes - (before - self.room_bytes)

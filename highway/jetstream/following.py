@@ -25,6 +25,7 @@ from .format import (
 )
 from .link import READ_MESSAGES
 from .node import Node
+from .servers import holders_of
 
 REPUBLISHED_S = 0.02  # a republished message arrives within this time after its acknowledgement, or it is read
 
@@ -39,7 +40,7 @@ class FollowedStream(ABC):
         self.stream = stream  # its name, without the prefix
         self.position = position
         self.gaps: list[Gap] = []
-        self.holders: set[str] = set()  # the names of the clustered servers that have a current replica
+        self.holders: dict[str, float] = {}  # see `holders_of`
         self._node = node
         self._end = position.sequence  # the last sequence that the stream is known to have
         self._deleted = 0  # the last sequence that is known to be deleted
@@ -65,10 +66,7 @@ class FollowedStream(ABC):
         """Ask the servers what the stream has, and read what this node missed."""
         asked_at, known = time.monotonic(), self.position
         found = await self._node.link.describe(f"HW_{self.stream}")
-        state, cluster = found["state"], found.get("cluster", {})
-        if cluster.get("name"):
-            followers = [one["name"] for one in cluster.get("replicas", ()) if one.get("current")]
-            self.holders = {cluster["leader"], *followers}
+        state, self.holders = found["state"], holders_of(found, asked_at)
         if state["last_seq"] < known.sequence:
             await self._replace_lost_end(state["last_seq"], known)
         await self._read_to(state["last_seq"])

@@ -19,6 +19,7 @@ from typing import Any
 from .errors import ConflictError, MissingStreamError
 from .link import Link
 from .state import State, Value
+from .versions import MARK
 
 _STREAM = "HW_keys"
 _VALUE = struct.Struct(">QQIi")
@@ -71,7 +72,7 @@ class StateCopy:
 
         Without `create`, raise MissingStreamError if there is none.
         """
-        config: dict[str, Any] = {"name": _STREAM, "subjects": ["hw.keys"], "storage": "file", "compression": "none"}
+        config: dict[str, Any] = {"name": _STREAM, **MARK, "storage": "file", "compression": "none"}
         config |= {"num_replicas": self.replicas, "allow_direct": True}
         found = await (self._link.create_stream(config) if create else self._link.request(f"STREAM.INFO.{_STREAM}"))
         if create:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import secrets
+import time
 from base64 import b64decode
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -18,6 +21,7 @@ from .access import NO_FILES, Access
 from .connection import Connection
 from .errors import NO_MESSAGE, STREAM_EXISTS, MissingStreamError, RefusedError, UnavailableError, error_of
 from .format import Stored
+from .versions import FORMAT, MARKED_STREAM, format_of
 
 ANSWER_S = 3.0  # the servers answer a request within this time, or it failed
 READ_MESSAGES = 1024
@@ -26,6 +30,9 @@ _READ_S = 10.0
 # The headers count towards `max_payload`, and a server closes the connection after a larger message.
 _HEADER_BYTES = 512
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_LIMITS = ("max_age", "max_bytes")  # of a stream; one below 1 is no limit
+
+_logger = logging.getLogger(__name__)
 
 
 def time_ms(text: str) -> int:
@@ -38,11 +45,24 @@ def _stored(message: Msg) -> Stored:
     return Stored(int(headers["Nats-Sequence"]), time_ms(headers["Nats-Time-Stamp"]), message.data)
 
 
+def _to_restore(wanted: dict[str, Any], found: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that a stream has lost. A higher limit stays, because it may be that of new topic entries."""
+    lost = {key: value for key, value in wanted.items() if found.get(key) != value}
+    return {key: value for key, value in lost.items() if key not in _LIMITS or _is_lower(found.get(key, 0), value)}
+
+
+def _is_lower(limit: int, other: int) -> bool:
+    return limit > 0 and not 0 < other <= limit
+
+
 class Link:
     """Requests to the servers. All methods raise StorageError if the servers refuse a request or don't answer."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
+        self.changed_streams: set[str] = set()  # `describe` has found other settings than this node has given them
+        self._configs: dict[str, dict[str, Any]] = {}  # those settings, by the name of the stream
+        self._changing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # likewise
 
     @classmethod
     async def open(cls, servers: Sequence[str], access: Access = NO_FILES) -> Link:
@@ -73,9 +93,13 @@ class Link:
             return (await client.request(subject, data, timeout=2 * seconds, headers=headers)).data
 
     async def _ask(self, what: str, subject: str, data: bytes, headers: dict[str, str] | None = None) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(await self.ask(subject, data, ANSWER_S, headers))
-        if "error" in found:
-            raise error_of(what, found["error"])
+        try:
+            found: dict[str, Any] = json.loads(await self.ask(subject, data, ANSWER_S, headers))
+            if "error" in found:
+                raise error_of(what, found["error"])
+        except UnavailableError as error:
+            self.connection.has_failed |= not isinstance(error, MissingStreamError)
+            raise
         return found
 
     # Streams.
@@ -89,13 +113,30 @@ class Link:
         found = await self.request(f"STREAM.INFO.{stream}", options)
         if "cluster" in found and not found["cluster"].get("leader"):  # then any replica answers, also a stale one
             raise UnavailableError(f"stream {stream} has no leader")
+        if _to_restore(self._configs.get(stream, {}), found["config"]):
+            self.changed_streams.add(stream)
         return found
+
+    async def stored_format(self) -> int:
+        """Return the format of the streams, or this version's if there are none. A later one is an error."""
+        try:
+            return format_of((await self.request(f"STREAM.INFO.{MARKED_STREAM}"))["config"])
+        except MissingStreamError:
+            return FORMAT
 
     async def create_stream(self, config: dict[str, Any], first_sequence: int = 1) -> dict[str, Any]:
         """Create a stream, or change its settings, but never to fewer replicas.
 
         The answer has `did_create` if the stream didn't exist.
         """
+        name = config["name"]
+        async with self._changing[name]:
+            self._configs.pop(name, None)
+            found = await self._create_or_update(config, first_sequence)
+            self._configs[name] = {key: found["config"].get(key) for key in config.keys() - {"num_replicas"}}
+        return found
+
+    async def _create_or_update(self, config: dict[str, Any], first_sequence: int) -> dict[str, Any]:
         name = config["name"]
         try:
             found = await self.request(f"STREAM.INFO.{name}")
@@ -109,7 +150,22 @@ class Link:
         config = {**config, "num_replicas": max(config["num_replicas"], found["config"]["num_replicas"])}
         if all(found["config"].get(key) == value for key, value in config.items()):
             return found  # servers with a full store may refuse even an update that changes nothing
-        return await self.request(f"STREAM.UPDATE.{name}", config)
+        return await self._update(config)
+
+    async def _update(self, config: dict[str, Any]) -> dict[str, Any]:
+        await self.stored_format()  # the settings of a later version must stay
+        return await self.request(f"STREAM.UPDATE.{config['name']}", config)
+
+    async def restore_streams(self) -> None:
+        """Give `changed_streams` the settings of this node again."""
+        while self.changed_streams:
+            name = self.changed_streams.pop()  # after an error, the next `describe` adds it again
+            async with self._changing[name]:
+                found = (await self.request(f"STREAM.INFO.{name}"))["config"]
+                if lost := _to_restore(self._configs.get(name, {}), found):
+                    await self._update(found | lost)
+                    what = "the settings of stream %s were changed on the NATS servers, and are restored: %s"
+                    _logger.warning(what, name, ", ".join(sorted(lost)))
 
     # Storing.
 
@@ -132,7 +188,13 @@ class Link:
             headers["Nats-Expected-Last-Sequence"] = str(after)
         if after_on_subject is not None:
             headers["Nats-Expected-Last-Subject-Sequence"] = str(after_on_subject)
-        return int((await self._ask(f"a message on {subject}", subject, data, headers or None))["seq"])
+        try:
+            stored = await self._ask(f"a message on {subject}", subject, data, headers or None)
+        except RefusedError:  # another server would refuse it, too
+            self.connection.stored_at = time.monotonic()
+            raise
+        self.connection.stored_at = time.monotonic()
+        return int(stored["seq"])
 
     async def store_together(self, messages: Sequence[tuple[str, bytes]], last: int) -> None:
         """Store (subject, data) pairs in one stream whose last message is `last`, or none of them if it isn't."""

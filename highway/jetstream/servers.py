@@ -3,10 +3,11 @@
 import asyncio
 import json
 import logging
+import math
 import ssl
 import time
 import urllib.request
-from collections.abc import Sequence, Set as AbstractSet
+from collections.abc import Iterable, Mapping, Sequence
 from http.client import HTTPException
 from typing import Any
 
@@ -16,6 +17,7 @@ from highway.log_lines import hide_credentials
 from .errors import UnavailableError
 
 _ANSWER_S = 3.0
+_RUNNING_S = 5.0  # a replica that runs answers its leader each second
 _RESERVE_BYTES = 256 << 20  # of each store, but at most an eighth
 _UNKNOWN_BYTES = 1 << 62  # so much free space never causes a warning
 
@@ -36,12 +38,27 @@ def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
         return None
 
 
+def holders_of(stream: Mapping[str, Any], asked_at: float) -> dict[str, float]:
+    """Return the names of the running servers that have a stream, each with a monotonic time after which it still ran.
+
+    `stream` is what its leader answered to a request that was sent at `asked_at`.
+    """
+    cluster = stream.get("cluster", {})
+    # `active` is the time since a replica's last answer, or 0 if it has given none.
+    silent_s = {
+        one["name"]: one.get("active", 0) / 1e9 for one in cluster.get("replicas", ()) if not one.get("offline")
+    }
+    holders = {name: asked_at - seconds for name, seconds in silent_s.items() if 0 < seconds < _RUNNING_S}
+    return holders | ({cluster["leader"]: asked_at} if cluster else {})
+
+
 class Servers:
     """The servers with their last answers."""
 
     def __init__(self, monitors: Sequence[str], tls: ssl.SSLContext | None) -> None:
         self._tls = tls
-        self._syncs: dict[str, bool] = {}  # by the name of each server that has ever answered
+        # By the name of each server that has said that it syncs: the monotonic time since when it doesn't say so.
+        self._synced_until: dict[str, float] = {}
         self._answers: dict[str, dict[str, Any]] = {}
         self._silent: dict[str, float] = {}  # monotonic time since when a server doesn't answer
         self._monitors = {hide_credentials(monitor): monitor for monitor in monitors}  # by the name that is shown
@@ -54,25 +71,28 @@ class Servers:
         for monitor, answer in zip(self._monitors, answers, strict=True):
             if answer is not None:
                 self._answers[monitor] = answer
-                self._syncs[answer["name"]] = bool(answer["config"].get("sync_always"))
                 if self._silent.pop(monitor, None):
                     _logger.warning("NATS server answers again: %s", monitor)
             elif monitor not in self._silent:
                 self._answers.pop(monitor, None)
                 self._silent[monitor] = time.monotonic()
                 _logger.warning("NATS server doesn't answer: %s", monitor)
+        now = time.monotonic()
+        self._synced_until = {name: min(until, now) for name, until in self._synced_until.items()}
+        for answer in self._answers.values():
+            self._synced_until[answer["name"]] = math.inf if answer["config"].get("sync_always") else -math.inf
 
-    def check_sync(self, holders: AbstractSet[str]) -> None:
+    def check_sync(self, holders: Iterable[tuple[str, float]]) -> None:
         """Raise StorageError if a server acknowledges messages before it syncs them.
 
-        `holders` are the names of the running servers with replicas, each of which must have said that it syncs. Raises
-        UnavailableError if half of the monitors or more don't answer.
+        `holders` are items of `holders_of` from before the last `ask`. A server that ran after its monitor fell silent
+        may have started with other settings. Raises UnavailableError if half of the monitors or more don't answer.
         """
         for monitor, answer in self._answers.items():
             if not answer["config"].get("sync_always"):
                 why = f"SAFE is refused: the NATS server {monitor} acknowledges messages before a sync"
                 raise StorageError(why, "set `sync_interval: always` on every server, or use BALANCED")
-        if unchecked := sorted(name for name in holders if not self._syncs.get(name)):
+        if unchecked := sorted({name for name, ran_at in holders if ran_at > self._synced_until.get(name, -math.inf)}):
             why = f"SAFE is refused: no monitor says that these NATS servers sync: {', '.join(unchecked)}"
             raise StorageError(why, "`storage.monitors` needs the `http` address of each server")
         if len(self._answers) <= len(self._silent):

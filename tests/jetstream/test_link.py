@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 
 from highway.errors import RecordTooLargeError, StorageError
-from highway.jetstream import connection
+from highway.jetstream import connection, link as link_module
 from highway.jetstream.access import NO_FILES
+from highway.jetstream.errors import UnavailableError
+from highway.jetstream.link import Link
+from highway.jetstream.servers import holders_of
 from highway.log_lines import hide_credentials
 from highway.storage import Durability, LogSettings
+from tests.harness.broker_process import free_port
 from tests.harness.fault_proxy import FaultProxy
+from tests.jetstream.server import NatsServer
 
 ACCOUNT = "accounts { a { jetstream { max_file: %s }, users: [{user: a, password: a}] } }\nno_auth_user: a"
 
@@ -35,6 +42,41 @@ def test_a_node_leaves_a_connection_that_is_silent(node, monkeypatch):
         node.store("a", b"0")
         assert node.contents("a") == {0: b"0"}
         node.close()
+
+
+@pytest.fixture
+def lone_server():
+    """One of three servers, which doesn't reach the others."""
+    ports = [free_port() for _ in range(3)]
+    server = NatsServer(cluster_port=ports[0], cluster_ports=ports)
+    yield server
+    server.end()
+
+
+def test_a_node_leaves_a_server_that_answers_but_has_no_quorum(node, lone_server, monkeypatch):
+    monkeypatch.setattr(connection.random, "sample", lambda servers, _: servers)
+    monkeypatch.setattr(connection, "_PING_S", 0.1)
+    monkeypatch.setattr(link_module, "ANSWER_S", 0.2)
+
+    async def store():
+        link = await Link.open([lone_server.url, node.server.url])
+        try:
+            assert link.connection._client.connected_url.port == lone_server.port
+            link.connection.stored_at -= connection.SILENT_S
+            while True:
+                with suppress(UnavailableError):
+                    return await link.store("$KV.HW_cluster.test", b"")
+                await asyncio.sleep(0.01)
+        finally:
+            await link.close()
+
+    assert node.complete(asyncio.wait_for(store(), 30))
+
+
+def test_neither_a_server_without_a_quorum_nor_the_same_one_is_better(node, lone_server, monkeypatch):
+    monkeypatch.setattr(connection, "_PING_S", 0.1)
+    for url in (lone_server.url, node.server.url):
+        assert not node.complete(node.storage.link.connection._if_better(url))
 
 
 def test_a_node_connects_again_after_an_error_that_ends_the_client_library(node):
@@ -122,9 +164,43 @@ def test_a_wrong_password_is_an_error_that_does_not_show_it(node, caplog):
 
 def test_safe_is_refused_if_no_monitor_names_a_server_with_a_replica(node):
     servers = node.storage._servers
-    servers.check_sync({node.server.name})
+    servers.check_sync([(node.server.name, 0)])
     with pytest.raises(StorageError, match="no monitor says that these NATS servers sync: other"):
-        servers.check_sync({node.server.name, "other"})
+        servers.check_sync([(node.server.name, 0), ("other", 0)])
+
+
+def test_a_server_that_runs_after_its_monitor_fell_silent_is_not_known_to_sync(node):
+    servers, name = node.storage._servers, node.server.name
+    node.server.kill()
+    node.complete(servers.ask())
+
+    def check(silent_s):
+        stream = {"cluster": {"leader": "other", "replicas": [{"name": name, "active": silent_s * 1e9}]}}
+        holders = holders_of(stream, servers._synced_until[name] + 2)
+        del holders["other"]
+        with suppress(UnavailableError):  # this doesn't refuse messages
+            servers.check_sync(holders.items())
+
+    check(silent_s=3)
+    with pytest.raises(StorageError, match="no monitor says"):
+        check(silent_s=1)
+
+
+def test_safe_is_refused_while_a_server_that_came_back_has_no_monitor(node):
+    node.storage.change_logs([LogSettings("a", Durability.SAFE)])
+    ports = node.server._ports
+
+    def restart(monitor_port):
+        node.server._ports = ports[0], monitor_port
+        node.server.restart_with("")
+        node.complete(node.storage._check_servers())
+
+    restart(free_port())
+    node.run_until(lambda: node.complete(node.storage._check_servers()) or node.storage.fault)
+    with pytest.raises(StorageError, match="no monitor says that these NATS servers sync"):
+        node.append("a", b"0")
+    restart(ports[1])
+    node.store("a", b"0")
 
 
 def test_servers_that_are_no_longer_advertised_are_not_tried():
