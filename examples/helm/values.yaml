@@ -3,8 +3,13 @@ image: {repository: highway, tag: latest, pullPolicy: IfNotPresent}
 imagePullSecrets: []
 
 # More than one needs NATS servers: set `config.storage` as docs/cluster.md describes. Put `http-token` into the Secret and name it
-# in `config.http.token.file`, so that all nodes accept the same token.
+# in `config.http.token.file`, so that all nodes accept the same token. 0 stops all nodes, which a new version needs first:
+# see docs/upgrading.md.
 nodes: 1
+
+# On NATS servers, new `config.topics` take effect when the last pod has restarted. Those that keep messages for a shorter time or
+# less safely also need this. Turn it off again afterwards.
+allowTrim: false
 
 # Disk of the logs. Without a class, the cluster's default is used. `helm upgrade` can't change them: to enlarge the disk, change
 # the size of the claim `data-RELEASE-0` with kubectl.

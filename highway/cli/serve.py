@@ -19,6 +19,7 @@ from highway.log_lines import LogHandler, counted
 @click.option("--http", metavar="HOST:PORT", help="Address of the HTTP API, overriding the file.")
 @click.option("--no-http", is_flag=True, help="Serve the HTTP API on the socket in the data directory only.")
 @click.option("--isolated", is_flag=True, help="Start no bridges and no sinks, for a test with a copy of the data.")
+@click.option("--allow-trim", is_flag=True, help="In a cluster, use the file's topic entries even if they keep less.")
 def serve(
     config_file: Path | None,
     data_dir: Path | None,
@@ -27,6 +28,7 @@ def serve(
     *,
     no_http: bool,
     isolated: bool,
+    allow_trim: bool,
 ) -> int:
     """Run the broker until SIGTERM or SIGINT.
 
@@ -41,7 +43,8 @@ def serve(
 
     if http is not None and no_http:
         raise click.UsageError("--http and --no-http exclude each other")
-    source = find_source(Source(config_file, data_dir, listen, "" if no_http else http, is_isolated=isolated))
+    http = "" if no_http else http
+    source = find_source(Source(config_file, data_dir, listen, http, is_isolated=isolated, allows_trim=allow_trim))
     settings = source.load()
     log_handler = LogHandler()
     log_handler.configure(settings.file.logging.format, settings.file.logging.level)

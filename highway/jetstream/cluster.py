@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from highway.errors import DiskFullError, StorageError
+from highway.errors import DiskFullError, NodeExpelledError, StorageError
 from highway.storage.interface import ClusterMember
 
 from .bucket import Bucket
@@ -88,7 +88,7 @@ class NatsCluster:
 
     @property
     def has_lease(self) -> bool:
-        return self.nodes.has_lease
+        return self.nodes.has_lease and not isinstance(self._node.fault, NodeExpelledError)
 
     @property
     def leads(self) -> bool:
@@ -293,6 +293,9 @@ class NatsCluster:
     async def settings(self) -> bytes | None:
         self._known_settings = await self._stored_settings()
         return self._known_settings
+
+    def stop(self, why: str) -> None:
+        self._node.expelled(why)
 
     async def check_settings(self) -> None:
         """Raise StorageError if another node has changed the settings since this one read them."""

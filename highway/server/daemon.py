@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
 
 import uvloop
@@ -61,6 +62,7 @@ def run(settings: Settings, source: Source) -> int:
             gc.enable()
         if code != _JOIN_AGAIN:
             return code
+        source = replace(source, allows_trim=False)  # the cluster may have got other entries meanwhile
         # Until the new broker handles them, these signals end the process, as at the first start.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -123,7 +125,7 @@ class _Stop:
 
 
 async def _serve(settings: Settings, source: Source, log_handler: LogHandler) -> tuple[int, Settings]:
-    """Run one broker; return the exit code, and the settings that were in force at its end."""
+    """Run one broker; return the exit code, and the settings with which it joins its cluster again."""
     loop = asyncio.get_running_loop()
     stop = _Stop()
 
@@ -151,4 +153,5 @@ async def _serve(settings: Settings, source: Source, log_handler: LogHandler) ->
                 systemd.notify("STOPPING=1", f"EXTEND_TIMEOUT_USEC={MAX_STOP_S * 1_000_000}", "STATUS=stopping")
     finally:
         log_handler.flush_repeated(everything=True)
-    return stop.code, reloader.settings
+    topics = reloader.shared_topics
+    return stop.code, reloader.settings if topics is None else topics.to_rejoin(reloader.settings)

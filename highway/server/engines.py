@@ -41,7 +41,9 @@ async def open_engine(
     storage = await open_storage(settings, loop, clock, topics)
     try:
         check_migration(storage)
-    except StorageError:
+        if topics is not None:
+            await topics.join(storage)
+    except BaseException:
         await close_storage(storage)
         raise
     if storage.meta.get(MIGRATION) is not None:
@@ -50,8 +52,6 @@ async def open_engine(
     name = name_of(settings, storage)
     if storage.cluster is None:
         return storage, name, _first_generation(storage, settings.data_dir)
-    if topics is not None:
-        topics.cluster = storage.cluster
     _warn_of_large_packets(settings.broker.max_packet_bytes, storage.cluster.max_append_bytes)
     _name_logs_without_copies(settings if topics is None else topics.at_start)
     return storage, name, name

@@ -178,7 +178,7 @@ class Reloader:
         if self.shared_topics is not None:
             # Before a new log gets messages, so that the other nodes read it even if this one dies.
             with suppress(StorageError):  # `_agree_with_cluster` tries again
-                await self.shared_topics.store(settings)
+                await self.shared_topics.reloaded(settings)
         complete_listeners()  # first, because logins and rules depend on the names of listeners
         storage = self.broker.core.storage
         removed = {log.name for log in self.settings.logs} - {log.name for log in settings.logs}

@@ -44,7 +44,7 @@ async def _open_checked(
     settings: Settings, source: Source, clock: SystemClock, topics: SharedTopics | None
 ) -> tuple[Engine, str, str]:
     """Do what `open_engine` does, and warn of what the settings delete."""
-    if topics is not None:  # the start of a node never shortens the retention of its cluster
+    if topics is not None:  # they decide whether a start may shorten the retention
         return await open_engine(settings, asyncio.get_running_loop(), clock, topics)
     check = RetentionCheck(settings, source)
     storage, name, generation = await open_engine(check.careful_settings, asyncio.get_running_loop(), clock)
@@ -54,6 +54,13 @@ async def _open_checked(
         await close_storage(storage)
         raise
     return storage, name, generation
+
+
+def _shared_topics_for(
+    settings: Settings, source: Source, rejoin: Callable[[StorageError], None]
+) -> SharedTopics | None:
+    is_shared = settings.storage.engine == "jetstream"
+    return SharedTopics(settings, rejoin, allows_trim=source.allows_trim) if is_shared else None
 
 
 def _bridges_for(storage: Engine) -> Callable[..., Bridges]:
@@ -80,7 +87,7 @@ async def serving(
     loop, clock, plugin_seconds = asyncio.get_running_loop(), SystemClock(), Histogram()
     announce = logger.info if log_handler is None else log_handler.announce
     authenticator = await asyncio.to_thread(load_authenticator, settings.auth, loop, plugin_seconds)
-    topics = SharedTopics(settings) if settings.storage.engine == "jetstream" else None
+    topics = _shared_topics_for(settings, source, on_failure)
     try:
         storage, name, generation = await _open_checked(settings, source, clock, topics)
     except Exception:
@@ -97,7 +104,8 @@ async def serving(
             on_failure(error)
         elif isinstance(error, NodeExpelledError):
             is_expelled = True
-            on_failure(error)
+            if topics is None or not topics.is_stopped:  # else it couldn't start again yet, and /readyz says why
+                on_failure(error)
 
     storage.on_fault = storage_failed
     on_open()
@@ -110,8 +118,9 @@ async def serving(
     bridges = _bridges_for(storage)(broker, name, is_isolated=source.is_isolated)
     connections = Connections(broker, loop)
     listeners = Listeners(connections, announce)
-    reloader = Reloader(source, settings, broker, listeners, authenticator, plugin_seconds, bridges, log_handler)
-    reloader.shared_topics = topics
+    reloader = Reloader(
+        source, settings, broker, listeners, authenticator, plugin_seconds, bridges, log_handler, shared_topics=topics
+    )
     http = _http_server_for(storage)(reloader, loop, announce)
     try:
         await bridges.configure(settings.file.bridges, settings.file.sinks)

@@ -299,6 +299,9 @@ class Cluster(Protocol):
     async def change_settings(self, before: bytes | None, after: bytes) -> bool:
         """Replace the settings; return False if another node has replaced `before` already."""
 
+    def stop(self, why: str) -> None:
+        """Serve and store nothing more, like a node that was expelled. Only `settings` still works."""
+
 
 class Engine(Protocol):
     """All logs and the broker's state."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from pathlib import Path
@@ -55,3 +56,18 @@ def test_the_chart_runs_several_nodes_only_on_nats_servers(tmp_path: Path) -> No
     check_configuration(found["ConfigMap"]["data"]["highway.yaml"], tmp_path)
     assert found["StatefulSet"]["spec"]["replicas"] == 3
     assert found["PodDisruptionBudget"]["spec"]["selector"] == found["StatefulSet"]["spec"]["selector"]
+
+
+@pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed (conda-forge: kubernetes-helm)")
+def test_the_chart_stops_all_nodes_and_allows_a_trim_only_if_it_is_asked_to() -> None:
+    def spec(*options: str) -> Any:
+        rendered = subprocess.check_output(["helm", "template", "plant", CHART, *options], text=True)
+        return next(item["spec"] for item in yaml.safe_load_all(rendered) if item["kind"] == "StatefulSet")
+
+    assert "args" not in spec()["template"]["spec"]["containers"][0]
+    assert spec("--set", "nodes=null")["replicas"] == 1
+    changed = spec("--set", "nodes=0,allowTrim=true")
+    assert changed["replicas"] == 0
+    *command, flag = changed["template"]["spec"]["containers"][0]["args"]
+    assert flag == "--allow-trim"
+    assert f"CMD {json.dumps(command)}" in (ROOT / "examples" / "docker" / "Dockerfile").read_text(encoding="utf-8")

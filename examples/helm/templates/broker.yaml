@@ -11,7 +11,7 @@ metadata:
     app.kubernetes.io/name: highway
     app.kubernetes.io/instance: {{ .Release.Name }}
 spec:
-  replicas: {{ .Values.nodes | default 1 }}
+  replicas: {{ if kindIs "invalid" .Values.nodes }}1{{ else }}{{ int .Values.nodes }}{{ end }}
   # With the default, a pod that can't start would not be replaced after `helm upgrade` repaired the values.
   podManagementPolicy: Parallel
   serviceName: {{ .Release.Name }}
@@ -43,6 +43,9 @@ spec:
         - name: highway
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if .Values.allowTrim }}
+          args: [serve, -c, /etc/highway/highway.yaml, --allow-trim]
+          {{- end }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

@@ -149,7 +149,7 @@ class ClusterPeers(Peers):
         self._ticked_at = self._core.clock.monotonic()
         had_lease, self._had_lease = self._had_lease, self._cluster.has_lease
         if had_lease and not self._had_lease:
-            self._send_clients_away("this node can't reach the NATS servers")
+            self._send_clients_away("this node has no lease on the NATS servers")
         if self._had_lease:
             self._handover.check_released()
 

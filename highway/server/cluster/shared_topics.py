@@ -1,22 +1,33 @@
 """The topic entries of a cluster, which are stored with it, so that a node with an old file deletes nothing.
 
-A reload at any node changes them for all. A start changes them only if no other node runs, and if its file keeps all
-messages at least as long and as safely.
+A reload at any node changes them for all. The entries that a node starts with take effect when all running nodes have
+them, if they keep all messages at least as long and as safely, or if the operator allows the loss. Entries that the
+cluster has had before may be those of a forgotten file, so they don't wait for other nodes to stop.
 """
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from hashlib import blake2b
 
 from highway.config import Settings
+from highway.config.plan import weaker_logs
 from highway.config.rendering import to_tree
-from highway.config.schema import TopicSection
+from highway.config.schema import ConfigFile
 from highway.config.settings import to_settings
-from highway.errors import StorageError
-from highway.storage import Cluster, LogSettings
+from highway.errors import NodeExpelledError, StorageError
+from highway.storage import Cluster, Durability, Engine, LogSettings
+from highway.storage.settings import unconfigured
 
 logger = logging.getLogger("highway.server")
+
+_KEYS = {"topics", "unmatched"}  # of the configuration
+_HISTORY = "history"  # stored with them: the digests of the entries that the cluster has had
+_MAX_HISTORY = 100
+_ASK = "topic entries"
+_ASK_S = 2.0
 
 
 def _encode(settings: Settings) -> bytes:
@@ -24,17 +35,30 @@ def _encode(settings: Settings) -> bytes:
     return json.dumps(shared, sort_keys=True).encode()
 
 
+def _digest(entries: bytes) -> str:
+    return blake2b(entries, digest_size=8).hexdigest()
+
+
+def _history_of(stored: bytes | None) -> list[str]:
+    with suppress(ValueError, KeyError, TypeError):
+        return [str(digest) for digest in json.loads(stored or b"")[_HISTORY]]
+    return []
+
+
 def _with_topics(settings: Settings, stored: bytes) -> Settings:
     """Return the settings with the stored topic entries. Raises StorageError if these are not valid."""
-    if stored == _encode(settings):
-        return settings
     try:
-        shared = json.loads(stored)
-        topics = [TopicSection.model_validate(topic) for topic in shared["topics"]]
-        file = settings.file.model_copy(update={"topics": topics, "unmatched": shared["unmatched"]})
-    except (ValueError, KeyError, TypeError) as error:
+        shared = {key: value for key, value in json.loads(stored).items() if key != _HISTORY}
+        if shared == json.loads(_encode(settings)):
+            return settings
+        if shared.keys() != _KEYS:
+            raise KeyError(shared.keys() ^ _KEYS)
+        read = ConfigFile.model_validate(shared)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
         why = "the topic entries of the cluster can't be read"
-        raise StorageError(why, "give this node the same version of Highway as the others") from error
+        hint = "give this node the version of the others, or stop all and start one with --allow-trim to use its file"
+        raise StorageError(why, hint) from error
+    file = settings.file.model_copy(update={key: getattr(read, key) for key in _KEYS})
     changed = to_settings(file, settings.auth, settings.broker.acl)
     return replace(settings, file=file, logs=changed.logs, broker=changed.broker)
 
@@ -46,50 +70,155 @@ def _keeps_as_much(new: LogSettings | None, old: LogSettings) -> bool:
     return all(after is None or (before is not None and after >= before) for after, before in limits)
 
 
+def _losing_logs(old: Settings, new: Settings, storage: Engine) -> list[str]:
+    """Return the logs whose messages or topics `new` keeps for a shorter time, or less safely."""
+    after = {log.name: log for log in new.logs}
+    before = {name: unconfigured(name) for name, log in storage.logs.items() if name in after and not log.is_empty}
+    before |= {log.name: log for log in old.logs}
+    shorter = {name for name, log in before.items() if not _keeps_as_much(after.get(name), log)}
+    return sorted(shorter.union(weaker_logs(old, new)))
+
+
+def _changes_a_delay(old: Settings, new: Settings) -> bool:
+    delays = {log.name: log.delay_ms for log in old.logs}
+    return any(delays.get(log.name, log.delay_ms) != log.delay_ms for log in new.logs)
+
+
 class SharedTopics:
     """What one node knows of the stored topic entries."""
 
-    cluster: Cluster  # set when the engine is open, which needs `choose_logs` first
+    _cluster: Cluster  # set when the engine is open, which needs `choose_logs` first
 
-    def __init__(self, settings: Settings) -> None:
-        self.at_start = settings  # with the entries that `choose_logs` has chosen
-        self._of_file = settings
+    def __init__(self, settings: Settings, rejoin: Callable[[StorageError], None], *, allows_trim: bool) -> None:
+        """`rejoin` closes the broker, and starts it again."""
+        self.at_start = settings  # with the entries that `choose_logs` and `join` have chosen
+        self.warning = ""  # why the entries that this node has started with aren't in force
+        self.is_stopped = False  # this node can't read the entries, and serves nobody
+        self._rejoin = rejoin
+        self._allows_trim = allows_trim
+        self._of_file = settings  # as of the start or the last reload
+        self._file_entries = _encode(settings)
+        self._is_waiting = False  # for all other nodes to have these, too
+        self._asked: list[str] | None = None  # the nodes of which one didn't
         self._stored: bytes | None = None
         self._agreed: Settings | None = None  # these have `_in_force`, and needn't be encoded again
         self._in_force = b""  # at this node, when it last agreed with the cluster
 
     def choose_logs(self, stored: bytes | None, is_alone: bool) -> tuple[Sequence[LogSettings], bytes]:  # noqa: FBT001
-        """Choose between the entries of the file and the stored ones; return the logs, and the entries to store."""
-        own = self._of_file
-        shared = own if stored is None else _with_topics(own, stored)
-        logs = {log.name: log for log in own.logs}
-        if stored is None or (is_alone and all(_keeps_as_much(logs.get(log.name), log) for log in shared.logs)):
-            shared, stored = own, _encode(own)
-        self.at_start, self._stored, self._in_force = shared, stored, _encode(shared)
-        if self._in_force != _encode(own):
-            logger.warning(
-                "configuration: the topic entries of the file differ from those of the cluster, which stay in force; "
-                "`highway config diff` shows how, and `highway reload` applies the file to all nodes"
-            )
-        return shared.logs, stored
+        """Return the logs to open, and the entries to store."""
+        self._stored, self._in_force = stored, b""
+        # No node can start with entries that it can't read, or that the servers refuse. So these must be replaceable.
+        if stored is None or (is_alone and self._allows_trim):
+            stored = self._with_history(self._file_entries)
+        self.at_start = _with_topics(self._of_file, stored)
+        self._stored, self._in_force = stored, _encode(self.at_start)
+        return self.at_start.logs, stored
 
-    async def store(self, settings: Settings) -> None:
-        """Store the entries that a reload changes here, unless another node was faster. Raises StorageError."""
+    async def join(self, storage: Engine) -> None:
+        """Put the entries of the file in force if that is due. Raises StorageError if the node can't run with them."""
+        assert storage.cluster is not None
+        self._cluster = storage.cluster
+        self._cluster.handlers[_ASK] = self._digest_of_file
+        if self._in_force == self._file_entries:
+            return
+        before, own = self.at_start, self._of_file
+        losing = [] if self._allows_trim else _losing_logs(before, own, storage)
+        self._is_waiting = not losing
+        unsafe = self._cluster.unsafe
+        if unsafe is not None and self._is_waiting and any(log.durability == Durability.SAFE for log in own.logs):
+            raise unsafe
+        how = "all running nodes start with them, or by `highway reload`"
+        if losing:
+            how = f"you allow it, because they keep less of these logs: {', '.join(losing)}; run `highway reload "
+            how += "--allow-trim`, or start all nodes with them and --allow-trim"
+        self.warning = (
+            "the topic entries of the file differ from those of the cluster, as `highway config diff` shows; "
+            f"they take effect when {how}"
+        )
+        with suppress(StorageError):  # `agree` tries again
+            await self._store_if_all_have_them()
+        if self._in_force == self._file_entries:
+            self.at_start = own
+            storage.change_logs(own.logs, {log.name for log in before.logs} - {log.name for log in own.logs})
+        else:
+            logger.warning("configuration: %s", self.warning)
+        if isinstance(storage.fault, NodeExpelledError):
+            raise storage.fault
+
+    async def _digest_of_file(self, _: None) -> str:
+        return _digest(self._file_entries)
+
+    async def _store_if_all_have_them(self) -> None:
+        others, own = self._cluster.others(), _digest(self._file_entries)
+        if not self._is_waiting or others == self._asked:
+            return
+        for node in others:
+            if await self._cluster.call(node, _ASK, None, _ASK_S) != own:
+                self._asked, self._is_waiting = others, own not in _history_of(self._stored)
+                return
+        await self._store(self._file_entries)
+
+    def _with_history(self, entries: bytes) -> bytes:
+        history = [*_history_of(self._stored), *map(_digest, filter(None, (self._in_force, entries)))]
+        newest_first = list(dict.fromkeys(reversed(history)))[:_MAX_HISTORY]
+        return json.dumps({**json.loads(entries), _HISTORY: newest_first[::-1]}, sort_keys=True).encode()
+
+    async def _store(self, entries: bytes) -> None:
+        stored = self._with_history(entries)
+        if await self._cluster.change_settings(self._stored, stored):
+            self._changed_to(stored, entries)
+
+    def _changed_to(self, stored: bytes, entries: bytes) -> None:
+        self._stored, self._in_force, self._agreed = stored, entries, None
+        self._is_waiting, self.warning = False, ""
+
+    async def reloaded(self, settings: Settings) -> None:
+        """Note the settings of a reload, and store their entries. If that raises StorageError, `agree` does it."""
+        self._of_file, self._file_entries = settings, _encode(settings)
+        self._is_waiting, self.warning = False, ""
+        await self._store_changes(settings)
+
+    async def _store_changes(self, settings: Settings) -> None:
+        """Store the entries that a reload changes here, unless another node was faster."""
         own = self._in_force if settings is self._agreed else _encode(settings)
-        if own != self._in_force and await self.cluster.change_settings(self._stored, own):
-            self._stored = self._in_force = own
+        if own != self._in_force:
+            await self._store(own)
         if own == self._in_force:
             self._agreed = settings
 
     async def agree(self, settings: Settings) -> Settings:
-        """Store the entries that a reload has changed here, or return the settings with those of another node.
+        """Store the entries that have changed here, and return the settings with those of the cluster.
 
         Raises StorageError; then call it again later.
         """
-        await self.store(settings)
-        stored = await self.cluster.settings()
+        await self._store_changes(settings)
+        shared = await self._with_stored(settings)
+        if self.is_stopped:
+            self._rejoin(NodeExpelledError("the topic entries of the cluster can be read again"))
+            return settings
+        if self._is_waiting:
+            await self._store_if_all_have_them()
+            if self._in_force == self._file_entries:
+                shared = self._of_file
+        if shared is not settings and _changes_a_delay(settings, shared):
+            why = "the topic entries of the cluster have another delay, so this node joins it again"
+            logger.warning("%s", why)
+            self._rejoin(NodeExpelledError(why))
+        return shared
+
+    async def _with_stored(self, settings: Settings) -> Settings:
+        stored = await self._cluster.settings()
         if stored is None or stored == self._stored:
             return settings
-        settings = _with_topics(settings, stored)
-        self._stored, self._in_force = stored, _encode(settings)
-        return settings
+        try:
+            shared = _with_topics(self._of_file, stored)
+        except StorageError as error:
+            self.is_stopped = True
+            self._cluster.stop(str(error))
+            raise
+        self._changed_to(stored, _encode(shared))
+        return shared
+
+    def to_rejoin(self, in_force: Settings) -> Settings:
+        """Return the settings with which this node joins again: entries that wait for other nodes go on waiting."""
+        return self._of_file if self._is_waiting else in_force

@@ -89,6 +89,8 @@ def _server(broker: Broker, reloader: Reloader) -> Iterator[dict[str, Any]]:
     if (failure := reloader.failure) is not None:
         text = f"The last reload failed, and the old configuration is still in force: {failure.error}"
         yield _item(ERROR, "reload", text, when_ms=failure.when_ms)
+    if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
+        yield _item(WARNING, "topics", text[0].upper() + text[1:])
     for listener, end in reloader.listeners.expiry_times().items():
         left = end - now_ms / 1000
         if left < 0:

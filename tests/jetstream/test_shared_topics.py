@@ -1,0 +1,181 @@
+"""Which topic entries are in force when nodes start with other ones, or can't read the stored ones."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from highway.config import Source
+from highway.errors import StorageError
+from highway.jetstream import calls, cluster
+from highway.server.http.attention import attention
+from highway.server.serving import serving
+from tests.jetstream.test_nodes import storage_of
+
+ENTRY = {"topic": "plant/#", "log": "plant", "durability": "SAFE", "retention": "7d"}
+DAY_S = 86_400
+
+
+class Node:
+    """A broker in this process."""
+
+    def __init__(self, site, name):
+        self._site, self._directory = site, site.directory / name
+        self._directory.mkdir()
+        self._stack = AsyncExitStack()
+        self.rejoins = []
+
+    def write(self, *others, **changes):
+        file = {"storage": storage_of(self._site.server), "topics": [*others, ENTRY | changes]}
+        (self._directory / "highway.yaml").write_text(json.dumps(file))
+
+    async def restart(self, *others, allows_trim=False, **changes):
+        await self.stop()
+        self.write(*others, **changes)
+        folder = self._directory
+        source = Source(folder / "highway.yaml", folder / "data", "127.0.0.1:0", "", allows_trim=allows_trim)
+        self.reloader, _ = await self._stack.enter_async_context(serving(source.load(), source, self.rejoins.append))
+        self.storage = self.reloader.broker.core.storage
+        return self
+
+    async def stop(self):
+        await self._stack.aclose()
+
+    async def follow(self):
+        async with self.reloader._lock:
+            await self.storage.cluster.claims.refresh()
+            await self.reloader._agree_with_cluster()
+
+    async def days(self):
+        """Return the retention in force, which must also be that of the stream."""
+        await self.follow()
+        await self.storage.cluster.refresh()
+        retention_s = self.storage.logs["plant"].settings.retention_ms / 1000
+        assert (await self.storage.link.describe("HW_log-plant"))["config"]["max_age"] == retention_s * 1e9
+        return retention_s / DAY_S
+
+    @property
+    def warnings(self):
+        return [item["text"] for item in attention(self.reloader.broker, self.reloader, None)]
+
+
+class Site:
+    def __init__(self, server, directory):
+        self.server, self.directory = server, directory
+
+    @asynccontextmanager
+    async def nodes(self):
+        async with AsyncExitStack() as stack:
+            nodes = Node(self, "one"), Node(self, "two")
+            for node in nodes:
+                stack.push_async_callback(node.stop)
+                await node.restart()
+            yield nodes
+
+    def run(self, steps):
+        async def run():
+            async with self.nodes() as nodes:
+                await steps(*nodes)
+
+        asyncio.run(run())
+
+
+@pytest.fixture
+def site(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(calls, "PING_S", 15)
+    monkeypatch.setattr(cluster, "COPY_S", 15)
+    return Site(server, tmp_path)
+
+
+def test_entries_take_effect_when_the_last_node_has_restarted_and_those_that_keep_less_need_consent(site):
+    async def steps(one, two):
+        await one.restart(retention="90d")
+        assert await one.days() == 7
+        assert "when all running nodes start with them" in one.warnings[0]
+        await two.restart(retention="90d")
+        assert (await two.days(), await one.days(), one.warnings, two.warnings) == (90, 90, [], [])
+
+        for node in (one, two):
+            await node.restart(retention="1d")
+        assert (await two.days(), await one.days()) == (90, 90)
+        assert "keep less of these logs: plant" in two.warnings[0]
+        await one.restart(retention="2d", allows_trim=True)
+        assert await one.days() == 90, "the other node has other entries"
+        await one.restart(retention="1d", allows_trim=True)
+        assert (await one.days(), await two.days()) == (1, 1)
+
+        for node in (one, two):  # back to entries that the cluster has had
+            await node.restart(retention="7d")
+        assert (await two.days(), await one.days()) == (7, 7)
+
+    site.run(steps)
+
+
+def test_new_entries_take_effect_when_the_last_other_node_stops_but_outdated_ones_do_not(site):
+    async def steps(one, two):
+        await one.restart(retention="90d")
+        assert one.reloader.shared_topics.to_rejoin(one.reloader.settings).logs[0].retention_ms == 90 * DAY_S * 1000
+        await two.stop()
+        assert await one.days() == 90
+        one.write(retention="2d")
+        await one.reloader.reload(allow_trim=True)
+        await two.restart(retention="90d")
+        await one.stop()
+        assert await two.days() == 2
+
+    site.run(steps)
+
+
+def test_a_start_neither_takes_topics_from_a_safe_log_nor_trims_a_log_without_an_entry(site):
+    async def steps(one, two):
+        await two.stop()
+        await one.restart({"topic": "plant/hall/#", "log": "hall"})
+        assert "keep less of these logs: plant" in one.warnings[0]
+        old = {"topic": "old/#", "log": "old", "retention": "1h"}
+        await one.restart(old)
+        one.storage.logs["old"].append([b"old/1"], [0], [b""], [b"0"])
+        await one.storage.settle()
+        one.write()
+        await one.reloader.reload(allow_trim=True)
+        await one.restart(old)
+        assert "keep less of these logs: old" in one.warnings[0]
+
+    site.run(steps)
+
+
+def test_a_node_joins_again_for_a_new_delay(site):
+    async def steps(one, two):
+        for node in (one, two):
+            await node.restart(delay="1m")
+        await one.follow()
+        assert (len(one.rejoins), two.rejoins) == (1, [])
+
+    site.run(steps)
+
+
+def test_a_node_serves_nobody_while_it_cannot_read_the_entries(site):
+    async def steps(one, two):
+        await two.stop()
+        shared = one.storage.cluster
+        readable = await shared.settings()
+        later = json.loads(readable)
+        later["topics"][0]["new_key"] = 1
+        await shared._bucket.put("settings", json.dumps(later).encode())
+        await one.follow()
+        assert not shared.has_lease
+        assert "topic entries of the cluster can't be read" in str(one.storage.fault)
+        assert not one.rejoins
+        with pytest.raises(StorageError, match="can't be read"):
+            await two.restart()
+        await shared._bucket.put("settings", readable)
+        await one.follow()
+        assert one.rejoins
+
+        await shared._bucket.put("settings", b"[]")
+        await one.stop()
+        assert await (await two.restart(allows_trim=True)).days() == 7
+
+    site.run(steps)
