@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_hostile import lines_run
 from tests.broker.test_keeping import command, flood, wait
-from tests.broker.test_paused_subscriptions import publish, received
+from tests.broker.test_paused_subscriptions import RIGHT, change, publish, received
 from tests.harness import packets
 
 HOUR_S = 3600
@@ -249,3 +250,60 @@ def test_a_reload_that_cannot_change_a_delay_says_so(harness, caplog):
     with caplog.at_level(logging.WARNING):
         harness.broker.reconfigure(harness.settings)
     assert "the new delay takes effect after a restart" in caplog.text
+
+
+def deny_only(harness, topic):
+    denial = AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=topic)
+    change(harness, (denial, *RIGHT))
+
+
+@with_each_stop
+@pytest.mark.parametrize("is_delayed", [False, True])
+def test_a_denied_topic_in_a_former_log_holds_up_no_other_moved_topic(harness, stop, is_delayed):
+    peer = archive(harness, "public/#", "public/cmd")
+    deny_only(harness, b"public/cmd")
+    publish(harness, 1, topic="public/cmd")
+    publish(harness, 2, topic="public/set")
+    wait(harness, 0 if is_delayed else HOUR_S + 10)
+    remove_the_entry(harness)
+    for number, topic in enumerate(["public/cmd", "public/set", "public/new"], 3):
+        publish(harness, number, topic=topic)
+    got = received(peer)
+    getattr(harness, stop)()
+    peer = archive(harness)
+    wait(harness, HOUR_S + 10 if is_delayed else 0)
+    got += received(peer)
+    assert got in ([2, 4, 5], [2, 5, 4], [5, 2, 4])
+    change(harness, RIGHT)
+    assert received(peer) == [1, 3]
+
+
+def test_a_denied_topic_in_a_former_log_holds_up_no_retained_message_of_another_topic(harness):
+    peer = archive(harness, "+/cmd", "public/cmd")
+    deny_only(harness, b"public/cmd")
+    publish(harness, 1, topic="public/cmd")
+    publish(harness, 2, topic="public/set")
+    remove_the_entry(harness)
+    retain(harness, "public/set", b"3")
+    peer.send(packets.subscribe(1, ("public/set", 2)))
+    wait(harness, HOUR_S - 10)
+    assert received(peer) == []
+    wait(harness, 20)
+    assert received(peer) == [2, 3]
+
+
+@with_each_reader
+def test_a_moved_topic_does_not_wait_for_the_longer_delay_of_another_one(tmp_path, topic_filter):
+    entries = (b"public/slow", "slow", Durability.SAFE), *ENTRIES
+    harness = BrokerHarness(tmp_path, entries, delays={"slow": HOUR_S * 1000, "public": 60_000})
+    peer = archive(harness, topic_filter)
+    publish(harness, 1, topic="public/slow")
+    publish(harness, 2, topic="public/a")
+    harness.settings = replace(harness.settings, entries=harness.settings.entries[2:])
+    harness.broker.reconfigure(harness.settings)
+    publish(harness, 3, topic="public/a")
+    publish(harness, 4, topic="public/slow")
+    wait(harness, 70)
+    assert received(peer) == [2, 3]
+    wait(harness, HOUR_S)
+    assert received(peer) == [1, 4]

@@ -22,7 +22,7 @@ from highway.log_lines import about
 from highway.mqtt.topics import intersection
 from highway.storage import RETENTION, Gap
 
-from .feed import Feed, Former, Listed, gaps_between
+from .feed import Feed, Listed, gaps_between
 from .loader import Consumer, Loader, Searched
 from .losses import counts_as_lost, is_reported
 from .subscription import Subscription
@@ -210,11 +210,12 @@ class Cursor:
         """Return the filters whose topics the cursor passes over for now, each with the first such offset."""
         return {}
 
-    def has_passed_on(self, former: Former) -> bool:
-        """Return whether the messages of a former log were passed to connections, so that newer ones may follow."""
-        _, topic_filter, end = former
-        held = (name for name, start in self.held.items() if start < end)
-        return self.first_waiting >= end and not any(intersection(name, topic_filter) for name in held)
+    def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
+        """Return the parts of a filter whose messages below an offset may not have been passed to connections yet."""
+        if self.first_waiting < end:
+            return [topic_filter]
+        parts = (intersection(name, topic_filter) for name, start in self.held.items() if start < end)
+        return list(filter(None, parts))
 
     @property
     def first_waiting(self) -> int:

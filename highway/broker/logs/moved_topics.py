@@ -3,6 +3,7 @@
 A message on such a topic follows the older ones in its former log (see `former_logs`). While the reader advances there, it
 waits for that, because these messages are older than all others too. But the former log may have a delay, or a fault.
 Then the reader holds the topic: it passes over its messages, and comes back to them when it has read the former log.
+If it has read that log and only holds some topics there, it holds just these here too.
 
 No two logs wait for each other, because a message only waits for lower offsets.
 """
@@ -26,15 +27,23 @@ class MovedTopics:
         self._stopped = stopped
         self._formers = cursor.feed.read_first
 
-    def _is_unread(self, former: Former) -> bool:
+    def _unsent(self, former: Former, topic_filter: bytes) -> list[bytes]:
+        """Return the parts of a filter of which the reader may not have got all messages in a former log."""
         other = self._cursor.reader.cursors.get(former.feed)
-        return other is not None and not other.has_passed_on(former)
+        return [] if other is None else other.unsent_below(former.end, topic_filter)
+
+    def _is_unread(self, former: Former) -> bool:
+        return bool(self._unsent(former, former.topic_filter))
+
+    def _to_hold(self, former: Former) -> list[bytes]:
+        """Return the filters that are held for a former log."""
+        return self._unsent(former, self._formers.filter_of(former))
 
     def _awaited(self, topic_name: bytes, offset: int) -> list[Former]:
         """Return the former logs with older messages of a topic than that at an offset, which the reader hasn't got."""
         unread = filter(self._is_unread, self._formers.before(topic_name, offset))
         older = self._cursor.reader.logs.narrowed(unread, topic_name)
-        return list(filter(self._is_unread, older))
+        return [former for former in older if self._unsent(former, topic_name)]
 
     def may_concern(self, topic_names: Iterable[bytes]) -> bool:
         """Return False if all messages on some topics may be sent without `examine`."""
@@ -55,7 +64,7 @@ class MovedTopics:
         if stuck is None:
             return WAIT
         stuck.feed.waiting.add(self._cursor)
-        return self._filter_for(stuck)
+        return next(name for name in self._to_hold(stuck) if matches(name, topic_name))
 
     def _is_stuck(self, former: Former) -> bool:
         """Return whether reading on in a former log would not bring the reader to its last moved message."""
@@ -63,28 +72,20 @@ class MovedTopics:
         is_at_end = other.next_offset >= min(former.end, former.feed.visible)
         return is_at_end or other.has_failed or former.feed in self._stopped
 
-    def _filter_for(self, former: Former) -> bytes:
-        """Return the filter to hold for a former log. All logs of a `per_topic` entry get one, and so one step back."""
-        head, slash, _ = former.feed.log.name.partition("/")
-        if not slash:
-            return former.topic_filter
-        return _common_filter(one.topic_filter for one in self._formers if one.feed.log.name.startswith(head + slash))
-
     def released(self) -> list[bytes]:
-        """Return the held filters whose first message doesn't have to wait any more. The others wake the cursor."""
+        """Return the held filters of which some topics don't have to wait any more. The others wake the cursor."""
         found = []
         for topic_filter, start in self._cursor.held.items():
             unread = (one for one in self._formers if one.end <= start and self._is_unread(one))
-            former = next((one for one in unread if intersection(one.topic_filter, topic_filter)), None)
+            former = next((one for one in unread if self._holds_all(one, topic_filter)), None)
             if former is None:
                 found.append(topic_filter)
             else:
                 former.feed.waiting.add(self._cursor)
         return found
 
-
-def _common_filter(topic_names: Iterable[bytes]) -> bytes:
-    """Return the narrowest filter that matches some topics of one entry."""
-    names = [topic_name.split(b"/") for topic_name in topic_names]
-    levels = [column[0] if len(set(column)) == 1 else b"+" for column in zip(*names, strict=False)]
-    return b"/".join([*levels, b"#"] if len(set(map(len, names))) > 1 else levels)
+    def _holds_all(self, former: Former, topic_filter: bytes) -> bool:
+        """Return whether a former log is a reason to hold a whole filter."""
+        if not intersection(former.topic_filter, topic_filter):
+            return False
+        return any(intersection(name, topic_filter) == topic_filter for name in self._to_hold(former))

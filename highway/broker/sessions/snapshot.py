@@ -39,7 +39,7 @@ class Snapshot:
         # A message sent for the subscription itself keeps RETAIN: 3.1.1 [MQTT-3.3.1-8].
         self.plan = subscription.plan._replace(retain_as_published=True)
         self._topic_names: list[bytes] | None = None  # those left, in reverse; None before the first message
-        self._postponed: list[tuple[bytes, Former]] = []  # topics, and what they wait for
+        self._postponed: dict[bytes, Former] = {}  # topics, and what they wait for
 
     def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
         """Return whether the ordinary reader has got all older messages. If not, it is woken when it can get them."""
@@ -66,10 +66,9 @@ class Snapshot:
         """Return whether all that is left waits for former logs. Then the reader is woken when these advance."""
         if self._topic_names or not self._postponed:
             return False
-        waiting = {former for _, former in self._postponed}
-        waiting = {former for former in waiting if _wait_for(reader, former)}
-        self._topic_names = [topic_name for topic_name, former in self._postponed if former not in waiting]
-        self._postponed = [(topic_name, former) for topic_name, former in self._postponed if former in waiting]
+        self._topic_names = [name for name, former in self._postponed.items() if not _wait_for(reader, former, name)]
+        for topic_name in self._topic_names:
+            del self._postponed[topic_name]
         return not self._topic_names
 
     @property
@@ -88,7 +87,7 @@ class Snapshot:
                 former = _delayed_former(reader, message)
                 if former is None:
                     return message
-                self._postponed.append((message.topic_name, former))
+                self._postponed[message.topic_name] = former
             self.advance()
         return None
 
@@ -102,15 +101,16 @@ def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
     for former in reader.logs.formers_of(message.topic_name):
         feed = former.feed
         # Its offset is unknown after a restart. But a value of the former log itself is at least as old as the delay.
-        if feed.is_delayed and feed.core.time.age_ms(message.stored_ms) < feed.delay_ms and _wait_for(reader, former):
+        may_be_newer = feed.is_delayed and feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
+        if may_be_newer and _wait_for(reader, former, message.topic_name):
             return former
     return None
 
 
-def _wait_for(reader: SessionReader, former: Former) -> bool:
-    """Return whether a reader has yet to read a former log, and have it woken when that advances."""
+def _wait_for(reader: SessionReader, former: Former, topic_name: bytes) -> bool:
+    """Return whether a reader has yet to read a topic in a former log, and have it woken when that advances."""
     cursor = reader.cursors.get(former.feed)
-    if cursor is None or cursor.has_passed_on(former):
+    if cursor is None or not cursor.unsent_below(former.end, topic_name):
         return False
     former.feed.waiting.add(cursor)
     return True
