@@ -200,7 +200,7 @@ def commands(group=highway, path=()):
 
 
 def test_the_table_of_commands_is_complete():
-    page = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "commands.md").read_text(encoding="utf-8")
     listed = re.findall(r"^\| `highway ([a-z ]+?)(?: [A-Z\[-][^`]*)?` \|", page, flags=re.MULTILINE)
     assert sorted(listed) == sorted(commands())
 
