@@ -8,6 +8,7 @@ import pytest
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
+from highway.broker.operations.reconfiguring import remove_empty_logs
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_hostile import lines_run
@@ -307,3 +308,18 @@ def test_a_moved_topic_does_not_wait_for_the_longer_delay_of_another_one(tmp_pat
     assert received(peer) == [2, 3]
     wait(harness, HOUR_S)
     assert received(peer) == [1, 4]
+
+
+@with_each_stop
+def test_a_retained_message_keeps_its_delay_when_retention_deletes_its_record(harness, stop):
+    harness.logs[0] = replace(harness.logs[0], retention_ms=60_000)
+    harness.restart()
+    retain(harness, "public/a", b"1")
+    wait(harness, HOUR_S / 2)
+    assert all(log.is_empty for log in harness.storage.logs.values())
+    remove_empty_logs(harness.broker.sessions)
+    getattr(harness, stop)()
+    wait(harness, HOUR_S / 2 - 60)
+    assert received(archive(harness, "public/#")) == []
+    wait(harness, 70)
+    assert received(archive(harness, "public/#")) == [1]

@@ -95,7 +95,7 @@ class DelayedFeed(Feed):
             if not self._show_stored(stored, end):
                 break
             stored = self.log.read(self.visible) if self.core.clock.monotonic() < turn_ends else None
-        while self.invisible and self.invisible[0].end_offset <= self.visible:
+        while self.invisible and self._is_due(self.invisible[0]):
             self.deliver.retain(self, self.invisible.popleft())
         if self.visible > before:
             self._advanced()
@@ -104,6 +104,13 @@ class DelayedFeed(Feed):
         else:
             self._behind_since = None
             self._ask_later()
+
+    def _is_due(self, batch: Batch) -> bool:
+        """Return whether the retained messages of a batch may be set. The visible end passes deleted records early."""
+        if batch.base_offset >= self.log.log_start_offset:
+            return batch.end_offset <= self.visible
+        age_ms = self.core.time.age_ms(batch.retained_changes[0].stored_ms)
+        return batch.end_offset <= self.visible and age_ms >= self._span_at(batch.base_offset).delay_ms
 
     def _show_stored(self, stored: RecordBatch | StorageError, end: int) -> bool:
         """Make the messages of a batch below `end` visible; return False if their routing needs another turn."""
@@ -131,7 +138,8 @@ class DelayedFeed(Feed):
 
     def _ask_later(self) -> None:
         self._asked = False
-        if (self.visible < self.log.high_watermark or not self.is_known) and not self._timer_set:
+        has_undue = self.visible < self.log.high_watermark or bool(self.invisible)
+        if (has_undue or not self.is_known) and not self._timer_set:
             self._timer_set = True
             step_s = min(MAX_STEP_S, max(MIN_STEP_S, self._span_at(self.visible).delay_ms / 20_000))
             self.core.scheduler.call_later(step_s, self._step)

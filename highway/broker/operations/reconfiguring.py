@@ -63,7 +63,7 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
         positions = cursors_among(feed.all_cursors)
         examined += len(positions)
         is_gone = router.logs.feeds.get(feed.log.name) is not feed
-        if is_gone or not feed.log.is_empty or feed.visible < feed.log.log_end_offset:
+        if is_gone or not feed.log.is_empty or feed.visible < feed.log.log_end_offset or feed.invisible:
             continue
         if feed not in router.kept.feeds and not any(position.reader.needs(position) for position in positions):
             removed.add(feed)
