@@ -17,7 +17,6 @@ from .core import Core, Puts, serve
 from .delivery.groups.group import Group
 from .delivery.live import deliver_live
 from .delivery.pending import deliver_pending
-from .keeping import Keeper
 from .logs.cursor import cursors_among
 from .logs.feed import Deliver, messages_between
 from .logs.removed_logs import RemovedLogs
@@ -80,8 +79,7 @@ class Broker:
         self.dispatcher: Dispatcher = Dispatcher(core, self.router, parts.retained_type)
         wills = Wills(core, self.dispatcher)
         self.sessions = Registry(core, self.router, self.dispatcher, wills, authenticator, parts.group_type)
-        parts.start(self.sessions)
-        self._keeper = Keeper(self.sessions)
+        self._keeper = parts.start(self.sessions)
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         remove_empty_logs(self.sessions, at_once=True)
         change_entries(self.sessions)

@@ -13,6 +13,7 @@ import heapq
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
@@ -123,6 +124,19 @@ class _Waiting(NamedTuple):
     readers: Collection[Reader] = ()
 
 
+@dataclass(slots=True)
+class Needs:
+    """What sessions need of the copies of one log."""
+
+    costs: dict[int, int] = field(default_factory=dict)  # of the copies that a reader has a claim to, by offset
+    in_flight: set[int] = field(default_factory=set)
+    # The position by filter, also of subscriptions with QoS 0, for which nothing is kept.
+    lowest: dict[bytes, int] = field(default_factory=dict)
+
+    def claim(self, offset: int, cost: int) -> None:
+        self.costs[offset] = min(cost, self.costs.get(offset, cost))
+
+
 class Keeper:
     """Makes the copies before retention deletes, and deletes them when no session waits for them."""
 
@@ -201,6 +215,9 @@ class Keeper:
                 lost_end = max((offset + 1 for offset in offsets if offset < end and offset not in kept), default=0)
                 for name in reader.filters if lost_end else ():
                     losers[name] = max(lost_end, losers.get(name, 0))
+        self._store_losers(feed, end, losers)
+
+    def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:
         lossless = self._router.lossless
         self._core.store([*lossless.extend(feed, end, ()), *lossless.exclude_each(feed, losers)])
 
@@ -247,7 +264,7 @@ class Keeper:
             yield offsets, readers
         for group in groups:
             if feed in group.cursors:
-                yield group.cursors[feed].without_member, {group}
+                yield group.cursors[feed].owed, {group}
 
     def _consumers(self, feed: Feed) -> tuple[Collection[Session], Collection[Group]]:
         """Return the sessions and groups that may have read a log. A fleet may have a log for each of its sessions."""
@@ -304,6 +321,8 @@ class Keeper:
         if copy.size > MAX_KEPT_BYTES:
             return False
         cost = allowance.take(copy)
+        if (before := kept.copies(feed).get(offset)) is not None and copy.topic_filters <= before.topic_filters:
+            return True
         if kept.size >= MAX_KEPT_BYTES and not (yield from self._make_room(cost)):
             allowance.close()
             return False
@@ -357,37 +376,38 @@ class Keeper:
             yield from self._tidy_log(feed, ranking)
 
     def _tidy_log(self, feed: Feed, ranking: _Ranking | None) -> Steps[None]:
-        kept, now_ms = self._kept, self._core.time.now_ms()
-        needed = self._needed_by_peers(feed)
-        lowest: dict[bytes, int] = {}  # position by filter, also of subscriptions with QoS 0, for which nothing is kept
+        needs = yield from self._needs(feed)
+        if needs is None:
+            return
+        if ranking is not None:
+            for offset, cost in needs.costs.items():
+                ranking.add((feed.log.name, offset), cost)
+        needed, copies = needs.in_flight.union(needs.costs), self._kept.copies(feed)
+        gone = [at for at, copy in copies.items() if at not in needed or self._is_too_old(feed, copy)]
+        self._delete(feed, gone, lambda name, at: at in needs.in_flight or needs.lowest.get(name, NO_LIMIT) <= at)
+
+    def _needs(self, feed: Feed) -> Steps[Needs | None]:
+        """Return what the sessions need of the copies of a log; None if that isn't known now."""
+        kept, now_ms, needs = self._kept, self._core.time.now_ms(), Needs()
 
         def claim(offsets: list[int], allowance: _Allowance) -> None:
             copies = kept.copies(feed)
             for offset in offsets:
                 if offset in copies and allowance.admits(offset):
-                    needed.add(offset)
-                    cost = allowance.take(copies[offset])
-                    if ranking is not None:
-                        ranking.add((feed.log.name, offset), cost)
+                    needs.claim(offset, allowance.take(copies[offset]))
 
         for subscribers in self._router.filters.in_log(feed):
             yield None
             if offsets := kept.offsets(feed, [subscribers.topic_filter]):
                 # A crash moves a position back to the unacknowledged messages, which had bounds of their own.
                 claim(offsets, _Allowance(self._claims(subscribers, feed), now_ms, times=2))
-                lowest[subscribers.topic_filter] = min((at for _, at in subscribers.positions(feed)), default=NO_LIMIT)
-        in_flight = self._needed_by_peers(feed)  # a session may have moved meanwhile
+                positions = (at for _, at in subscribers.positions(feed))
+                needs.lowest[subscribers.topic_filter] = min(positions, default=NO_LIMIT)
         for offsets, readers in self._unacknowledged(feed):
-            in_flight.update(offsets)
-            if ranking is not None and offsets:
-                claim(sorted(offsets), _Allowance(self._claims_in_flight(readers), now_ms, times=NO_LIMIT))
-        needed |= in_flight
-        gone = [at for at, copy in kept.copies(feed).items() if at not in needed or self._is_too_old(feed, copy)]
-        self._delete(feed, gone, lambda name, offset: offset in in_flight or lowest.get(name, NO_LIMIT) <= offset)
-
-    def _needed_by_peers(self, feed: Feed) -> set[int]:
-        """Return the copies that sessions at other nodes may wait for. `highway migrate` brings copies to a cluster."""
-        return set(self._kept.copies(feed)) if self._core.peers.have_sessions() else set()
+            if copied := sorted(kept.copies(feed).keys() & offsets):
+                needs.in_flight.update(copied)
+                claim(copied, _Allowance(self._claims_in_flight(readers), now_ms, times=NO_LIMIT))
+        return needs
 
     def _is_too_old(self, feed: Feed, copy: Copy) -> bool:
         """Return whether the operator wants a message of this age deleted."""

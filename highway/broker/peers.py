@@ -32,10 +32,6 @@ class Peers:
         """
         yield from ()
 
-    def have_sessions(self) -> bool:
-        """Return whether there are stored sessions that this broker doesn't have. This reads all keys."""
-        return False
-
     def end_before_change(self, log: Log) -> int:
         """Return where a log ended before any node used the topic entries that come into force here now."""
         return log.log_end_offset

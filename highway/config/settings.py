@@ -130,8 +130,13 @@ def to_settings(
     """Return the settings for a complete configuration. `built_in_day`: the operator chose no retention for `other`."""
     built_in = [entry for entry in (alarms_entry(file), dollar_entry(file)) if entry is not None]
     topics = [*file.topics, *built_in]
+    built_in_logs = {topic.log for topic in built_in} | ({OTHER_LOG} if built_in_day else set())
     logs = [
-        LogSettings(topic.log, **{**topic.values_for(LogSettings), "durability": Durability[topic.durability]})
+        LogSettings(
+            topic.log,
+            **{**topic.values_for(LogSettings), "durability": Durability[topic.durability]},
+            retention_is_built_in=topic.log in built_in_logs,
+        )
         for topic in topics
     ]
     return Settings(

@@ -22,6 +22,7 @@ from .owners import Owners
 HAND_OVER_S = 6.0  # a node that leaves a silent server is connected to another one within this time
 ABSENT_S = 2.0  # the same for a node whose connection was closed; mostly its process has ended
 COPY_S = 3.0
+_COLLECT_S = 10.0
 _RETRY_S = 0.2
 _CLIENTS_AT_ONCE = 200  # closing them must not block the other node for long
 _SETTINGS = "settings"
@@ -120,11 +121,29 @@ class NatsCluster:
             one for one in await asyncio.gather(*calls, return_exceptions=True) if not isinstance(one, BaseException)
         ]
 
-    async def ask_each(self, name: str, argument: object) -> list[Any]:
+    async def ask_each(self, name: str, argument: object, seconds: float = 0) -> list[Any]:
         """Return the results of a handler at all nodes, also this one. Raises StorageError if one doesn't answer."""
         await self.claims.refresh()  # a node may have just joined
-        calls = [self.call(node, name, argument, ABSENT_S) for node in self.others()]
+        calls = [self.call(node, name, argument, seconds or ABSENT_S) for node in self.others()]
         return await asyncio.gather(self.handlers[name](argument), *calls)
+
+    def answer(self, name: str, handler: Callable[[Any, Callable[[Any], None]], None]) -> None:
+        async def handle(argument: object) -> object:
+            results: asyncio.Queue[object] = asyncio.Queue()
+            handler(argument, results.put_nowait)
+            return await results.get()
+
+        self.handlers[name] = handle
+
+    def collect(self, name: str, argument: object, done: Callable[[list[Any] | None], None]) -> None:
+        async def ask() -> None:
+            answers, others = None, self.others()
+            with suppress(StorageError, TimeoutError):
+                async with asyncio.timeout(_COLLECT_S):
+                    answers = await self.ask_each(name, argument, _COLLECT_S)
+            done(answers if others == self.others() else None)
+
+        self._node.start(ask())
 
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
         async def ask() -> None:

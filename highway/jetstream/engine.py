@@ -17,7 +17,7 @@ from typing import Any
 
 from highway.clock import Clock
 from highway.errors import DiskFullError, NodeExpelledError, StorageError
-from highway.storage import BeforeRetention, Deletion, Durability, Gap, LogSettings, Record
+from highway.storage import Deletion, Durability, Gap, LogSettings, Record
 from highway.storage.recovery.report import RecoveryReport
 from highway.storage.settings import unconfigured
 
@@ -31,6 +31,7 @@ from .link import Link
 from .log import StreamLog
 from .node import Node, run_all
 from .owners import Owners
+from .reaping import Reaper
 from .retained import create_retained_stream
 from .servers import Servers
 from .stream import EntryStream
@@ -88,7 +89,6 @@ class JetStream(Node):
 
     is_shared = True
     access_of = Access.of
-    before_retention: BeforeRetention | None = None  # never called: the servers delete by themselves
 
     def __init__(self, link: Link, clock: Clock, replicas: int, servers: Servers) -> None:
         """Use `open`."""
@@ -101,6 +101,7 @@ class JetStream(Node):
         self.cluster = NatsCluster(self, self._owners, self._fence, self._refresh, self.settle, self._has_refused_puts)
         self._nodes = self.cluster.nodes
         self.logs: dict[str, StreamLog] = {}
+        self._reaper = Reaper(self, self.cluster, self.logs, self.settle)
         self.report = RecoveryReport(remote=True)
         self.on_fault: Callable[[StorageError], None] = lambda _: None
         self._configured: dict[str, LogSettings] = {}
@@ -218,6 +219,7 @@ class JetStream(Node):
         self.cluster.handlers["indexes"] = self._adds_blocks
         self.cluster.handlers["unstored"] = self._unstored_keys
         self.cluster.handlers["copy"] = lambda _: self.copy_state()
+        self._reaper.start()
         self.start(self._repeat(_REFRESH_S, self.cluster.refresh))
         self.start(self._repeat(_REFRESH_S, self.cluster.store_refused_clients))
         self.start(self._repeat(RENEW_S, self.cluster.renew_clients))
@@ -554,7 +556,7 @@ class JetStream(Node):
         self.when_current(self._update_fault)  # this opens the streams
 
     def reap(self) -> None:
-        """Do nothing: the servers delete messages by themselves."""
+        self.when_current(self._reaper.check)
 
     def trim(
         self, name: str, offset: int, done: Callable[[Deletion | StorageError | None], None], *, dry_run: bool = False

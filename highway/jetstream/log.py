@@ -7,11 +7,25 @@ from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from highway.errors import OffsetGapError, OffsetNotFoundError, StorageError
 from highway.log_lines import rfc3339
-from highway.storage import SKIPPED, Deletion, Durability, Gap, LogSettings, LogTotals, Record, RecordBatch, skip_gaps
+from highway.storage import (
+    AGE,
+    ORDER,
+    SIZE,
+    SKIPPED,
+    Deletion,
+    Durability,
+    Gap,
+    LogSettings,
+    LogTotals,
+    Record,
+    RecordBatch,
+    skip_gaps,
+)
 from highway.storage.gaps import RETENTION, UNCLEAN_STOP, add_gap, pass_gaps, subtract
 from highway.storage.segment.records import JoinedBatch, encode_columns
 
@@ -19,8 +33,9 @@ from .counting import position_before
 from .errors import UnavailableError
 from .format import Entry, Position, Put, Stored, batches, decode_entry
 from .index import TopicIndex, weight_of
-from .link import READ_MESSAGES
-from .node import Node
+from .link import READ_MESSAGES, time_ms
+from .node import Node, called_back
+from .sizes import Sizes
 from .stream import NS_PER_MS, EntryStream
 from .tail import Tail
 
@@ -31,6 +46,7 @@ _MAX_ENDS = 1024
 _FIRST_READ = 2 * _NEAR  # messages; a reader that continues where it has stopped gets more each time
 _LOADED_BATCHES = 4
 _FEW_RECORDS = 4  # in a message
+_AGE_STEPS = 32  # the nodes delete by age this often within the retention time
 _MIN_AGE_MS = 100  # the servers accept no shorter retention
 
 
@@ -59,6 +75,7 @@ class StreamLog(EntryStream):
         self._oldest_ms: int | None = None  # the commit time of the first record, once it is known
         # The ends of recent reads by their offset, because most readers continue there, and the size of the next read.
         self._ends: dict[int, tuple[Position, int]] = {}
+        self._sizes = Sizes(node.link, f"HW_{self.stream}")
         self._index = TopicIndex(self, self.stream, node)
         self.own_topics = self._index.own_topics
         self.adds_blocks = self._index.adds_blocks
@@ -100,12 +117,10 @@ class StreamLog(EntryStream):
         return self.settings.retention_ms is not None or bool(self.settings.retention_bytes)
 
     def _settings(self) -> dict[str, Any]:
-        retention_ms = self.settings.retention_ms
+        """Let the servers apply only an age that the operator has chosen: see `reaping.py`."""
+        retention_ms = None if self.settings.retention_is_built_in else self.settings.retention_ms
         age_ms = 0 if retention_ms is None else max(retention_ms, _MIN_AGE_MS)
-        return {
-            "max_age": age_ms * NS_PER_MS,
-            "max_bytes": self.settings.retention_bytes or -1,
-        }
+        return {"max_age": age_ms * NS_PER_MS, "max_bytes": -1}
 
     async def open(self) -> None:
         await super().open()
@@ -160,6 +175,11 @@ class StreamLog(EntryStream):
 
     # Following.
 
+    def _take(self, messages: Sequence[Stored]) -> None:
+        last = self.position.sequence
+        super()._take(messages)
+        self._sizes.add((one for one in messages if last < one.sequence <= self.position.sequence), self.settings)
+
     def _extend(self, found: Sequence[tuple[Entry, RecordBatch, Position]]) -> None:
         for entry, batch, end in found:
             if batch.base_offset > self.high_watermark:
@@ -195,7 +215,8 @@ class StreamLog(EntryStream):
         if state["first_seq"] > self._first or (self._was_empty and state["messages"]):
             await self._begin_after(state["first_seq"])
         age_ms = self._node.time.age_ms(self._moved_ms)
-        if self._moved_ms and self.settings.retention_ms is not None and age_ms > self.settings.retention_ms:
+        retention_ms = None if self.settings.retention_is_built_in else self.settings.retention_ms
+        if self._moved_ms and retention_ms is not None and age_ms > retention_ms:
             # The servers only know the time of the migration, not the commit time.
             await self._trim(await self._retained_from(self.settings), dry_run=False)
         if self._oldest_ms is None and self.totals().records:
@@ -262,6 +283,7 @@ class StreamLog(EntryStream):
         self._marks = [start, *(mark for mark in self._marks if mark.sequence > start.sequence)]
         self._tail.drop_below(start.offset)
         self._loaded.clear()
+        self._sizes.begin_at(start.sequence + 1)
 
     # Reading.
 
@@ -482,6 +504,30 @@ class StreamLog(EntryStream):
 
     # Retention.
 
+    @property
+    def is_beyond_limits(self) -> bool:
+        """Whether the nodes have to delete messages."""
+        limit, retention_ms = self.settings.retention_bytes, self.settings.retention_ms
+        if limit and self.stored_bytes > limit:
+            return True
+        if not self.settings.retention_is_built_in or retention_ms is None or self._oldest_ms is None:
+            return False
+        return self._node.time.age_ms(self._oldest_ms) > retention_ms + retention_ms // _AGE_STEPS
+
+    async def end_of_excess(self) -> tuple[Position, str]:
+        """Return the end of the messages that the nodes have to delete, and the reason."""
+        found = await self._node.link.describe(f"HW_{self.stream}")
+        await self.refresh()
+        end, settings = self._marks[0], self.settings
+        if (first := await self._sizes.first_to_keep(found["state"], settings)) > end.sequence + 1:
+            end = await self._position_before(first)
+        if settings.retention_is_built_in and settings.retention_ms is not None:
+            # By the clock of the servers, which has dated the messages.
+            young = await self._offset_at(time_ms(found["ts"]) - settings.retention_ms)
+            if young > end.offset:
+                return max(end, await self._end_below(young)), AGE
+        return end, SIZE
+
     async def plan(self, settings: LogSettings, *, only_new: bool) -> Deletion | None:
         """Return about what the servers would delete with other settings; see `storage.interface.Engine`."""
         start = self.log_start_offset
@@ -505,22 +551,35 @@ class StreamLog(EntryStream):
 
     def trim(self, offset: int, done: Callable[[Deletion | StorageError | None], None], *, dry_run: bool) -> None:
         """See `storage.interface.Engine.trim`."""
-        self._answer(self._trim(offset, dry_run=dry_run), done)
+        self._answer(self._trim(offset, dry_run=dry_run, is_order=True), done)
 
-    async def _trim(self, offset: int, *, dry_run: bool) -> Deletion | None:
+    async def _trim(self, offset: int, *, dry_run: bool, is_order: bool = False) -> Deletion | None:
         """Delete the whole messages of the stream below `offset`."""
         start, from_offset = self._marks[0], self.log_start_offset
-        before = await self._find(offset)
-        async for chunk in self.chunks(before):
-            before = max([before, *(end for _, end in chunk if end.offset <= offset)])
-            if chunk[-1][1].offset > offset:
-                break
+        before = await self._end_below(offset)
         if before == start:
             return None
         messages, records = before.sequence - start.sequence, self._count(from_offset, before.offset)
         size = self._bytes_of(records)
         if not dry_run:
-            await self._node.link.request(f"STREAM.PURGE.HW_{self.stream}", {"seq": before.sequence + 1})
-            self._begin_at(before)
-            self._first = before.sequence + 1
+            if is_order and self._node.before_retention is not None:
+                await called_back(partial(self._node.before_retention, self.name, before.offset, ORDER))
+            await self.delete_before(before)
         return Deletion(self.name, messages, records, size, from_offset, before.offset)
+
+    async def _end_below(self, offset: int) -> Position:
+        """Return the end of the last message that has no record from `offset` on."""
+        before = await self._find(offset)
+        async for chunk in self.chunks(before):
+            before = max([before, *(end for _, end in chunk if end.offset <= offset)])
+            if chunk[-1][1].offset > offset:
+                break
+        return before
+
+    async def delete_before(self, start: Position) -> None:
+        """Delete the messages of the stream before a position."""
+        if start.sequence > self._marks[0].sequence:
+            await self._node.link.request(f"STREAM.PURGE.HW_{self.stream}", {"seq": start.sequence + 1})
+        if start.sequence > self._marks[0].sequence:  # a refresh may have been faster
+            self._begin_at(start)
+            self._first = start.sequence + 1

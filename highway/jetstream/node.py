@@ -9,6 +9,7 @@ from typing import Any
 
 from highway.errors import StorageError
 from highway.metrics import Histogram
+from highway.storage import BeforeRetention
 from highway.storage.interface import Times
 
 from .format import Put
@@ -25,6 +26,13 @@ async def run_all(work: Iterable[Awaitable[None]]) -> None:
             raise result
 
 
+async def called_back(call: Callable[[Callable[[], None]], None]) -> None:
+    """Wait until a function calls the one that it gets."""
+    event = asyncio.Event()
+    call(event.set)
+    await event.wait()
+
+
 class Node:
     """What the streams of one broker share."""
 
@@ -39,6 +47,7 @@ class Node:
         self.room_bytes = 0  # what the monitors last said, less the messages of all nodes since then
         self.sync_seconds = Histogram()  # how long the servers take to store a message
         self.on_changes: Callable[[Sequence[Put]], None] | None = None  # see `storage.interface.Engine`
+        self.before_retention: BeforeRetention | None = None  # likewise
         self.fault: StorageError | None = None
         self.unsafe: StorageError | None = None  # why the servers can't keep the promise of SAFE
         self.has_started = False  # the broker may have used the state

@@ -53,20 +53,7 @@ async def open_engine(
     if storage.cluster is None:
         return storage, name, _first_generation(storage, settings.data_dir)
     _warn_of_large_packets(settings.broker.max_packet_bytes, storage.cluster.max_append_bytes)
-    _name_logs_without_copies(settings if topics is None else topics.at_start)
     return storage, name, name
-
-
-def _name_logs_without_copies(settings: Settings) -> None:
-    """Say where a single broker would keep messages beyond retention (`broker.keeping`). The servers delete unannounced."""
-    logs = {entry.log for entry in settings.broker.entries if entry.retention_is_built_in}
-    logs |= {log.name for log in settings.logs if log.retention_bytes is not None}
-    if logs:
-        logger.info(
-            "a cluster keeps no commands for offline sessions beyond the limits of these logs: %s; "
-            "give commands a topic entry of their own, with a retention as long as clients may sleep",
-            ", ".join(sorted(logs)),
-        )
 
 
 def _warn_of_large_packets(packet_bytes: int, append_bytes: int) -> None:

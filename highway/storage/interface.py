@@ -284,6 +284,12 @@ class Cluster(Protocol):
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
         """Call `done`, later, with False if a handler returns False at all nodes. One that doesn't answer counts as True."""
 
+    def answer(self, name: str, handler: Callable[[Any, Callable[[Any], None]], None]) -> None:
+        """Add one of `handlers` that passes its result to a callback."""
+
+    def collect(self, name: str, argument: object, done: Callable[[list[Any] | None], None]) -> None:
+        """Call `done`, later, with the results of a handler at all nodes; with None if one doesn't answer, or comes or goes."""
+
     async def claim(self, task: str) -> bool:
         """Return whether this node does a task for all. It keeps the task until it resigns or is gone."""
 
@@ -317,7 +323,8 @@ class Engine(Protocol):
     # The reason is AGE, SIZE or ORDER. The messages stay readable until the broker calls `proceed()`, exactly once, and
     # its puts until then are durable before the deletion is. The exception is a disk so full that even the space of
     # RESERVE doesn't hold the puts: then they are stored right after the deletion. The same range may be announced again.
-    # A shared engine never calls it, because its servers delete by themselves.
+    # A shared engine calls it at all nodes for SIZE and for a built-in AGE, and then `Cluster.handlers["announced"]` at one
+    # of them with the log and the offset. ORDER is told only where it is given, and the servers apply any other AGE.
     before_retention: BeforeRetention | None
     sync_seconds: Histogram  # duration of syncs
 

@@ -51,6 +51,9 @@ class LogSettings:
     max_logs: int = 10_000  # with `per_topic`: the most logs
     cleanup: Literal["delete", "compact"] = "delete"  # compact: keep only the newest record of each topic
     tombstone_ms: int = DAY_MS  # compact: how long an empty record is kept, which deletes its topic
+    retention_is_built_in: bool = (
+        False  # the operator didn't choose `retention_ms`, so `before_retention` must be called
+    )
 
 
 def unconfigured(name: str) -> LogSettings:

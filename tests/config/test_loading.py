@@ -23,7 +23,7 @@ from tests.generated_files import generated
 ROOT = Path(__file__).parents[2]
 DAY_MS = 24 * 60 * 60 * 1000
 
-OTHER = LogSettings("other", retention_ms=DAY_MS, retention_bytes=256 * 2**20)
+OTHER = LogSettings("other", retention_ms=DAY_MS, retention_bytes=256 * 2**20, retention_is_built_in=True)
 OTHER_ENTRY = TopicEntry(b"#", "other", retention_is_built_in=True)
 
 

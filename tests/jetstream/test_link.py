@@ -107,7 +107,10 @@ def test_appends_are_joined_only_up_to_the_limit_of_the_servers(node):
     assert list(node.contents("a").values()) == payloads
 
 
-def test_a_log_that_the_servers_refuse_fails_alone_until_its_settings_are_corrected(node):
+def test_a_log_that_the_servers_refuse_fails_alone_until_its_settings_are_corrected(node, monkeypatch):
+    monkeypatch.setattr(
+        "highway.jetstream.log.StreamLog._settings", lambda log: {"max_bytes": log.settings.retention_bytes or -1}
+    )
     node.storage.change_logs([LogSettings("video", retention_bytes=1 << 60)])
     assert "insufficient storage" in refusal_of(node, "video", b"0")
     with pytest.raises(StorageError, match="log video can't be stored"):

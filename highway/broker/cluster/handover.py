@@ -132,6 +132,10 @@ class Handover:
             node, login.client_id, done, ends_session=login.clean_start, claim=claim, refused=done
         )
 
+    def logins(self) -> list[deque[Steps[None]]]:
+        """Return the logins that run now, by client. Each queue becomes empty when they have ended."""
+        return list(self._logins.values())
+
     def has_client(self, client_id: str) -> bool:
         """See `storage.interface.ClusterMember`."""
         return client_id in self._registry or client_id in self._owning

@@ -12,6 +12,7 @@ from highway.broker.connections.ownership import Claim
 from highway.broker.connections.registry import Registry
 from highway.broker.delivery.groups.group import Group
 from highway.broker.extensions.generations import Generations
+from highway.broker.keeping import Keeper
 from highway.broker.logs.feed import Feed
 from highway.broker.message import Message
 from highway.broker.peers import Peers
@@ -25,6 +26,7 @@ from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_
 from .handover import Handover
 from .shared_feed import SharedFeed
 from .shared_groups import SharedGroup
+from .shared_keeping import SharedKeeper
 from .shared_retained import SharedRetained
 
 logger = logging.getLogger("highway.broker")
@@ -32,6 +34,7 @@ logger = logging.getLogger("highway.broker")
 # After a longer pause of this process, its clients may be connected to other nodes.
 PAUSE_S = 5.0
 _TICK_S = 1.0
+_LOADED_S = 0.02
 
 
 class Parts(NamedTuple):
@@ -41,13 +44,13 @@ class Parts(NamedTuple):
     feed_type: type[Feed]
     group_type: type[Group]
     retained_type: type[Retained]
-    start: Callable[[Registry], None]  # to call when the sessions are loaded
+    start: Callable[[Registry], Keeper]  # to call when the sessions are loaded
 
 
 def parts_for(storage: Engine) -> Parts:
     """Return the parts of a broker on an engine. No other code of the broker asks whether there is a cluster."""
     if storage.cluster is None:
-        return Parts(Peers(), Feed, Group, Retained, lambda _: None)
+        return Parts(Peers(), Feed, Group, Retained, Keeper)
     peers = ClusterPeers(storage.cluster)
     return Parts(peers, SharedFeed, SharedGroup, SharedRetained, peers.start)
 
@@ -75,7 +78,7 @@ class ClusterPeers(Peers):
         self._had_lease = True  # at the last tick
         self._loading = 0  # the number of runs of `_continue_sessions` that haven't ended
 
-    def start(self, registry: Registry) -> None:
+    def start(self, registry: Registry) -> Keeper:
         """Begin to work with the other nodes."""
         cluster = self._cluster
         self._registry = registry
@@ -85,6 +88,8 @@ class ClusterPeers(Peers):
         cluster.handlers["may_get"] = self._may_get
         delete_abandoned(self._core, cluster.claims, registry.groups)
         self._core.storage.on_changes = self._apply_changes
+        self._keeper = SharedKeeper(registry, self._when_loaded)
+        return self._keeper
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
         return from_shared_state(state | dict(self._cluster.claims.items(GROUPS)))
@@ -123,8 +128,17 @@ class ClusterPeers(Peers):
     def has_client(self, client_id: str) -> bool:
         return self._handover.has_client(client_id)
 
-    def have_sessions(self) -> bool:
-        return any(key[2:].decode() not in self._registry for key, _ in self._core.storage.meta.items(b"s/"))
+    def _when_loaded(self, done: Callable[[], None]) -> None:
+        """Call `done`, later, when the sessions have arrived that are on their way to this node now."""
+        logins = self._handover.logins()
+
+        def check() -> None:
+            if self._loading or any(logins):
+                self._core.scheduler.call_later(_LOADED_S, check)
+            else:
+                done()
+
+        self._core.scheduler.call_soon(check)  # after `nodes_changed`
 
     def unstored_clients(self) -> list[str]:
         return [client_id for client_id, session in self._registry.items() if not session.persistent]
@@ -186,6 +200,8 @@ class ClusterPeers(Peers):
                 self._registry.dispatcher.producers.restore([(key, value)])
             elif kind in (b"r/", b"d/"):
                 cast("SharedRetained", self._registry.dispatcher.retained).follow(key, value)
+            elif kind in (b"k/", b"K/"):
+                self._keeper.follow(key, value)
             elif key.startswith(GROUPS):
                 group = self._registry.groups.get(source_of(key))
                 feed = self._registry.router.logs.feeds.get(log_of(key))

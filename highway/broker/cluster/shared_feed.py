@@ -14,7 +14,7 @@ from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 class SharedFeed(Feed):
     """The feed of a log that other nodes append to as well. Their messages come from the log."""
 
-    __slots__ = ("_own", "_taken")
+    __slots__ = ("_own", "_taken", "has_sleepers")
 
     log: SharedLog
 
@@ -22,6 +22,7 @@ class SharedFeed(Feed):
         super().__init__(log, deliver, core)
         self._own: dict[int, Batch] = {}  # batches of this node that are about to become visible, by offset
         self._taken = log.high_watermark  # end of the messages that are in `invisible` or delivered
+        self.has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `shared_keeping`
 
     def add_invisible(self, batch: Batch) -> None:
         """Add nothing, because the offsets aren't known yet."""
@@ -60,7 +61,8 @@ class SharedFeed(Feed):
     def _needs_records(self) -> bool:
         """Return whether to decode the new messages. Otherwise they are only counted, and later readers search them."""
         has_retained = self.log.retained_end > self._taken
-        return bool(self.cursors or self.invisible) or has_retained or self.core.settings.sparkplug_certificates
+        has_readers = bool(self.cursors) or self.has_sleepers
+        return has_readers or bool(self.invisible) or has_retained or self.core.settings.sparkplug_certificates
 
     def _show(self, batch: Batch) -> None:
         batch.retained_changes = _retained_of(batch, self.log.name, self.core.storage.meta)

@@ -226,6 +226,11 @@ class SharedCursor(GroupCursor):
         gone = [holder for holder in claims.held if is_gone(node_of(holder))]
         return claims.left_by(gone, self._key, self.reader.core.storage.meta) if gone else claims.free
 
+    @property
+    def owed(self) -> list[int]:
+        claims = self._claims()
+        return [*self.without_member, *self._freed, *(() if claims is None else self._free(claims))]
+
     def redeliver(self, offset: int) -> None:
         """Deliver a message again, at another node if this one has no member online."""
         claims = self._claims()

@@ -60,10 +60,22 @@ class Kept:
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
         self.size = 0  # in bytes
         self._logs: dict[Feed, _OfLog] = {}
+        self._feeds = feeds
         for key, value in meta.items(_PREFIX):
-            log, offset = key[len(_PREFIX) :].split(b"\0", 1)
-            if (feed := feeds.get(log.decode())) is not None:
-                self.add(feed, _decode(int.from_bytes(offset, "big"), value))
+            self.merge(key, value)
+
+    def merge(self, key: bytes, value: bytes | None) -> list[tuple[bytes, bytes | None]]:
+        """Take a stored change; return what to store if the message is kept for further filters here."""
+        log, _, number = key[len(_PREFIX) :].partition(b"\0")
+        feed, offset = self._feeds.get(log.decode()), int.from_bytes(number, "big")
+        if feed is None:
+            return []
+        if value is not None:
+            merged = self.add(feed, _decode(offset, value))
+            return [] if merged[1] == value else [merged]
+        if offset in self.copies(feed):
+            self.remove(feed, offset)
+        return []
 
     @property
     def feeds(self) -> Collection[Feed]:

@@ -29,15 +29,31 @@ class _Range:
     exceptions: dict[bytes, int] = field(default_factory=dict)  # by filter: it may have lost messages below this
 
 
+def _begin_at(log: str, known: _Range, start: int) -> Puts:
+    known.start = max(known.start, start)
+    known.exceptions = {name: offset for name, offset in known.exceptions.items() if offset > known.start}
+    exceptions = {name.decode(): offset for name, offset in known.exceptions.items()}
+    return [(PREFIX + log.encode(), json.dumps([known.start, known.end, exceptions]).encode())]
+
+
 class Lossless:
     """One such range for each log. The methods that change it return the changes to store."""
 
     def __init__(self, meta: KeyValues) -> None:
         self._ranges: dict[str, _Range] = {}
         for key, value in meta.items(PREFIX):
-            start, end, exceptions = json.loads(value)
-            by_filter = {name.encode(): offset for name, offset in exceptions.items()}
-            self._ranges[key.removeprefix(PREFIX).decode()] = _Range(start, end, by_filter)
+            self.merge(key, value)
+
+    def merge(self, key: bytes, value: bytes) -> Puts:
+        """Take a stored range, and keep the exceptions that it lacks."""
+        log, (start, end, exceptions) = key.removeprefix(PREFIX).decode(), json.loads(value)
+        stored = _Range(start, end, {name.encode(): offset for name, offset in exceptions.items()})
+        known = self._ranges.setdefault(log, _Range())
+        known.end = max(known.end, end)
+        for name, offset in stored.exceptions.items():
+            known.exceptions[name] = max(offset, known.exceptions.get(name, 0))
+        puts = _begin_at(log, known, start)
+        return [] if known == stored else puts
 
     def covers(self, feed: Feed, topic_filters: Iterable[bytes], start: int, end: int) -> bool:
         """Return whether a reader that was waiting at `start` has lost nothing to retention up to `end`."""
@@ -79,12 +95,11 @@ class Lossless:
     def begin_at(self, feed: Feed, start: int) -> Puts:
         """Record that any reader may lack messages below `start`."""
         known = self._ranges.get(feed.log.name)
-        if known is None:
-            return []
-        known.start = max(known.start, start)
-        known.exceptions = {name: offset for name, offset in known.exceptions.items() if offset > known.start}
-        exceptions = {name.decode(): offset for name, offset in known.exceptions.items()}
-        return [(PREFIX + feed.log.name.encode(), json.dumps([known.start, known.end, exceptions]).encode())]
+        return [] if known is None else _begin_at(feed.log.name, known, start)
+
+    def exclude_all(self, feed: Feed, end: int) -> Puts:
+        """Like `begin_at`, also for a range that only a later `extend` begins."""
+        return _begin_at(feed.log.name, self._range_of(feed), end)
 
     def _range_of(self, feed: Feed) -> _Range:
         # The log of a single topic needs none, because its readers want all its messages.

@@ -129,6 +129,11 @@ class GroupCursor(Cursor):
         """Return the offsets below the position that still have to be given to a member."""
         return self._returned + self._aside + self._behind_former
 
+    @property
+    def owed(self) -> list[int]:
+        """Return the offsets below the position that retention must keep for the members."""
+        return self.without_member
+
     def set_aside(self, offset: int) -> bool:
         """Keep a message for later while the group goes on; return False if too many are kept."""
         if len(self._aside) >= MAX_SET_ASIDE:

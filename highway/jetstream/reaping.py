@@ -1,0 +1,131 @@
+"""Retention that waits for the brokers: size limits, and ages that the operator didn't choose.
+
+The servers would delete unannounced, and with that the commands of sleeping sensors. So the streams have no such limits.
+The leading node has each node call `before_retention` for its own sessions, and then deletes the messages.
+
+All nodes are asked twice, because a session may go from one that hasn't looked yet to one that has.
+"""
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from highway.errors import StorageError
+from highway.log_lines import about
+
+from .cluster import NatsCluster
+from .log import StreamLog
+from .node import Node, called_back
+
+PATIENCE_S = 45.0  # with a node that doesn't answer; another one has taken over long before, unless the store is full
+_CHECK_S = 1.0
+_ANSWER_S = 1.0  # a node that needs longer says so, and is asked again
+_RETRY_S = 0.5
+
+_logger = logging.getLogger(__name__)
+
+
+class Reaper:
+    """The part of one node in the retention of all logs."""
+
+    def __init__(
+        self, node: Node, cluster: NatsCluster, logs: Mapping[str, StreamLog], settle: Callable[[], Awaitable[None]]
+    ) -> None:
+        """`settle` waits until this node's appends are stored."""
+        self._node = node
+        self._cluster = cluster
+        self._logs = logs
+        self._settle = settle
+        self._reaping: set[str] = set()  # the logs in which this node is deleting
+        self._due_since: dict[str, float] = {}  # by log: monotonic time since which no node is seen to delete there
+        self._preparing: dict[str, tuple[list[Any], asyncio.Event]] = {}  # by log: the last request, and its end
+
+    def start(self) -> None:
+        self._cluster.handlers["retention"] = self._answer
+        self._node.start(self._check_regularly())
+
+    async def _check_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            self.check()
+
+    def check(self) -> None:
+        """Begin to delete in the logs that are beyond a limit, if that is up to this node."""
+        now = time.monotonic()
+        due = [name for name, log in self._logs.items() if log.is_beyond_limits]
+        self._due_since = {name: self._due_since.get(name, now) for name in due}
+        for name, since in self._due_since.items():
+            if name not in self._reaping and (self._cluster.leads or now - since > PATIENCE_S):
+                self._reaping.add(name)
+                self._node.start(self._reap(self._logs[name]))
+
+    async def _reap(self, log: StreamLog) -> None:
+        try:
+            settings = log.settings
+            end, reason = await log.end_of_excess()
+            if end.offset > log.log_start_offset:
+                request = [log.name, end.offset, reason]
+                is_complete = await self._announce(request)
+                if is_complete and self._cluster.others():
+                    is_complete = await self._announce(request)
+                await self._cluster.refresh()
+                if is_complete and (announced := self._cluster.handlers.get("announced")) is not None:
+                    await announced((log.name, end.offset))
+            if log.settings == settings:
+                await log.delete_before(end)
+                await log.refresh()
+        except StorageError as error:  # the next check tries again
+            _logger.info("retention is postponed: %s", error, extra=about(log=log.name))
+        finally:
+            self._reaping.discard(log.name)
+
+    async def _announce(self, request: list[Any]) -> bool:
+        """Wait until all nodes are prepared for a deletion; return False if some don't answer."""
+        cluster, answered_at = self._cluster, time.monotonic()
+        token, others = secrets.token_hex(8), cluster.others()
+        while True:
+            try:
+                answers = await cluster.ask_each("retention", [*request, token])
+                answered_at = time.monotonic()
+            except StorageError as error:
+                answers = [False]
+                if time.monotonic() - answered_at > PATIENCE_S:
+                    await cluster.refresh()  # it raises if the servers are at fault
+                    what = "retention deletes messages that the sessions of a node may wait for: %s"
+                    _logger.warning(what, error, extra=about(log=request[0]))
+                    while not await self._answer([*request, token]):
+                        pass
+                    return False
+                await asyncio.sleep(_RETRY_S)
+            if cluster.others() != others:  # the nodes that have answered may have further sessions now
+                token, others = secrets.token_hex(8), cluster.others()
+            elif all(answers):
+                return True
+
+    async def _answer(self, request: list[Any]) -> bool:
+        """Return whether this node is prepared for a deletion."""
+        name, end, reason, _ = request
+        self._due_since.pop(name, None)
+        last, ended = self._preparing.get(name, (None, None))
+        if ended is None or (ended.is_set() and last != request):
+            last, ended = self._preparing[name] = request, asyncio.Event()
+            self._node.start(self._prepare(name, end, reason, ended))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_ANSWER_S):
+                await ended.wait()
+        return ended.is_set() and last == request
+
+    async def _prepare(self, name: str, end: int, reason: str, ended: asyncio.Event) -> None:
+        try:
+            await called_back(self._cluster.when_current)
+            if self._node.before_retention is not None:
+                await called_back(partial(self._node.before_retention, name, end, reason))
+            with suppress(StorageError):  # only deleting frees a full store, and the puts follow then
+                await self._settle()
+        finally:
+            ended.set()

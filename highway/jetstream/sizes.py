@@ -1,0 +1,71 @@
+"""Where a stream must begin to be within a size limit. The servers tell only the size of the whole stream."""
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import pairwise
+
+from highway.storage import LogSettings
+
+from .format import Stored
+from .link import READ_MESSAGES, Link
+
+_STEPS = 8  # a log that reaches its limit loses at most this share of it, or `segment_bytes`
+_RUNS = 4  # in one step
+_MESSAGE_BYTES = 120  # about what the servers count for the subject, headers and frame of a message
+_MAX_READ_BYTES = 256 << 20  # for one deletion
+
+
+def _step_of(settings: LogSettings) -> int:
+    return min((settings.retention_bytes or 0) // _STEPS, settings.segment_bytes)
+
+
+class Sizes:
+    """The sizes of the messages that this node has followed. Older ones are read from the stream."""
+
+    def __init__(self, link: Link, stream: str) -> None:
+        self._link = link
+        self._stream = stream
+        self._step = 0
+        self._runs: deque[list[int]] = deque()  # the first sequence and the bytes of adjacent messages
+
+    def add(self, messages: Iterable[Stored], settings: LogSettings) -> None:
+        """Count the next messages."""
+        runs = self._runs_for(settings)
+        for message in messages if self._step else ():
+            if not runs or runs[-1][1] * _RUNS >= self._step:
+                runs.append([message.sequence, 0])
+            runs[-1][1] += len(message.data) + _MESSAGE_BYTES
+
+    def _runs_for(self, settings: LogSettings) -> deque[list[int]]:
+        if (step := _step_of(settings)) != self._step:
+            self._step, self._runs = step, deque()
+        return self._runs
+
+    def begin_at(self, sequence: int) -> None:
+        """Forget the messages below a sequence."""
+        while self._runs and self._runs[0][0] < sequence:
+            self._runs.popleft()
+
+    async def first_to_keep(self, state: dict[str, int], settings: LogSettings) -> int:
+        """Return the first message of a stream in some state that its limit keeps. The last one always stays."""
+        sequence, last, limit = state["first_seq"], state["last_seq"], settings.retention_bytes
+        if not limit or state["bytes"] <= limit:
+            return sequence
+        self.begin_at(sequence)
+        runs = list(self._runs_for(settings))
+        excess = state["bytes"] - limit + self._step
+        enough = max(0, excess - _MAX_READ_BYTES)
+        followed = min(runs[0][0], last) if runs else last
+        while sequence < followed:
+            messages = await self._link.read(self._stream, min(followed - sequence, READ_MESSAGES), seq=sequence)
+            if not messages or messages[0].sequence != sequence:  # something else has deleted messages
+                return sequence
+            for message in messages:
+                sequence, excess = message.sequence + 1, excess - len(message.data) - _MESSAGE_BYTES
+                if excess <= enough:
+                    return sequence
+        for (_, size), (following, _) in pairwise(runs):
+            sequence, excess = following, excess - size
+            if excess <= 0:
+                break
+        return min(sequence, last)

@@ -1,0 +1,196 @@
+"""Commands that sessions wait for outlast a size limit and the built-in retention, whichever node has the session."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from highway.broker import keeping
+from highway.jetstream import reaping
+from highway.storage import LogSettings
+from tests.harness import packets
+from tests.jetstream.test_owners import run_until
+
+LIMIT = 40_000
+
+
+@pytest.fixture(autouse=True)
+def _only_ordered_rounds(monkeypatch):
+    monkeypatch.setattr(reaping, "_CHECK_S", 120.0)
+    monkeypatch.setattr(reaping, "_RETRY_S", 0.01)
+
+
+def limit(nodes, **limits):
+    for node in nodes:
+        node.logs = [replace(node.logs[0], **limits)]
+        entry = replace(node.settings.entries[0], retention_is_built_in=node.logs[0].retention_is_built_in)
+        node.settings = replace(node.settings, entries=(entry,))
+        node.storage.change_logs(node.logs)
+        node.broker.reconfigure(node.settings)
+        node.follow()
+
+
+@pytest.fixture
+def limited(pair):
+    limit(pair, retention_bytes=LIMIT)
+    return pair
+
+
+def sleep(node, name="door", topic_filter="door/#"):
+    node.connect(name, clean=False).send(packets.subscribe(1, (topic_filter, 1), ("$gap/#", 1))).drop()
+
+
+def command(node, *payloads):
+    for payload in payloads:
+        node.engine.append("all", payload, topic=b"door/lock")
+    node.settle()
+
+
+def flood(node):
+    """Exceed the limit; return the end of the log before that."""
+    end = node.storage.logs["all"].high_watermark
+    for number in range(12):
+        node.engine.store("all", random.Random(number).randbytes(LIMIT // 10), topic=b"camera")
+    return end
+
+
+def reap(nodes, end):
+    """Have the first node delete the messages below `end`."""
+    reaper = nodes[0].storage._reaper
+    nodes[0].storage.reap()
+    run_until(nodes, lambda: nodes[0].storage.logs["all"].log_start_offset >= end and not reaper._reaping)
+    for node in nodes:
+        node.follow()
+
+
+def tidy(nodes):
+    keeper = nodes[0].broker._keeper
+    for _ in range(2):
+        nodes[0].engine.clock.ahead_s += 2.6
+        nodes[0].broker.core.peers._ticked_at += 2.6
+    keeper.tidy()
+    run_until(nodes, lambda: not nodes[0].broker.core.lookups.waiting(keeper))
+    for node in nodes:
+        node.follow()
+
+
+def wake(node, name="door"):
+    """Return the payloads that a session gets, and whether it is told of a gap."""
+    messages = node.connect(name, clean=False).drain()
+    payloads = [message.payload for message in messages if not message.topic.startswith("$gap/")]
+    return payloads, len(payloads) < len(messages)
+
+
+def copies(node):
+    kept = node.broker.router.kept
+    assert len(kept.copies(node.broker.logs.feeds["all"])) == len(list(node.storage.meta.items(b"k/")))
+    return len(list(node.storage.meta.items(b"k/")))
+
+
+@pytest.mark.parametrize("asleep_at", [0, 1])
+@pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/#"])
+def test_commands_outlast_floods_and_reach_another_node(limited, asleep_at, topic_filter):
+    sleep(limited[asleep_at], topic_filter=topic_filter)
+    for payload in (b"1", b"2"):
+        command(limited[0], payload)
+        reap(limited, flood(limited[0]))
+    assert LIMIT * 3 // 4 < limited[0].storage.logs["all"].stored_bytes <= LIMIT
+    assert wake(limited[1 - asleep_at]) == ([b"1", b"2"], topic_filter.startswith("$share"))
+
+
+def test_a_copy_for_sessions_of_two_nodes_stays_until_both_have_it(limited):
+    node, other = limited
+    sleep(node, "a", "door/#")
+    sleep(other, "b", "+/lock")
+    command(node, b"1")
+    reap(limited, flood(node))
+    for name, at, left in (("a", other, 1), ("b", node, 0)):
+        assert wake(at, name) == ([b"1"], False)
+        tidy(limited)
+        assert copies(node) == copies(other) == 1, "a session may have been on its way"
+        tidy(limited)
+        assert copies(node) == copies(other) == left
+
+
+def test_retention_waits_until_the_sessions_of_a_killed_node_are_taken_over(limited):
+    node, other = limited
+    sleep(other)
+    other.engine.kill()
+    command(node, b"1")
+    end = flood(node)
+    node.storage.reap()
+    run_until(
+        [node], lambda: "all" in node.storage._reaper._preparing and node.storage._reaper._preparing["all"][1].is_set()
+    )
+    assert node.storage.logs["all"].log_start_offset == 0
+    node.engine.complete(node.storage._nodes.expel(other.storage.node, "it is killed"))
+    reap([node], end)
+    node.kill()
+    assert wake(node) == ([b"1"], False)
+
+
+def test_a_session_is_told_of_its_loss_if_retention_could_not_wait_for_its_node(limited, monkeypatch):
+    monkeypatch.setattr(reaping, "PATIENCE_S", 0)
+    node, other = limited
+    sleep(other)
+    other.engine.kill()
+    command(node, b"1")
+    reap([node], flood(node))
+    node.kill()
+    assert wake(node) == ([], True)
+
+
+def test_only_sessions_with_too_many_commands_are_told_of_a_gap(limited, monkeypatch):
+    monkeypatch.setattr(keeping, "MAX_WAITING", 1)
+    node, other = limited
+    sleep(node, "a", "door/#")
+    sleep(other, "b", "+/lock")
+    sleep(other, "c", "window/#")
+    command(node, b"1", b"2")
+    reap(limited, flood(node))
+    assert [wake(other, "a"), wake(node, "b"), wake(node, "c")] == [([b"1"], True), ([b"1"], True), ([], False)]
+
+
+def test_a_command_outlasts_the_built_in_retention_but_not_a_trim(pair):
+    node, other = pair
+    limit(pair, retention_ms=1, retention_is_built_in=True)
+    sleep(other)
+    command(node, b"1")
+    run_until(pair, lambda: node.follow() or node.storage.logs["all"].is_beyond_limits)
+    reap(pair, 1)
+    assert copies(node) == copies(other) == 1
+    command(node, b"2")
+    other.follow()
+    other.storage.trim("all", 2, lambda _: None)
+    other.settle()
+    node.follow()
+    assert copies(node) == copies(other) == 0
+    assert wake(node) == ([], True)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_size_limit_deletes_by_the_sizes_of_the_messages(node, has_restarted):
+    node.configured = [LogSettings("a", retention_bytes=LIMIT)]
+    node.storage.change_logs(node.configured)
+    for size in [LIMIT // 10] * 8 + [10] * 100:
+        node.store("a", random.Random(size).randbytes(size))
+    if has_restarted:
+        node.close()
+        node.reopen()
+    node.storage.reap()
+    node.settle()
+    assert LIMIT * 3 // 4 < node.log("a").stored_bytes <= LIMIT * 7 // 8
+
+
+def test_a_command_that_a_group_has_taken_back_from_its_member_outlasts_a_flood(limited):
+    node, other = limited
+    member = node.connect("door", clean=False).send(packets.subscribe(1, ("$share/g/door/#", 1)))
+    command(node, b"1")
+    assert member.payloads() == [b"1"]
+    member.drop()
+    reap(limited, flood(node))
+    tidy(limited)
+    tidy(limited)
+    assert wake(other)[0] == [b"1"]
