@@ -1,6 +1,11 @@
-"""Requests from one node to another: compressed JSON on the subject `hw.node.<node>`."""
+"""Requests from one node to another: compressed JSON on the subject `hw.node.<node>`.
 
+An answer that is larger than a message of the servers waits at its node, and is fetched in parts.
+"""
+
+import asyncio
 import json
+import secrets
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
@@ -17,6 +22,8 @@ from .versions import FORMAT, other_version
 PING_S = 1.0
 _SUBJECT = "hw.node."
 _PING = "format"
+_PART = b"part "  # a request with this and a name gets a part of an answer
+_PARTS_S = 30.0
 
 
 def _encode(content: object) -> bytes:
@@ -31,6 +38,7 @@ class Calls:
         self.handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}  # by the name of the request
         self._link = link
         self._start = start
+        self._parts: dict[bytes, bytes] = {}  # by name
 
     async def listen(self, node: str) -> None:
         """Answer the requests to `node`."""
@@ -41,12 +49,24 @@ class Calls:
         await self._link.connection.subscribe(_SUBJECT + node, received)
 
     async def _answer(self, message: Msg) -> None:
-        # An empty request is the ping of 0.2.0, and an empty answer keeps that release from starting.
-        answer = _encode(await self._handle(message.data)) if message.data else b""
+        if message.data.startswith(_PART):
+            answer = self._parts.pop(message.data.removeprefix(_PART), b"")
+        else:  # an empty request is the ping of 0.2.0, and an empty answer keeps that release from starting
+            answer = _encode(await self._handle(message.data)) if message.data else b""
         if len(answer) > self._link.max_message_bytes:
-            answer = _encode({"error": "the answer is larger than max_payload of the NATS servers"})
+            answer = _encode({"parts": self._keep_in_parts(answer)})
         with suppress(StorageError):  # the other node notices that it gets no answer
             await self._link.publish(message.reply, answer)
+
+    def _keep_in_parts(self, answer: bytes) -> list[str]:
+        """Keep an answer for some time; return the names of its parts."""
+        names, size = [], self._link.max_message_bytes
+        for start in range(0, len(answer), size):
+            name = secrets.token_hex(8)
+            names.append(name)
+            self._parts[name.encode()] = answer[start : start + size]
+            asyncio.get_running_loop().call_later(_PARTS_S, self._parts.pop, name.encode(), None)
+        return names
 
     async def _handle(self, request: bytes) -> dict[str, Any]:
         name, argument = json.loads(zstandard.decompress(request))
@@ -61,14 +81,20 @@ class Calls:
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
         """Return the result of a handler at another node. Raises StorageError if that fails or takes longer."""
-        try:
-            data = await self._link.ask(_SUBJECT + node, _encode([name, argument]), seconds)
-        except UnavailableError as error:
-            raise type(error)(f"node {node} doesn't answer") from error
+        data = await self._ask(node, _encode([name, argument]), seconds)
         answer = json.loads(zstandard.decompress(data)) if data else {"error": "it has an earlier version"}
+        if "parts" in answer:
+            parts = [await self._ask(node, _PART + part.encode(), seconds) for part in answer["parts"]]
+            answer = json.loads(zstandard.decompress(b"".join(parts))) if all(parts) else {"error": "it took too long"}
         if "error" in answer:
             raise UnavailableError(f"node {node} can't answer: {answer['error']}")
         return answer["result"]
+
+    async def _ask(self, node: str, request: bytes, seconds: float) -> bytes:
+        try:
+            return await self._link.ask(_SUBJECT + node, request, seconds)
+        except UnavailableError as error:
+            raise type(error)(f"node {node} doesn't answer") from error
 
     async def may_be_online(self, node: str) -> bool:
         """Return False if a node isn't connected to the servers. Raises StorageError if it has another format."""

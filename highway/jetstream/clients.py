@@ -1,99 +1,322 @@
-"""The bucket `HW_clients`: the node that each client id has connected to last.
+"""Exactly one node has each client: its connection, session and will. This module finds that node, and moves the client.
 
-A node reads the key from the leader, has that node hand the client over, and then changes the key by revision. So of
-several nodes that want a client at the same time, one gets it, and the others ask that one.
+A session stays at the node that had its last connection, so a client that returns there costs no request. For any other
+client, a node asks all others, with one request for the logins of a turn. Nothing on the servers lists the clients.
 
-Keys expire, because many client ids are used only once. A stored session or will names its node by itself: that is the
-one which wrote it. The keys of other clients are renewed while they are connected.
+    the answer    means                                              then
+    keys          that node has closed the connection, and offers    this node stores the keys as its own, with a note
+                  the client to this node alone                      of the arrival. The other node forgets them then
+    NONE          that node has nothing of the client                if all say so, the client is this node's
+    AGAIN         that node is looking for it too, has offered it    the login tries again
+                  to a third one, or can't tell yet
+    FULL          the client can't move safely with a full store     the login is refused
+
+A node answers when all that it has received is stored, and says how far it has followed the streams. The asking node
+follows as far. So it knows each message of the client, and it notices a client that has moved between two answers.
 """
 
 import asyncio
-from collections.abc import Sequence
+import random
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
 
-from highway.errors import StorageError
-from highway.storage.interface import ClusterMember
+from highway.errors import DiskFullError, StorageError
+from highway.storage.interface import Arrival, ClusterMember, Wish
 
-from .bucket import Bucket, hashed
-from .errors import MissingStreamError, RefusedError
+from .calls import Calls
+from .client_copy import unfinished_key
+from .client_keys import client_of
+from .errors import NoResponderError, RefusedError
+from .format import Put, decode_puts, encode_puts, in_chunks
 from .node import Node
+from .nodes import Nodes
+from .streams import Streams
 
-EXPIRY_S = 1800.0
-RENEW_S = EXPIRY_S / 3
+HAND_OVER_S = 6.0  # a node that leaves a silent server is connected to another one within this time
+ABSENT_S = 2.0  # the same for a node whose connection was closed; mostly its process has ended
+SETTLE_S = 1.0  # a node that needs longer to store says AGAIN, so that it isn't taken for dead
 _RETRY_S = 0.2
-_REQUESTS = 256  # at a time; with more, the last answers for a returning fleet would come too late
-_RENEWED_AT_ONCE = 32
+_AT_ONCE = 200  # closing so many connections must not block the other node for long
+
+# The answers. Those with a text are lists: [_KEYS, the encoded puts] and [_REFUSED, why].
+_NONE, _AGAIN, _FULL, _KEYS, _REFUSED = range(5)
 
 
-class ClientKeys:
-    """The keys of all clients."""
+@dataclass(eq=False)
+class _Search:
+    """One attempt to get a client."""
 
-    def __init__(self, node: Node) -> None:
+    wish: Wish
+    done: Callable[[Arrival], None]
+    is_wanted: Callable[[], bool]
+    view: int  # see `Nodes.view`
+    unanswered: set[str]
+    is_in_doubt: bool = False  # another node may have the client, whatever the other answers are
+
+
+def _no_space() -> Arrival:
+    why = "the client may be at another node, and can't move while the NATS servers are full"
+    return Arrival(error=DiskFullError(why, "add space, or trim a log"))
+
+
+class Clients:
+    """The clients that come to this node, or leave it."""
+
+    def __init__(
+        self, node: Node, streams: Streams, nodes: Nodes, calls: Calls, settings_mark: Callable[[], int]
+    ) -> None:
+        """`settings_mark` returns a number that differs between nodes with different topic entries."""
+        self.member: ClusterMember | None = None
+        self.offered: dict[bytes, tuple[str, float]] = {}  # to which node, and when
         self._node = node
-        self._bucket = Bucket(node.link, "HW_clients")
-        self._requests = asyncio.Semaphore(_REQUESTS)
-        # The revisions of the keys that a full store has kept this node from changing.
-        self._refused: dict[str, int] = {}
+        self._keys = node.meta.clients
+        self._streams = streams
+        self._nodes = nodes
+        self._calls = calls
+        self._settings_mark = settings_mark
+        self._searches: dict[bytes, _Search] = {}
+        self.asking: dict[str, list[_Search]] = {}  # by the node that has yet to answer
+        self._bound: set[bytes] = set()  # the clients that may have sent one of the appends that are refused
+        calls.handlers |= {"clients": self._answer, "settled": self._has_settled}
 
-    async def open(self) -> None:
-        await self._bucket.create(self._node.replicas, EXPIRY_S)
+    # Getting a client.
 
-    async def find(self, client_id: str) -> tuple[str, int]:
-        """Return the node of a client or "", and the revision of its key. Wait until the servers answer."""
-        async with self._requests:
-            while True:
-                with suppress(StorageError):
-                    return await self._read(client_id)
-                await asyncio.sleep(_RETRY_S)
+    def has(self, client_id: str) -> bool:
+        """See `storage.interface.Cluster.has_client`."""
+        client = client_id.encode()
+        if client in self._keys:
+            return client not in self.offered
+        return self.member is not None and self.member.is_connected(client_id)
 
-    async def _read(self, client_id: str) -> tuple[str, int]:
+    def take(self, wish: Wish, done: Callable[[Arrival], None], is_wanted: Callable[[], bool] = lambda: True) -> None:
+        """See `storage.interface.Cluster.get_client`."""
+        others = self._nodes.others()
+        search = self._searches[wish.client_id.encode()] = _Search(
+            wish, done, is_wanted, self._nodes.view(), set(others)
+        )
+        for node in others:
+            if node not in self.asking:
+                self.asking[node] = []
+                self._node.start(self._ask(node))
+            self.asking[node].append(search)
+        if not others:
+            self._node.start(self._conclude_alone(search))
+
+    async def _conclude_alone(self, search: _Search) -> None:
+        self._conclude(search)
+
+    def _is_open(self, search: _Search) -> bool:
+        return self._searches.get(search.wish.client_id.encode()) is search
+
+    async def _ask(self, node: str) -> None:
+        """Ask a node for all clients that are wanted, many in one request."""
+        waiting = self.asking[node]
         try:
-            found = await self._bucket.get(hashed(client_id.encode()))
-        except MissingStreamError:
-            await self.open()
-            raise
-        return ("", 0) if found is None else (found.data.decode(), found.sequence)
+            while waiting:
+                searches, waiting[:] = waiting[:_AT_ONCE], waiting[_AT_ONCE:]
+                self._take_answers(node, await self._answers_of(node, searches))
+        finally:
+            del self.asking[node]
 
-    async def own(self, client_id: str, revision: int) -> bool | None:
-        """Make this node that of a client; return False if the key must be read again, and None if the store is full."""
+    async def _answers_of(self, node: str, searches: list[_Search]) -> list[tuple[_Search, Any]]:
+        """Return the answer of a node to each search. A node that gives none is expelled."""
+        answers: dict[_Search, Any] = {}
+
+        async def request(seconds: float) -> None:
+            # A request for a login that is over could close a newer connection of its client.
+            if asked := [search for search in searches if self._is_open(search) and search.is_wanted()]:
+                answers.update(zip(asked, await self._request(node, asked, seconds), strict=False))
+
         try:
-            async with self._requests:
-                await self._bucket.put(hashed(client_id.encode()), self._node.node.encode(), revision)
+            await self._insist(node, request)
         except RefusedError:
-            self._refused[client_id] = revision
-            return None
-        except StorageError:
+            return [(search, _FULL) for search in searches]
+        except StorageError:  # the servers don't work, which isn't the fault of that node
+            pass
+        if self._nodes.is_gone(node):  # the clients that it has offered go to the oldest node
+            answers.clear()
+        return [(search, answers.get(search, _AGAIN)) for search in searches]
+
+    async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
+        """Repeat a request until it succeeds, or until its node is gone. Raises StorageError if that can't be fenced."""
+        deadline = time.monotonic() + HAND_OVER_S
+        while not self._nodes.is_gone(node):
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                await self._nodes.expel(node, "it doesn't hand over a client")
+                return
+            with suppress(StorageError):
+                try:
+                    await request(min(left_s, HAND_OVER_S / 2))
+                except NoResponderError:
+                    deadline = min(deadline, time.monotonic() + ABSENT_S)
+                else:
+                    return
             await asyncio.sleep(_RETRY_S)
-            return False
-        self._refused.pop(client_id, None)
-        return True
+            await self._node.read_streams()
+            await self._nodes.refresh()
 
-    async def store_refused(self, member: ClusterMember) -> None:
-        """Change the keys that were refused, and give up the clients that another node has got meanwhile."""
-        self._refused = {one: revision for one, revision in self._refused.items() if member.has_client(one)}
-        refused = list(self._refused.items())
-        for start in range(0, len(refused), _RENEWED_AT_ONCE):
-            some = dict(refused[start : start + _RENEWED_AT_ONCE])
-            await asyncio.gather(*(self._store_refused(member, *one) for one in some.items()))
-            if some.keys() <= self._refused.keys():
-                return  # the store is still full
+    async def _request(self, node: str, searches: Sequence[_Search], seconds: float) -> Sequence[Any]:
+        """Return the answers of a node, once this one knows all that it knew; none if that fails."""
+        view = min(search.view for search in searches)
+        request = [self._node.node, view, self._can_store, [search.wish for search in searches]]
+        answers, number, sequences, mark = await self._calls.call(node, "clients", request, seconds)
+        self._node.number = max(self._node.number, number)
+        try:
+            if mark != self._settings_mark():
+                await self._node.read_streams()  # this fails if this node has the earlier entries
+            await self._streams.follow_to(sequences)
+        except StorageError:
+            return ()
+        return list(answers)
 
-    async def _store_refused(self, member: ClusterMember, client_id: str, refused_revision: int) -> None:
-        node, revision = await self.find(client_id)
-        if self._refused.get(client_id) != refused_revision or not member.has_client(client_id):
-            return  # it has connected again, or has left
-        if revision == refused_revision or node in ("", self._node.node):
-            await self.own(client_id, revision)
+    def _take_answers(self, node: str, answers: Iterable[tuple[_Search, Any]]) -> None:
+        arrived: dict[bytes, dict[bytes, bytes]] = {}
+        ended: list[_Search] = []
+        for search, answer in answers:
+            if not self._is_open(search):
+                continue
+            kind, text = answer if isinstance(answer, list) else (answer, "")
+            search.unanswered.discard(node)
+            search.is_in_doubt |= kind != _NONE
+            if kind == _KEYS:
+                arrived[search.wish.client_id.encode()] = _decode(text)
+                ended.append(search)
+            elif kind in (_REFUSED, _FULL):
+                self._end(search, Arrival(refusal=text) if kind == _REFUSED else _no_space())
+            elif not search.unanswered:
+                self._conclude(search)
+        self.store(arrived)
+        for search in ended:
+            self._end(search, Arrival(is_here=True))
+
+    def _conclude(self, search: _Search) -> None:
+        """End a search in which no node has offered the client."""
+        client = search.wish.client_id.encode()
+        if self._nodes.refusal is not None:
+            self._end(search, Arrival(error=self._nodes.refusal))
+        elif search.is_in_doubt or not search.view or search.view != self._nodes.view():
+            del self._searches[client]
+            self._node.start(self._try_again(search))
         else:
-            del self._refused[client_id]
-            member.release(client_id, ends_session=False)
+            self.offered.pop(client, None)
+            self._end(search, Arrival(is_here=True))
 
-    async def renew(self, client_ids: Sequence[str]) -> None:
-        """Keep the keys of some clients from expiring, unless they have moved."""
-        for start in range(0, len(client_ids), _RENEWED_AT_ONCE):
-            await asyncio.gather(*map(self._renew, client_ids[start : start + _RENEWED_AT_ONCE]))
+    async def _try_again(self, search: _Search) -> None:
+        # Two nodes that want the same client must not ask each other in step.
+        await asyncio.sleep(random.uniform(0, _RETRY_S))  # noqa: S311  no secret
+        search.done(Arrival())
 
-    async def _renew(self, client_id: str) -> None:
-        node, revision = await self.find(client_id)
-        if node in ("", self._node.node):
-            await self.own(client_id, revision)
+    def _end(self, search: _Search, arrival: Arrival) -> None:
+        del self._searches[search.wish.client_id.encode()]
+        search.done(arrival)
+
+    def store(self, clients: Mapping[bytes, Mapping[bytes, bytes]]) -> None:
+        """Store clients of another node as those of this one. Each arrives with all of its keys, or not at all."""
+        state, limit = self._streams.state, self._node.link.max_message_bytes // 2
+        for client, keys in clients.items():
+            self.offered.pop(client, None)
+            self._keys.forget(client)
+            *first, last = in_chunks(keys.items(), limit)
+            if first:
+                state.add(puts=[(unfinished_key(client), b"1")])
+                for chunk in (*first, last):
+                    state.add(puts=chunk)
+                last = [(unfinished_key(client), None)]
+            state.add(puts=last, arrived=[client])
+
+    def note_arrivals(self, clients: Iterable[bytes]) -> None:
+        """Note that another node has stored some clients as its own."""
+        for client in clients:
+            if client in self._searches:
+                self._searches[client].is_in_doubt = True
+            if self.offered.pop(client, None) is not None:
+                self._keys.forget(client)
+
+    async def wait_for_arrivals(self) -> None:
+        """Wait until no node takes anything more from nodes that are gone, and all have stored what they took."""
+        while not await self._has_settled(self._nodes.revision):  # noqa: ASYNC110
+            await asyncio.sleep(_RETRY_S)
+        for node in self._nodes.others():
+
+            async def request(seconds: float, node: str = node) -> None:
+                while not await self._calls.call(node, "settled", self._nodes.revision, seconds):  # noqa: ASYNC110
+                    await asyncio.sleep(_RETRY_S)
+
+            await self._insist(node, request)
+
+    async def _has_settled(self, revision: int) -> bool:
+        """Answer `wait_for_arrivals`."""
+        if self._nodes.revision < revision:
+            self._nodes.refresh_soon()
+            return False
+        return await self._settle() and not any(append.has_arrivals for append in self._streams.state.unstored)
+
+    # Giving a client up.
+
+    @property
+    def _can_store(self) -> bool:
+        return self._streams.state.fault is None
+
+    def note_refusal(self) -> None:
+        """Note that the servers begin to refuse appends. These are stored later, so their senders must stay here."""
+        if self.member is not None:
+            self._bound.update(client_id.encode() for client_id in self.member.connected_clients())
+
+    def _bound_clients(self) -> set[bytes]:
+        """Return the clients that can't move, because something of them waits for space at this node."""
+        refused = [append for stream in self._streams.refused() for append in stream.unstored]
+        if not any(append.batch.count for append in refused):
+            self._bound.clear()
+        return self._bound.union(client_of(key) for append in refused for key, _ in append.of_clients)
+
+    async def _answer(self, request: tuple[str, int, bool, list[list[Any]]]) -> list[Any]:
+        asker, view, can_take, rows = request
+        wishes, bound = [Wish(*row) for row in rows], self._bound_clients()
+        can_move = can_take and self._can_store
+        missing = _NONE if view and view == self._nodes.view() else _AGAIN
+        answers = [
+            _FULL if wish.client_id.encode() in bound else self._give_up(asker, wish, can_move=can_move) or missing
+            for wish in wishes
+        ]
+        if not await self._settle():
+            answers = [_AGAIN] * len(wishes)
+        elif bound := self._bound_clients():
+            answers = [_FULL if wish[0].encode() in bound else one for wish, one in zip(wishes, answers, strict=True)]
+        return [answers, self._node.number, self._streams.sequences(), self._settings_mark()]
+
+    def _give_up(self, asker: str, wish: Wish, *, can_move: bool) -> Any:
+        """Close the connection of a client and offer its keys, if that is possible now; return the answer."""
+        client, member = wish.client_id.encode(), self.member
+        if client in self._searches or self.offered.get(client, (asker,))[0] != asker:
+            return _AGAIN
+        if member is None:
+            return _AGAIN if client in self._keys else _NONE
+        if client in self._keys and not can_move:
+            return _FULL
+        if why := member.refuses(wish):
+            return [_REFUSED, why]
+        progress = member.release(wish)
+        if client not in self._keys:
+            return _NONE
+        self.offered[client] = asker, time.monotonic()
+        return [_KEYS, b64encode(encode_puts(0, [*self._keys[client].items(), *progress])).decode()]
+
+    async def _settle(self) -> bool:
+        """Wait until the appends of this node are stored or refused; return False if that takes long."""
+        if not self._streams.storing():
+            return True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_S):
+                await self._streams.wait_for(self._node.number)
+                return True
+        return False
+
+
+def _decode(text: str) -> dict[bytes, bytes]:
+    puts: list[Put] = [put for _, puts in decode_puts(b64decode(text)) for put in puts]
+    return {key: value for key, value in puts if value is not None}

@@ -1,81 +1,63 @@
 """What the nodes do together: hand over clients, choose one node for a task, and share their settings."""
 
 import asyncio
-import random
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import zlib
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
-from highway.errors import DiskFullError, NodeExpelledError, StorageError
-from highway.storage.interface import ClusterMember
+from highway.errors import NodeExpelledError, StorageError
+from highway.storage.interface import Arrival, ClusterMember, Wish
 
 from .bucket import Bucket
 from .calls import Calls
-from .clients import ClientKeys
-from .errors import ConflictError, MissingStreamError, NoResponderError, UnavailableError
+from .clients import ABSENT_S, Clients
+from .errors import ConflictError, MissingStreamError, UnavailableError
 from .node import Node, run_all
 from .nodes import Nodes
 from .owners import Owners
+from .released import ReleasedSteps
+from .streams import Streams
 
-HAND_OVER_S = 6.0  # a node that leaves a silent server is connected to another one within this time
-ABSENT_S = 2.0  # the same for a node whose connection was closed; mostly its process has ended
 COPY_S = 3.0
 _COLLECT_S = 10.0
 _RETRY_S = 0.2
-_CLIENTS_AT_ONCE = 200  # closing them must not block the other node for long
 _SETTINGS = "settings"
-
-_Wanted = tuple[str, bool, Sequence[object]]  # the client id, `ends_session` and `claim` of `take_client`
 
 
 def _key_of(task: str) -> str:
     return "task." + task.replace(".", "=")  # a key can't end with a dot, or have two in a row
 
 
-class NatsCluster:
+class NatsCluster(ReleasedSteps):
     """One node among the others. `storage.interface.Cluster` describes the methods without a docstring."""
 
-    def __init__(
-        self,
-        node: Node,
-        owners: Owners,
-        fence: Callable[[str], Awaitable[None]],
-        read_streams: Callable[[], Awaitable[None]],
-        settle: Callable[[], Awaitable[None]],
-        has_refused_puts: Callable[[], bool],
-    ) -> None:
-        """`read_streams` reads what all nodes have appended, and `settle` waits until this node's appends are stored."""
+    def __init__(self, node: Node, streams: Streams, owners: Owners, settle: Callable[[], Awaitable[None]]) -> None:
+        """`settle` waits until this node's appends are stored."""
         self._node = node
-        self._read_streams = read_streams
+        self._streams = streams
+        self._read_streams = node.read_streams
         self._settle = settle
-        self._has_refused_puts = has_refused_puts
         self._calls = Calls(node.link, node.start)
         self._bucket = Bucket(node.link, "HW_cluster")
         self._asking = asyncio.Lock()
         self._awaiting_current: list[Callable[[], None]] = []
-        self._wanted: dict[
-            str, list[tuple[_Wanted, Callable[[], None], Callable[[str], None]]]
-        ] = {}  # clients, by their node
-        self._clients = ClientKeys(node)
-        self._member: ClusterMember | None = None
         self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
         self.agreed_ends: Mapping[str, int] = {}
         self.claims = owners
-        self.nodes = Nodes(node, self._calls, owners, fence, read_streams)
+        self.nodes = Nodes(node, self._calls, owners, self._fence)
+        self.clients = Clients(node, streams, self.nodes, self._calls, lambda: zlib.crc32(self._known_settings or b""))
         self.handlers = self._calls.handlers
+        self.handlers["has_client"] = self._has_client
 
     def serve(self, member: ClusterMember) -> None:
-        self.nodes.on_gone = member.nodes_changed
-        self.handlers["release"] = partial(self._release, member)
-        self.handlers["has_client"] = partial(self._has_client, member)
-        self._member = member
+        self.nodes.on_prepared = member.nodes_changed
+        self.clients.member = member
 
     async def open(self, *, is_new: bool) -> None:
         """Create the buckets. If the streams are new, forget the settings of earlier ones."""
         await self._bucket.create(self._node.replicas)
-        await self._clients.open()
         await self.claims.open()
         if is_new:
             await self._bucket.delete(_SETTINGS)
@@ -106,10 +88,8 @@ class NatsCluster:
     def others(self) -> list[str]:
         return self.nodes.others()
 
-    def node_of(self, key: bytes) -> str:
-        meta = self._node.meta
-        keeper = "" if meta.get(key) is None else self.nodes.keeper(meta.writer_of(key))
-        return "" if keeper == self._node.node else keeper
+    def start(self, task: Coroutine[Any, Any, None]) -> None:
+        self._node.start(task)
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
         return await self._calls.call(node, name, argument, seconds)
@@ -177,110 +157,25 @@ class NatsCluster:
         for callback in callbacks:
             callback()
 
-    # Handing over clients.
+    async def _fence(self, node: str) -> None:
+        await self.check_settings()  # each log needs a fence
+        await run_all(stream.fence(node) for stream in self._streams.values())
 
-    def find_client(self, client_id: str, done: Callable[[tuple[str, int]], None]) -> None:
-        async def find() -> None:
-            node, revision = await self._clients.find(client_id)
-            is_elsewhere = node not in ("", self._node.node) and not self.nodes.is_gone(node)
-            self.when_current(partial(done, (node if is_elsewhere else "", revision)))
+    # Clients.
 
-        self._node.start(find())
+    def has_client(self, client_id: str) -> bool:
+        return self.clients.has(client_id)
 
-    def own_client(self, client_id: str, revision: int, done: Callable[[bool | None], None]) -> None:
-        async def own() -> None:
-            done(await self._clients.own(client_id, revision))
+    def get_client(self, wish: Wish, done: Callable[[Arrival], None], is_wanted: Callable[[], bool]) -> None:
+        self.clients.take(wish, done, is_wanted)
 
-        self._node.start(own())
+    @property
+    def is_taking_over(self) -> bool:
+        return self.nodes.refusal is None and not self.nodes.view()
 
-    def search_client(self, client_id: str, done: Callable[[list[str]], None]) -> None:
-        async def search() -> None:
-            nodes = [node for node in await self.ask_all("has_client", client_id) if node]
-            if nodes:  # two nodes that want the client must not keep taking it from each other in step
-                await asyncio.sleep(random.uniform(0, _RETRY_S))  # noqa: S311  no secret
-            done(nodes)
-
-        self._node.start(search())
-
-    async def _has_client(self, member: ClusterMember, client_id: str) -> str:
-        return self._node.node if member.has_client(client_id) else ""
-
-    async def renew_clients(self) -> None:
-        if self._member is not None:
-            await self._clients.renew(self._member.unstored_clients())
-
-    async def store_refused_clients(self) -> None:
-        """Store the keys of the clients that connected while the store was full."""
-        if self._member is not None:
-            await self._clients.store_refused(self._member)
-
-    def take_client(
-        self,
-        node: str,
-        client_id: str,
-        done: Callable[[], None],
-        *,
-        ends_session: bool,
-        claim: Sequence[object] = (),
-        refused: Callable[[str], None] = lambda _: None,
-    ) -> None:
-        if node not in self._wanted:
-            self._wanted[node] = []
-            self._node.start(self._take_clients(node))
-        self._wanted[node].append(((client_id, ends_session, claim), done, refused))
-
-    async def _take_clients(self, node: str) -> None:
-        """Ask a node for all clients that are wanted from it, many in one request."""
-        wanted = self._wanted[node]
-        while some := wanted[:_CLIENTS_AT_ONCE]:
-            try:
-                refusals = await self._take_or_expel(node, [client for client, _, _ in some])
-            except StorageError:  # the servers don't work, which isn't the fault of that node
-                await asyncio.sleep(_RETRY_S)
-                continue
-            del wanted[: len(some)]
-            for (_, done, refused), why in zip(some, refusals, strict=True):
-                self.when_current(partial(refused, why) if why else done)
-        del self._wanted[node]
-
-    async def _take_or_expel(self, node: str, clients: list[_Wanted]) -> list[str]:
-        """Return for each client why the node refuses to give it up, or ""."""
-        deadline = time.monotonic() + HAND_OVER_S
-        while not self.nodes.is_gone(node):
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
-                await self.nodes.expel(node, "it doesn't hand over a client")
-                break
-            with suppress(StorageError):
-                try:
-                    number, refusals = await self.call(node, "release", clients, min(left_s, HAND_OVER_S / 2))
-                except NoResponderError:
-                    deadline = min(deadline, time.monotonic() + ABSENT_S)
-                else:
-                    # While the store is full, its last puts wait. They must not replace those of this node later.
-                    self._node.number = max(self._node.number, number)
-                    return list(refusals)
-            await asyncio.sleep(_RETRY_S)
-            await self.refresh()
-        return [""] * len(clients)
-
-    async def _release(self, member: ClusterMember, clients: list[_Wanted]) -> tuple[int, list[str]]:
-        """Give up some clients, and store everything that they have sent.
-
-        Return the number of the last append, and for each client why it stays here, or "".
-        """
-        refusals = []
-        for client_id, ends_session, claim in clients:
-            why = member.refuses(claim) if claim else ""
-            refusals.append(why)
-            if not why:
-                member.release(client_id, ends_session=ends_session)
-        with suppress(DiskFullError):  # readers must be able to move while the store is full
-            await self._settle()
-        if self._has_refused_puts():
-            # Only this node knows their packet ids and sequences, so they could be stored twice. It must be fenced.
-            raise StorageError("it has messages that the NATS servers refuse")
-        return self._node.number, refusals
+    def released_clients(self, min_age_s: float = 0) -> list[str]:
+        before = time.monotonic() - min_age_s
+        return [client.decode() for client, (_, offered_at) in self.clients.offered.items() if offered_at <= before]
 
     # Tasks that one node does for all.
 

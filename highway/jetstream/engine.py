@@ -1,7 +1,7 @@
-"""The storage engine on NATS JetStream: one stream for each log, and one for changes of the broker's state alone.
+"""The storage engine on NATS JetStream: it opens the parts of a node, and gives them the interface of an engine.
 
-The state is in memory, and its changes are durable in the streams. Every few seconds, the last values are copied to a
-stream of their own: see `keys.py`.
+The state is in memory, and its changes are durable in the streams (`streams.py`). Every few seconds, the last values are
+copied to streams of their own (`checkpoints.py`).
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from typing import Any
 
 from highway.clock import Clock
 from highway.errors import DiskFullError, NodeExpelledError, StorageError
-from highway.storage import Deletion, Durability, Gap, LogSettings, Record
+from highway.storage import Deletion, Durability, LogSettings
 from highway.storage.recovery.report import RecoveryReport
 from highway.storage.settings import unconfigured
 
 from .access import NO_FILES, Access
-from .clients import RENEW_S
+from .checkpoints import Checkpoints
+from .client_copy import nodes_with_copy, read_clients
+from .client_keys import client_of, is_client_key
 from .cluster import NatsCluster
 from .errors import MissingStreamError, RefusedError, UnavailableError
 from .format import Position, Put
-from .keys import StateCopy
 from .link import Link
 from .log import StreamLog
 from .node import Node, run_all
+from .orphans import Orphans
 from .owners import Owners
 from .reaping import Reaper
 from .retained import create_retained_stream
 from .servers import Servers
-from .stream import EntryStream
-from .upgrading import move_groups, read_groups
+from .streams import STATE, Streams
+from .times import WallTime
+from .upgrading import earlier_clients, move_groups, read_groups
 from .versions import FORMAT, other_version
 
 _UNSEEN_APPENDS = 1 << 24  # more than another node can make before it sees an append of this one
-STATE = "state"  # the stream for puts without messages
-_LOG = "HW_log-"  # and the name of the log: its stream
-_FOLLOWED_S = 3600  # a node that was cut off from the servers for a shorter time misses no change of the state
 _COPY_S = 5.0
 _REFRESH_S = 1.0
 _CHECK_S = 2.0  # how often a node asks whether the others are online
@@ -57,33 +57,6 @@ ChooseLogs = Callable[[bytes | None, bool], tuple[Sequence[LogSettings], bytes]]
 _logger = logging.getLogger(__name__)
 
 
-class WallTime:
-    """Commit times are those of the servers. `storage.interface.Times` describes the methods."""
-
-    doubt = ""
-
-    def __init__(self, clock: Clock) -> None:
-        self.now_ms = clock.now_ms
-
-    def age_ms(self, commit_ms: int) -> int:
-        return max(0, self.now_ms() - commit_ms)
-
-    def wall_ms(self, commit_ms: int) -> int:
-        return commit_ms
-
-    def original_ms(self, commit_ms: int) -> int:
-        return self.wall_ms(commit_ms)
-
-    def compare(self, wall_ms: int) -> None:
-        """Do nothing, because the servers date the messages."""
-
-    def corrected(self, clock: Clock) -> Clock:
-        return clock
-
-    def dated(self, record: Record) -> Record:
-        return record
-
-
 class JetStream(Node):
     """All logs and the broker's state. `storage.interface.Engine` describes the methods without a docstring."""
 
@@ -95,21 +68,20 @@ class JetStream(Node):
         super().__init__(link, WallTime(clock), replicas)
         self._servers = servers
         self.generation = ""  # identifies these streams: others have other offsets
-        self._copy = StateCopy(link, self.meta, replicas)
-        self._copying = asyncio.Lock()
+        self._streams = Streams(self)
+        self.logs = self._streams.logs
         self._owners = Owners(self, self._state_stored)
-        self.cluster = NatsCluster(self, self._owners, self._fence, self._refresh, self.settle, self._has_refused_puts)
-        self._nodes = self.cluster.nodes
-        self.logs: dict[str, StreamLog] = {}
+        self.cluster = NatsCluster(self, self._streams, self._owners, self.settle)
+        self._nodes, self._clients = self.cluster.nodes, self.cluster.clients
+        self._checkpoints = Checkpoints(self, self._streams, self.cluster.ask_each)
+        self._copy = self._checkpoints.shared
         self._reaper = Reaper(self, self.cluster, self.logs, self.settle)
+        self._nodes.prepare = Orphans(self, self._streams, self._nodes, self._clients, self._checkpoints.clients).adopt
         self.report = RecoveryReport(remote=True)
         self.on_fault: Callable[[StorageError], None] = lambda _: None
         self._configured: dict[str, LogSettings] = {}
-        self._streams: dict[str, EntryStream] = {}
         self._waiting: deque[tuple[int, Callable[[StorageError | None], None]]] = deque()
         self._behind: list[Callable[[], None]] = []
-        # (monotonic time, message of the state stream) up to which the keys were copied
-        self._copied: deque[tuple[float, int]] = deque()
 
     @classmethod
     async def open(
@@ -158,16 +130,15 @@ class JetStream(Node):
             await engine.cluster.ask_for_copy()
             await engine._owners.refresh()  # first, because a message leaves the claims after its session has stored it
             await engine._read_state(create=False)
-            engine._add_streams(await engine._stored_logs())
-            for stream in engine._streams.values():
-                await stream.refresh()
+            engine._streams.add_all(await engine._streams.stored_logs(), {}, engine._copy.positions)
+            await engine._read_all_clients()
             read_groups(engine.meta, engine._owners)
             if not may_run and await engine._nodes.online():
                 raise StorageError(
                     "a node of this cluster is running", "stop all nodes first; the NATS servers must run"
                 )
         except MissingStreamError as error:
-            found = await engine._stored_logs()
+            found = await engine._streams.stored_logs()
             await engine.abort()
             if found:
                 why = f"the NATS servers have logs of Highway, but not everything that belongs to them: {error}"
@@ -180,6 +151,21 @@ class JetStream(Node):
             raise
         return engine
 
+    async def _read_all_clients(self) -> None:
+        """Read the streams, and the keys of the clients of all nodes."""
+
+        async def read_streams() -> dict[str, int]:
+            for stream in self._streams.values():
+                await stream.refresh()
+            return self._streams.sequences()
+
+        while True:
+            nodes = await nodes_with_copy(self.link)
+            found = await read_clients(self, nodes, read_streams)
+            if nodes == await nodes_with_copy(self.link):  # otherwise clients may have moved to a new node
+                break
+        self.meta.clients.update(earlier_clients(self.meta) | found)
+
     async def _start(self, logs: Sequence[LogSettings], choose_logs: ChooseLogs | None) -> None:
         await self._check_format()
         await self.cluster.ask_for_copy()
@@ -191,16 +177,18 @@ class JetStream(Node):
             _logger.warning(why, self.replicas, self._copy.replicas)
             self.replicas = self._copy.replicas
         # The copy of the state is also missing if the first node was killed early.
-        await self.cluster.open(is_new=self.report.new and is_alone and not await self._stored_logs())
+        await self.cluster.open(is_new=self.report.new and is_alone and not await self._streams.stored_logs())
         await create_retained_stream(self)
+        await self._checkpoints.clients.create()
         stored = chosen = await self.cluster.settings()
         if choose_logs is not None:
             logs, chosen = choose_logs(stored, is_alone)
         self._configured = {log.name: log for log in logs}
         await self._check_servers()
         self.check()
-        self._add_streams([*await self._stored_logs(), *self._configured])
-        await self.link.follow("hw.stored.*", self._follow)
+        logs_to_open = [*await self._streams.stored_logs(), *self._configured]
+        self._streams.add_all(logs_to_open, self._configured, self._copy.positions)
+        await self.link.follow("hw.stored.*", self._streams.follow)
         for stream in self._streams.values():
             await stream.maintain()
         await self._check_servers()  # now the servers with replicas are known
@@ -217,13 +205,12 @@ class JetStream(Node):
         self.has_started = True
         self.cluster.handlers["topics"] = self._own_topics
         self.cluster.handlers["indexes"] = self._adds_blocks
-        self.cluster.handlers["unstored"] = self._unstored_keys
+        self.cluster.handlers["unstored"] = self._checkpoints.unstored_keys
         self.cluster.handlers["copy"] = lambda _: self.copy_state()
         self._reaper.start()
         self.start(self._repeat(_REFRESH_S, self.cluster.refresh))
-        self.start(self._repeat(_REFRESH_S, self.cluster.store_refused_clients))
-        self.start(self._repeat(RENEW_S, self.cluster.renew_clients))
-        self.start(self._repeat(_COPY_S, self._copy_and_shorten))
+        self.start(self._repeat(_COPY_S, self._checkpoints.make))
+        self.start(self._repeat(_COPY_S, self._copy_clients))
         self.start(self._repeat(_CHECK_S, self._check_servers))
         self.start(self._repeat(_REFRESH_S, self._nodes.renew))
         self.start(self._repeat(_CHECK_S, self._nodes.check))
@@ -255,71 +242,13 @@ class JetStream(Node):
         self.number = max(self.number, self.meta.last_number())
         self.report.new = not self._copy.positions
 
-    def _add_streams(self, logs: Iterable[str]) -> None:
-        """Add the stream of the state, and those of all logs, at the positions of the copied state."""
-        positions = self._copy.positions
-        self._streams[STATE] = EntryStream(self, STATE, Position(*positions.get("", (0, 0))[:2]))
-        for name in dict.fromkeys(logs):
-            sequence, offset, gaps = positions.get(name, (0, 0, ()))[:3]
-            settings = self._configured.get(name) or unconfigured(name)
-            self._add_log(settings, Position(sequence, offset), [Gap(*gap) for gap in gaps])
-        for name, stream in self._by_name().items():
-            # Earlier versions stored no rank.
-            (stream.retained_rank,) = positions.get(name, ())[3:] or [0]
-            self.number = max(self.number, stream.retained_rank)
-
-    def _by_name(self) -> dict[str, EntryStream]:
-        """Return the streams by their names in the copy of the state."""
-        return {**self.logs, "": self._streams[STATE]}
-
-    async def _stored_logs(self) -> list[str]:
-        """Return the names of the logs that have a stream."""
-        found: list[str] = []
-        total = 1
-        while len(found) < total:
-            answer = await self.link.request("STREAM.NAMES", {"subject": "hw.append.*", "offset": len(found)})
-            total = answer["total"] if answer.get("streams") else 0
-            found += answer.get("streams") or ()
-        return [name.removeprefix(_LOG) for name in found if name.startswith(_LOG)]
-
-    def _add_log(self, settings: LogSettings, position: Position, gaps: Sequence[Gap]) -> StreamLog:
-        log = StreamLog(self, settings, position, gaps)
-        self.logs[log.name] = self._streams[log.stream] = log
-        return log
-
-    def _follow(self, subject: str, message: Any) -> None:
-        stream = self._streams.get(subject.split(".")[2])
-        if stream is not None and not self.is_closed:
-            stream.follow(message)
-
-    async def _refresh(self) -> None:
-        """Read what all nodes have appended. Raises StorageError, also while they may have a log that isn't known here."""
-        await run_all([self._check_settings(), self._refresh_known()])
+    async def read_streams(self) -> None:
+        await run_all([self._check_settings(), self._streams.refresh()])
 
     async def _check_settings(self) -> None:
         ends = {name: log.high_watermark for name, log in self.logs.items()}
         await self.cluster.check_settings()
         self.cluster.agreed_ends = ends
-
-    async def _refresh_known(self) -> None:
-        async def refresh(stream: EntryStream) -> None:
-            try:
-                await stream.maintain()
-            except UnavailableError:
-                if stream.fault is None:  # a stream with a full store keeps changing its leader
-                    raise
-
-        try:
-            await run_all(map(refresh, self._streams.values()))
-        except UnavailableError as error:
-            self.unavailable(error)
-            raise
-        if not self._storing():
-            self.available()
-
-    async def _fence(self, node: str) -> None:
-        await self._check_settings()  # each log needs a fence
-        await run_all(stream.fence(node) for stream in self._streams.values())
 
     async def _check_servers(self) -> None:
         """Ask the servers for their settings, and refuse messages while these break the promise of SAFE."""
@@ -351,7 +280,7 @@ class JetStream(Node):
         """Refuse the appends of all logs while the state can't be stored, or not as safely as a log needs it."""
         fault = self.unsafe if self._needs_sync else None
         if fault is None and STATE in self._streams:
-            fault = self._streams[STATE].fault
+            fault = self._streams.state.fault
         if str(fault) != str(self.fault) and not self.is_closed:
             self.fault = fault
             if fault is not None:
@@ -386,6 +315,8 @@ class JetStream(Node):
         return name in self.logs and self.logs[name].adds_blocks(other)
 
     def refusal_changed(self, fault: StorageError | None, number: int) -> None:
+        if fault is not None:
+            self._clients.note_refusal()  # first, because reporting the fault closes connections
         self._update_fault()
         if fault is not None and fault is not self.fault:
             self._report(fault, number)
@@ -400,18 +331,14 @@ class JetStream(Node):
             task.cancel()
         self._report(self.fault, 0)
 
-    def _storing(self) -> list[EntryStream]:
-        """Return the streams with appends to wait for. Those that the servers refuse were reported as failed."""
-        return [stream for stream in self._streams.values() if stream.unstored and stream.fault is None]
-
     async def _state_stored(self, number: int) -> None:
-        await self._streams[STATE].wait_for(number)
+        await self._streams.state.wait_for(number)
 
-    def _has_refused_puts(self) -> bool:
-        return any(append.changes for log in self.logs.values() if log.fault is not None for append in log.unstored)
+    def note_arrivals(self, clients: Sequence[bytes]) -> None:
+        self._clients.note_arrivals(clients)
 
     def stored(self) -> None:
-        first = min((stream.unstored[0].number for stream in self._storing()), default=_FOREVER)
+        first = min((stream.unstored[0].number for stream in self._streams.storing()), default=_FOREVER)
         first = min([first, *self._owners.unstored])
         due = []  # a callback may append something, and wait for that
         while self._waiting and self._waiting[0][0] < first:
@@ -426,61 +353,21 @@ class JetStream(Node):
             for callback in behind:
                 callback()
 
-    # The copy of the state.
-
-    def _positions(self) -> dict[str, Any]:
-        """Return how far this node has followed each stream: [sequence, offset, gaps, rank of retained messages]."""
-        streams = self._by_name().items()
-        return {name: [*one.position, [*map(list, one.gaps)], one.retained_rank] for name, one in streams}
-
-    async def _settle_all(self) -> None:
-        """Wait like `settle`, but raise StorageError also if only one log has appends that the servers refuse."""
+    async def settle_all(self) -> None:
         await self.settle()
         for stream in self._streams.values():
             if stream.unstored and stream.fault is not None:
                 raise stream.fault.with_traceback(None)
 
-    async def _copy_and_shorten(self) -> None:
-        """Copy the state, and then delete the changes of retained messages that the copy has."""
-        copied = []
-        for log in list(self.logs.values()):
-            if last := log.retained_changes.last:
-                with suppress(StorageError):
-                    await log.refresh()  # now this node has the originals of all changes up to its last one
-                    copied.append((log, last, log.position.sequence))
-        await self.copy_state()
-        for log, last, sequence in copied:
-            if self._copy.positions.get(log.name, (0,))[0] >= sequence:
-                await log.retained_changes.delete_to(last)
-        await self._forget_deleted()
-
-    async def _forget_deleted(self) -> None:
-        """Forget deleted keys when this node has their earlier values from all streams, or those would return."""
-        deleted = dict(self.meta.deleted)
-        if len(deleted) <= 1:
-            return
-        # An earlier value may still wait at any node, for example for space in its log.
-        last_number, _ = max(deleted.values())
-        for keys in await self.cluster.ask_each("unstored", last_number):
-            for key in keys:
-                deleted.pop(bytes.fromhex(key), None)
-        await self._refresh()
-        async with self._copying:  # a copy that has begun has earlier positions, so it needs the deletions
-            self.meta.forget(deleted)
-
-    async def _unstored_keys(self, last_number: int) -> list[str]:
-        """Return, in hexadecimal, the keys of the appends up to `last_number` that this node has not stored yet."""
-        appends = (append for stream in self._streams.values() for append in stream.unstored)
-        return list({key.hex() for append in appends if append.number <= last_number for key, _ in append.changes})
+    # Checkpoints.
 
     async def copy_state(self) -> None:
         """Copy the changes of the state, and delete old ones from their stream."""
-        async with self._copying:
-            await self._copy.update(self._positions, self._settle_all)
-        sequence = self._copy.positions.get("", (0,))[0]
-        self._copied.append((time.monotonic(), sequence))
-        if self._copied[0][0] < time.monotonic() - _FOLLOWED_S:
-            await self.link.request(f"STREAM.PURGE.HW_{STATE}", {"seq": self._copied.popleft()[1] + 1})
+        await self._checkpoints.copy_shared()
+
+    async def _copy_clients(self) -> None:
+        if self._checkpoints.clients.exists:  # the first copy is made when the node has joined
+            await self._checkpoints.clients.update()
 
     # Storing.
 
@@ -497,7 +384,7 @@ class JetStream(Node):
             self.check()
             return  # likewise: it has left the cluster
         if puts:
-            self._streams[STATE].add(puts=puts)
+            self._streams.state.add(puts=puts)
 
     def when_current(self, callback: Callable[[], None]) -> None:
         self.cluster.when_current(callback)
@@ -506,9 +393,13 @@ class JetStream(Node):
         return self._nodes.is_gone(node)
 
     def keeps(self, key: bytes) -> bool:
+        if is_client_key(key):
+            return client_of(key) not in self._clients.offered
         return self._nodes.keeper(self.meta.writer_of(key)) == self.node
 
     def is_elsewhere(self, key: bytes) -> bool:
+        if is_client_key(key):
+            return not self.keeps(key)
         writer = self.meta.writer_of(key)
         return writer != self.node and not self._nodes.is_gone(writer)
 
@@ -516,7 +407,7 @@ class JetStream(Node):
         self.number += _UNSEEN_APPENDS
 
     def after(self, durability: Durability, callback: Callable[[StorageError | None], None]) -> None:
-        is_waiting = durability and (self._storing() or self._owners.unstored)
+        is_waiting = durability and (self._streams.storing() or self._owners.unstored)
         if self.fault is not None or not is_waiting:
             callback(self.fault)
         else:
@@ -526,7 +417,7 @@ class JetStream(Node):
     def is_behind(self) -> bool:
         if self.backlog_bytes <= _MAX_BACKLOG_BYTES or self.fault is not None:
             return False
-        return sum(stream.backlog_bytes for stream in self._storing()) > _MAX_BACKLOG_BYTES
+        return sum(stream.backlog_bytes for stream in self._streams.storing()) > _MAX_BACKLOG_BYTES
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
         if self.is_behind:
@@ -552,7 +443,7 @@ class JetStream(Node):
                 log.settings, log.is_open = settings, False
         for settings in changed:
             if settings.name not in self.logs:
-                self._add_log(settings, Position(0, 0), ())
+                self._streams.add_log(settings, Position(0, 0), ())
         self.when_current(self._update_fault)  # this opens the streams
 
     def reap(self) -> None:
@@ -634,9 +525,10 @@ class JetStream(Node):
             try:
                 async with asyncio.timeout(_CLOSE_S):
                     if self.fault is None:
-                        await self._settle_all()
+                        await self.settle_all()
                         while self._owners.unstored:  # a change that came too late is made again
-                            await self._settle_all()
+                            await self.settle_all()
+                        await self._copy_clients()
                         await self._nodes.leave()
                     await self.copy_state()
             except (StorageError, TimeoutError) as error:

@@ -6,7 +6,6 @@ from highway.errors import StorageError
 
 NO_MESSAGE = 10037
 STREAM_EXISTS = 10058
-FULL = {10002, 10023}  # the account, the store of a server
 _STREAM_NOT_FOUND = 10059
 # The servers are starting or stopping, have no quorum, are overloaded, or have not told all of them about a new stream yet.
 _TEMPORARY = {10004, 10005, 10008, 10009, 10076, 10118, 10167, 10202}

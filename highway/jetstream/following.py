@@ -60,7 +60,7 @@ class FollowedStream(ABC):
     async def _read_missed(self) -> None:
         with suppress(StorageError):  # `refresh` tries again
             while self.position.sequence < self._end:
-                await self._read_to(self._end)
+                await self.read_to(self._end)
 
     async def refresh(self) -> None:
         """Ask the servers what the stream has, and read what this node missed."""
@@ -69,14 +69,14 @@ class FollowedStream(ABC):
         state, self.holders = found["state"], holders_of(found, asked_at)
         if state["last_seq"] < known.sequence:
             await self._replace_lost_end(state["last_seq"], known)
-        await self._read_to(state["last_seq"])
+        await self.read_to(state["last_seq"])
         self._deleted, self._refreshed_at, self._is_new = state["first_seq"] - 1, asked_at, False
         await self._describe(state)
 
     async def _describe(self, state: dict[str, Any]) -> None:  # noqa: B027  only logs need it
         """Update this object from the state of the stream that the servers have returned."""
 
-    async def _read_to(self, sequence: int) -> None:
+    async def read_to(self, sequence: int) -> None:
         """Read the messages up to `sequence` that this node hasn't taken yet."""
         self._end = max(self._end, sequence)
         if self.position.sequence >= sequence:

@@ -2,7 +2,7 @@
 
       0   1        9        17       25       33       41       49       57      61
      +---+--------+--------+--------+--------+--------+--------+--------+-------+------+------+---------+
-     | 3 | writer | number | after  |  end   | floor  | first  |  last  | count | puts | puts | records |
+     | 4 | writer | number | after  |  end   | floor  | first  |  last  | count | puts | puts | records |
      |u8 |  u64   |  u64   |  u64   |  u64   |  u64   | ms u64 | ms u64 |  u32  |length|      |         |
      +---+--------+--------+--------+--------+--------+--------+--------+-------+------+------+---------+
 
@@ -20,13 +20,20 @@ Records that `highway migrate` has moved here keep their times, from `first` to 
 on. If the log has these offsets already, the message is a repetition: its writer was killed while it sent the same one.
 
 The puts of each append follow its number, because the puts of a key are in several streams: the highest number is the
-last value. A key with `PLACED` (see `highway/storage/interface.py`) ends with the index of a record in the message.
+last value. They are in up to three sections, each with the number (u64), and its kind and length (2 and 30 bits):
+
+    0   puts of the state that all nodes follow. Messages of format 3 have all puts here
+    1   puts of the keys of the writer's clients, which other nodes skip
+    2   clients that have arrived from another node, as keys without values: see `clients.py`
+
+A key with `PLACED` (see `highway/storage/interface.py`) ends with the index of a record in the message.
 
 A message with number 0 is a mark: it only names a position. If it has a writer, it is a fence for that node.
 """
 
 import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import IntEnum
 from typing import NamedTuple
 
 from zstandard import FRAME_HEADER, ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
@@ -37,13 +44,25 @@ from highway.storage.journal.format import PutEntry, decode_entries, encode_put
 
 Put = tuple[bytes, bytes | None]
 
-_VERSION = 3
+_VERSION = 4
+_READABLE = (3, _VERSION)
 _MIN_COMPRESSED_BYTES = 8192
 _HEAD = struct.Struct(">BQQQQQQQII")
-_PUTS = struct.Struct(">QI")  # number of the append, length of its puts
+_PUTS = struct.Struct(">QI")  # number of the append; kind and length of the section
+_LENGTH_BITS = 30
+_CHUNK_BYTES = 256 * 1024
+_PUT_BYTES = 32  # more than a put takes beside its key and value
 
 HEAD_BYTES = _HEAD.size
 MAX_RECORDS = 1 << 16  # appends are joined to a message up to this number
+
+
+class Section(IntEnum):
+    """The kinds of puts."""
+
+    SHARED = 0
+    CLIENTS = 1
+    ARRIVALS = 2
 
 
 class Position(NamedTuple):
@@ -113,24 +132,47 @@ def _decompress(body: bytes, where: str) -> bytes:
         raise CorruptionError(where, HEAD_BYTES, f"the message can't be decompressed: {error}") from error
 
 
-def encode_puts(number: int, puts: Iterable[Put]) -> bytes:
-    """Return the puts of append `number`."""
+def encode_puts(number: int, puts: Iterable[Put], section: Section = Section.SHARED) -> bytes:
+    """Return a section of append `number`."""
     encoded = b"".join([encode_put(key, value) for key, value in puts])
-    return _PUTS.pack(number, len(encoded)) + encoded if encoded else b""
+    return _PUTS.pack(number, section << _LENGTH_BITS | len(encoded)) + encoded if encoded else b""
 
 
-def decode_puts(data: bytes) -> Iterator[tuple[int, list[Put]]]:
-    """Yield the number and the puts of each append."""
-    position = 0
-    while position < len(data):
-        number, length = _PUTS.unpack_from(data, position)
-        position += _PUTS.size
+def decode_puts(data: bytes, section: Section = Section.SHARED) -> Iterator[tuple[int, list[Put]]]:
+    """Yield the number and the puts of each append that has a section."""
+    end = 0
+    while end < len(data):
+        number, kind_and_length = _PUTS.unpack_from(data, end)
+        kind, length = divmod(kind_and_length, 1 << _LENGTH_BITS)
+        end += _PUTS.size + length
+        if kind != section:
+            continue
         puts: list[Put] = []
-        for entry in decode_entries(data[position : position + length], f"puts of append {number}"):
+        for entry in decode_entries(data[end - length : end], f"puts of append {number}"):
             assert isinstance(entry, PutEntry)
             puts.append((entry.key, entry.value))
-        position += length
         yield number, puts
+
+
+def decode_arrivals(data: bytes) -> Iterator[tuple[int, list[bytes]]]:
+    """Yield the number and the clients of each append with which clients have arrived at its node."""
+    for number, puts in decode_puts(data, Section.ARRIVALS):
+        yield number, [client for client, _ in puts]
+
+
+def in_chunks(puts: Iterable[Put], max_bytes: int) -> Iterator[list[Put]]:
+    """Yield some puts at a time that fit into a message. A large one comes alone."""
+    chunk: list[Put] = []
+    size, limit = 0, min(max_bytes, _CHUNK_BYTES)
+    for key, value in puts:
+        length = _PUT_BYTES + len(key) + len(value or b"")
+        if chunk and size + length > limit:
+            yield chunk
+            chunk, size = [], 0
+        chunk.append((key, value))
+        size += length
+    if chunk:
+        yield chunk
 
 
 def encode_entry(entry: Entry) -> bytes:
@@ -149,7 +191,7 @@ def encode_mark(after: Position, fenced: int = 0) -> bytes:
 
 def decode_entry(data: bytes, where: str) -> Entry:
     """Return the content of a message; raises CorruptionError, with `where`, if it isn't one of this format."""
-    if len(data) < HEAD_BYTES or data[0] != _VERSION:
+    if len(data) < HEAD_BYTES or data[0] not in _READABLE:
         raise CorruptionError(where, 0, f"a message of {len(data)} B isn't one of Highway, or of a newer version")
     _, writer, number, sequence, offset, floor, first_ms, last_ms, records, length = _HEAD.unpack_from(data)
     body = data[HEAD_BYTES:]

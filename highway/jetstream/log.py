@@ -38,6 +38,7 @@ from .node import Node, called_back
 from .sizes import Sizes
 from .stream import NS_PER_MS, EntryStream
 from .tail import Tail
+from .writers import Writers
 
 MAX_TAIL_BYTES = 8 << 20
 _MARK_DISTANCE = 128  # messages between two marks
@@ -69,6 +70,8 @@ class StreamLog(EntryStream):
         self._is_filled = False  # whether the tail was asked to get the messages from before this node's start
         self._loaded: deque[RecordBatch] = deque(maxlen=_LOADED_BATCHES)  # for readers that take one record at a time
         self._marks = [position]
+        self._writers = Writers(position.offset)
+        self.writers = self._writers.runs
         self._first = 0  # the first message that the stream still has; 0 if that isn't known
         self._was_empty = False  # that message didn't exist yet when this node looked for it
         self._moved_ms = 0  # its last commit time, if `highway migrate` has stored it
@@ -186,6 +189,7 @@ class StreamLog(EntryStream):
                 reason = self._reason_of_gap(entry)
                 self.gaps = add_gap(self.gaps, Gap(self.high_watermark, batch.base_offset, reason, batch.last_ms))
             self.high_watermark = end.offset
+            self._writers.add(batch.base_offset, end.offset, entry.writer)
             if end.sequence >= self._marks[-1].sequence + _MARK_DISTANCE:
                 self._marks.append(end)
             if batch.count:

@@ -91,6 +91,15 @@ class Node:
         """Return the results of a handler at those other nodes that answer soon."""
         return []
 
+    async def read_streams(self) -> None:
+        """Read what all nodes have appended. Raises StorageError, also while they may have a log that isn't known here."""
+
+    async def settle_all(self) -> None:
+        """Wait until all appends of this node are stored. Raises StorageError if any stream refuses some."""
+
+    def note_arrivals(self, clients: Sequence[bytes]) -> None:
+        """Note that another node has stored some clients as its own."""
+
     def stored(self) -> None:
         """Call the callbacks that wait for appends which are stored now."""
 

@@ -1,10 +1,10 @@
-"""Which nodes are online, and which one keeps the sessions and wills of the clients of a node that is gone.
+"""Which nodes belong to the cluster, and which of them are online.
 
 Each node renews a lease, a key that the servers delete after some time. Leases only say when to take over. What makes
 that safe is the fence: afterwards the servers store nothing more from the old node, whatever its clock says.
 
 One key of `HW_owners` lists the members of the cluster, the oldest first. A node adds itself before it stores anything,
-and is removed when it has stopped or is fenced. The oldest member keeps what former ones have stored.
+and is removed when it has stopped or is fenced. The oldest member keeps what former ones have stored: see `orphans.py`.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 
-from highway.errors import StorageError
+from highway.errors import DiskFullError, StorageError
 
 from .bucket import Bucket
 from .calls import Calls
@@ -26,7 +26,6 @@ from .upgrading import earlier_nodes
 LEASES = "HW_leases"
 LEASE_S = 15.0  # the servers need up to 9 s to notice that a leader is gone and to elect another one
 _STEADY_S = 8.0  # after an outage of the servers, the other nodes have this long to renew their leases
-_TELL_S = 2.0
 _MEMBERS = b"members"
 
 _logger = logging.getLogger(__name__)
@@ -35,25 +34,23 @@ _logger = logging.getLogger(__name__)
 class Nodes:
     """All nodes that have stored something, as one of them sees them."""
 
-    def __init__(
-        self,
-        node: Node,
-        calls: Calls,
-        owners: Owners,
-        fence: Callable[[str], Awaitable[None]],
-        read_streams: Callable[[], Awaitable[None]],
-    ) -> None:
+    def __init__(self, node: Node, calls: Calls, owners: Owners, fence: Callable[[str], Awaitable[None]]) -> None:
         self._node = node
         self._own = node.node
         self._calls = calls
-        self.on_gone: Callable[[], None] = lambda: None
+        self.prepare: Callable[[], Awaitable[None]] | None = (
+            None  # what this node does after each change of the members
+        )
+        self.on_prepared: Callable[[], None] = lambda: None
+        self.refusal: StorageError | None = None  # why a full store keeps this node from getting clients
         self._owners = owners
-        self._read_streams = read_streams
         self._has_joined = False
         self._gone: set[str] = set()  # former members; this node has read all that they have stored
         self._seen: set[str] = set()  # all other nodes that this one has heard of
         self._oldest = ""
-        self._revision = 0  # of the list of members that these three follow
+        self.revision = 0  # of the list of members that these three follow
+        self._prepared = 0  # the revision for which `prepare` has ended
+        self._is_preparing = self._is_refreshing = False
         self._fence = fence
         self._leases = Bucket(node.link, LEASES)
         self._renewed_at = math.inf  # monotonic time at which the last successful renewal was sent
@@ -64,6 +61,12 @@ class Nodes:
         if node not in self._gone:
             self._seen.add(node)
         return node in self._gone
+
+    async def gone_among(self, nodes: set[str]) -> set[str]:
+        """Return those of some nodes that are gone. They all must have joined before this call."""
+        self._seen |= nodes
+        await self.refresh()
+        return nodes & self._gone
 
     def keeper(self, node: str) -> str:
         """Return the node that keeps what a node has stored; "" if there is none."""
@@ -83,24 +86,66 @@ class Nodes:
     @property
     def is_changing(self) -> bool:
         """Whether a node has come or gone since the last `refresh`."""
-        return self._revision != self._owners.revision(_MEMBERS)
+        return self.revision != self._owners.revision(_MEMBERS)
+
+    def view(self) -> int:
+        """Return the revision of the list of members; 0 while this node may not have all clients that it should have."""
+        if self.is_changing:
+            self.refresh_soon()
+            return 0
+        return self.revision if self._has_joined and self._prepared == self.revision else 0
+
+    def refresh_soon(self) -> None:
+        async def refresh() -> None:
+            with suppress(StorageError):
+                await self.refresh()
+            self._is_refreshing = False
+
+        if not self._is_refreshing:
+            self._is_refreshing = True
+            self._node.start(refresh())
 
     async def refresh(self) -> None:
-        """Find out which nodes are gone."""
+        """Find out which nodes are gone, and begin to take over from them."""
+        await self._read_members()
+        if self._node.has_started and self._prepared != self.revision and not self._is_preparing:
+            self._node.start(self._try_to_prepare())
+
+    async def _try_to_prepare(self) -> None:
+        with suppress(StorageError):  # the next `refresh` tries again
+            await self._prepare()
+
+    async def _prepare(self) -> None:
+        if self._is_preparing or not self._has_joined or self.prepare is None:
+            return
+        self._is_preparing = True
+        try:
+            while (revision := self.revision) != self._prepared:
+                await self.prepare()
+                self._prepared, self.refusal = revision, None
+                self.on_prepared()
+        except (RefusedError, DiskFullError) as error:
+            self._refuse(error)
+        finally:
+            self._is_preparing = False
+
+    def _refuse(self, error: StorageError) -> None:
+        self.refusal = DiskFullError(f"this node can't take clients: {error.detail}", error.hint)
+
+    async def _read_members(self) -> None:
         seen = self._seen - {self._own}  # these had joined before the list is read
         await self._owners.refresh()
         members, revision = self._members(), self._owners.revision(_MEMBERS)
         gone = seen.difference(members)
-        if not gone and revision == self._revision:
+        if not gone and revision == self.revision:
             return
         if self._has_joined and self._own not in members:
             self._node.expelled("another node has taken over from this one")
-        await self._read_streams()
-        if revision >= self._revision:  # otherwise a later call was faster
-            self._revision, self._oldest = revision, next(iter(members), "")
+        await self._node.read_streams()
+        if revision >= self.revision:  # otherwise a later call was faster
+            self.revision, self._oldest = revision, next(iter(members), "")
             self._gone = (self._gone | gone).difference(members)
             self._seen = (self._seen - gone).union(members)
-            self.on_gone()
 
     async def _change_members(self, removed: Collection[str] = (), added: Collection[str] = ()) -> None:
         while True:
@@ -120,21 +165,27 @@ class Nodes:
 
     async def join(self) -> None:
         """Make this node known, and take over from the others at once if none of them is online."""
-        self._calls.handlers["expel"] = self._be_expelled
         await self._calls.listen(self._own)
         await self._leases.create(self._node.replicas, LEASE_S)
         await self.renew()
         known = self.others()
         dead = [] if await self.online() else known
-        for node in dead:
-            await self._fence(node)
+        try:
+            for node in dead:
+                await self._fence(node)
+        except RefusedError:  # the node starts, so that the operator can trim a log
+            dead = []
         await self._enter(dead)
         self._seen |= self._node.meta.writers().union(known)
         await self.refresh()
+        await self._prepare()
 
     async def _enter(self, dead: Collection[str] = ()) -> None:
-        with suppress(RefusedError):  # readers are served while the store is full, and `check` tries again
+        try:
             await self._change_members(dead, [self._own])
+        except RefusedError as error:  # `check` tries again
+            self._refuse(error)
+        else:
             self._has_joined = True
 
     async def leave(self) -> None:
@@ -173,17 +224,8 @@ class Nodes:
                     await self.expel(node, "its lease has expired")
 
     async def expel(self, node: str, why: str) -> None:
-        """Fence a node, and remove it from the members."""
+        """Fence a node, and remove it from the members. Raises RefusedError if the store is too full for that."""
         _logger.warning("taking over from another node, because %s: node=%s", why, node)
         await self._fence(node)
-        try:
-            await self._change_members([node])
-        except RefusedError:
-            # Readers must be able to move while the store is full. It has no space for a fence either, so the node is
-            # told to drop its appends before the servers accept them again.
-            with suppress(StorageError):
-                await self._calls.call(node, "expel", None, _TELL_S)
+        await self._change_members([node])
         await self.refresh()
-
-    async def _be_expelled(self, _: None) -> None:
-        self._node.expelled("another node has taken over from this one")

@@ -1,9 +1,10 @@
-"""The broker's state in memory, and what the servers' copy of it lacks."""
+"""The broker's state in memory: the keys that all nodes share, and those of this node's clients."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
+from .client_keys import ClientKeys, is_client_key
 from .format import Put
 
 # The number and the writer of an append: unique, also if two nodes use the same number.
@@ -24,9 +25,10 @@ def _set(values: dict[bytes, Value], rank: Rank, puts: Iterable[Put]) -> list[Pu
 
 
 class State:
-    """The last value of each key. `interface.KeyValues` describes the methods without a docstring."""
+    """The last value of each key. `interface.KeyValues` describes `get` and `items`; the rest concerns shared keys."""
 
     def __init__(self) -> None:
+        self.clients = ClientKeys()
         self._values: dict[bytes, Value] = {}
         self.uncopied: dict[bytes, Value] = {}  # the last stored values that the servers' copy lacks
         # Deletions that the copy has. They are still needed while an older value may come through another stream.
@@ -35,7 +37,7 @@ class State:
         self._keys: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
 
     def get(self, key: bytes) -> bytes | None:
-        return self._values.get(key, _NO_VALUE)[1]
+        return self.clients.value(key) if is_client_key(key) else self._values.get(key, _NO_VALUE)[1]
 
     def writer_of(self, key: bytes) -> str:
         """Return the node that changed a key last; "0" if there is none."""
@@ -48,8 +50,8 @@ class State:
     def items(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         head, nul, _ = prefix.partition(b"\0")
         keys: Collection[bytes] = self._keys.get(head, ()) if nul else self._values
-        found = [(key, self.get(key)) for key in keys if key.startswith(prefix)]
-        return iter([(key, value) for key, value in found if value is not None])
+        found = [(key, self._values[key][1]) for key in keys if key.startswith(prefix) and not is_client_key(key)]
+        return iter([*((key, value) for key, value in found if value is not None), *self.clients.starting_with(prefix)])
 
     def put(self, rank: Rank, puts: Iterable[Put]) -> None:
         """Set keys for an append that isn't stored yet."""

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 from highway.errors import DiskFullError, NodeExpelledError, RecordTooLargeError, StorageError
 from highway.storage import PLACED, RecordBatch
 
-from .errors import FULL, NO_SPACE, ConflictError, MissingStreamError, RefusedError, UnavailableError
+from .client_keys import split
+from .errors import NO_SPACE, ConflictError, MissingStreamError, RefusedError, UnavailableError
 from .following import REPUBLISHED_S, FollowedStream
 from .format import (
     HEAD_BYTES,
@@ -26,8 +27,10 @@ from .format import (
     Entry,
     Position,
     Put,
+    Section,
     Stored,
     batches,
+    decode_arrivals,
     decode_puts,
     encode_entry,
     encode_mark,
@@ -56,15 +59,18 @@ class _Append(NamedTuple):
     begun: float  # monotonic time
     floor: int
     batch: RecordBatch
-    changes: Sequence[Put]
-    puts: bytes  # what `changes` was encoded to
+    changes: Sequence[Put]  # of the shared state
+    of_clients: Sequence[Put]
+    has_arrivals: bool
+    puts: bytes  # what these three were encoded to
     placed: Callable[[int], None] | None
     names_records: bool  # whether a key begins with PLACED
 
     def behind(self, records: int) -> "_Append":
         """Return this append for a message in which other records come before its own."""
         changes = [_shifted(put, records) for put in self.changes]
-        return self._replace(changes=changes, puts=encode_puts(self.number, changes))
+        puts = encode_puts(self.number, self.of_clients, Section.CLIENTS) + encode_puts(self.number, changes)
+        return self._replace(changes=changes, puts=puts)
 
 
 def _shifted(put: Put, records: int) -> Put:
@@ -151,13 +157,13 @@ class EntryStream(FollowedStream):
         self._node.refusal_changed(self.fault, self.unstored[0].number if self.unstored else self._node.number + 1)
 
     async def fence(self, node: str) -> None:
-        """Make the servers refuse all further messages of another node, and read its earlier ones."""
+        """Make the servers refuse all further messages of another node, and read its earlier ones.
+
+        Raises RefusedError if the store is full: the node could still append once there is space.
+        """
         fence = encode_mark(self.position, fenced=int(node, 16))
         try:
-            await self._read_to(await self._node.link.store(f"hw.append.{self.stream}.{node}", fence))
-        except RefusedError as error:
-            if error.code not in FULL:  # then they refuse its messages, too, and readers must still be able to move
-                raise
+            await self.read_to(await self._node.link.store(f"hw.append.{self.stream}.{node}", fence))
         except UnavailableError:
             with suppress(MissingStreamError):  # a missing stream needs no fence
                 await self.refresh()
@@ -183,27 +189,50 @@ class EntryStream(FollowedStream):
         puts: Sequence[Put] = (),
         floor: int = 0,
         placed: Callable[[int], None] | None = None,
+        *,
+        arrived: Sequence[bytes] = (),
+        shared: Sequence[Put] = (),
     ) -> None:
         """Append records and puts, which are stored together. The first record has offset `floor` or higher.
 
         If the times of `batch` are 0, its records get the time at which the servers store them. `placed` is called with
-        the offset of the first record when it is known.
+        the offset of the first record when it is known. `arrived` are clients that have come from another node. `shared`
+        are puts of the shared state, whatever their keys are.
 
         Raises RecordTooLargeError if the servers don't accept a message of this size.
         """
         node = self._node
         node.number += 1
         number = node.number
-        encoded = encode_puts(number, puts)
+        changes, of_clients = split(puts)
+        changes += shared
+        encoded = encode_puts(number, of_clients, Section.CLIENTS)
+        if changes:
+            encoded += encode_puts(number, changes)
+        if arrived:
+            encoded += encode_puts(number, [(client, None) for client in arrived], Section.ARRIVALS)
         size, limit = len(encoded) + len(batch.data), node.link.max_message_bytes - HEAD_BYTES
         if size > limit:
             why = f"{self.stream}: an append has {size} B, and the NATS servers accept {limit} B"
             raise RecordTooLargeError(why, "raise max_payload in the configuration of the servers")
-        known = [put for put in puts if not put[0].startswith(PLACED)] if batch.count else puts
-        node.meta.put((number, node.writer), known)
-        names_records = len(known) < len(puts)
+        known = [put for put in changes if not put[0].startswith(PLACED)] if batch.count else changes
+        if known:
+            node.meta.put((number, node.writer), known)
+        node.meta.clients.put(of_clients)
+        names_records = len(known) < len(changes)
         self.unstored.append(
-            _Append(number, time.monotonic(), floor, batch, tuple(puts), encoded, placed, names_records)
+            _Append(
+                number,
+                time.monotonic(),
+                floor,
+                batch,
+                changes,
+                of_clients,
+                bool(arrived),
+                encoded,
+                placed,
+                names_records,
+            )
         )
         self.backlog_bytes += size
         node.backlog_bytes += size
@@ -308,7 +337,7 @@ class EntryStream(FollowedStream):
                 while self.position.sequence < sequence:
                     self._moved.clear()
                     await self._moved.wait()
-        await self._read_to(sequence)
+        await self.read_to(sequence)
         if sequence <= entry.after.sequence:
             node.expelled(f"stream HW_{self.stream} has lost its last messages")
 
@@ -339,6 +368,9 @@ class EntryStream(FollowedStream):
                     if append.placed is not None:
                         append.placed(offset)
                     offset += append.batch.count
+            else:
+                for _, clients in decode_arrivals(entry.puts):
+                    node.note_arrivals(clients)
             for number, puts in changes:
                 self._apply(entry.writer, number, puts, batch.base_offset, end)
         if found:

@@ -1,11 +1,15 @@
-"""Read what version 0.1.0 has stored about nodes and groups, and move it to the bucket `HW_owners`.
+"""Read what earlier versions have stored in other places, and move it.
 
-It kept both in the state, under keys with the prefix `c/`. Its stream also has the changes that came too late: those
-whose version doesn't follow the last one.
+Up to version 0.2.0, the keys of clients were part of the shared state. They move to the oldest node, like those of a node
+that is gone.
+
+Version 0.1.0 kept nodes and groups in the state, under keys with the prefix `c/`; they move to the bucket `HW_owners`. Its
+stream also has the changes that came too late: those whose version doesn't follow the last one.
 """
 
 from highway.storage.versions import COMPARED, content_of, version_of
 
+from .client_keys import ClientKeys, is_client_key
 from .format import Put
 from .owners import Owners
 from .state import State
@@ -36,3 +40,10 @@ async def move_groups(state: State, owners: Owners) -> list[Put]:
     for key, value in state.items(_GROUPS):
         await owners.put(key, content_of(value), 0)
     return [(key, None) for prefix in (_NODES, _GROUPS) for key, _ in state.items(prefix)]
+
+
+def earlier_clients(state: State) -> dict[bytes, dict[bytes, bytes]]:
+    """Return the clients whose keys are in the shared state, with these keys."""
+    clients = ClientKeys()
+    clients.put((key, value) for key, (_, value) in state.values() if is_client_key(key))
+    return clients

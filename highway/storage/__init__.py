@@ -8,7 +8,18 @@ from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.small_files import replace_file
 from highway.storage.engine import Storage
 from highway.storage.gaps import CORRUPTION, RETENTION, SKIPPED, UNCLEAN_STOP, Gap, add_gap, skip_gaps
-from highway.storage.interface import PLACED, Cluster, Engine, KeyValues, Log, RevisedValues, SharedLog, Times
+from highway.storage.interface import (
+    PLACED,
+    Arrival,
+    Cluster,
+    Engine,
+    KeyValues,
+    Log,
+    RevisedValues,
+    SharedLog,
+    Times,
+    Wish,
+)
 from highway.storage.log.deletions import AGE, ORDER, SIZE, BeforeRetention
 from highway.storage.log.log import LogTotals
 from highway.storage.log.retention import Deletion

@@ -6,8 +6,8 @@
 Only the thread of the event loop may call these methods, unless a docstring says otherwise. Every callback runs there.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
 from highway.clock import Clock
 from highway.errors import StorageError
@@ -186,6 +186,12 @@ class SharedLog(Log, Protocol):
     def finds_quickly(self, offset: int) -> bool:
         """Return whether a reader of few topics gets its messages from an offset on without decoding many others."""
 
+    def writers(self, start: int, end: int) -> Iterator[tuple[int, int, str]]:
+        """Yield consecutive ranges that cover [start, end), each with the node that wrote it.
+
+        The node is "" if it isn't known, and "-" for offsets without messages.
+        """
+
 
 class RevisedValues(KeyValues, Protocol):
     """Values that several nodes change. The servers accept a change only from a node that knew the last value."""
@@ -197,23 +203,43 @@ class RevisedValues(KeyValues, Protocol):
         """
 
 
+class Wish(NamedTuple):
+    """What a node asks of the one that has a client."""
+
+    client_id: str
+    ends_session: bool = False
+    claim: Sequence[Any] = ()  # who connects, in a form that JSON can hold
+    is_for_offline: bool = False  # a connected client stays where it is
+
+
+class Arrival(NamedTuple):
+    """The result of a `Wish`. If it says nothing, the node may try again."""
+
+    is_here: bool = False
+    refusal: str = ""  # why the other node keeps the client
+    error: StorageError | None = None
+
+
 class ClusterMember(Protocol):
     """What a cluster needs of the broker of a node."""
 
-    def refuses(self, claim: Sequence[Any]) -> str:
-        """Return why a client at another node doesn't get its client id from this one, or ""."""
+    def refuses(self, wish: Wish) -> str:
+        """Return why another node doesn't get a client from this one, or ""."""
 
-    def release(self, client_id: str, *, ends_session: bool) -> None:
-        """Close the connection of a client that another node takes, and store nothing more for it afterwards."""
+    def release(self, wish: Wish) -> Sequence[tuple[bytes, bytes | None]]:
+        """Close the connection of a client that another node takes, and store nothing more for it afterwards.
 
-    def has_client(self, client_id: str) -> bool:
-        """Return whether this node has the connection or session of a client, or is about to get it."""
+        Return changes of its keys that need not be stored, but save the other node work.
+        """
+
+    def is_connected(self, client_id: str) -> bool:
+        """Return whether a client is connected to this node."""
+
+    def connected_clients(self) -> Iterable[str]:
+        """Return the clients that are."""
 
     def nodes_changed(self) -> None:
         """Continue what this node keeps of nodes that are gone."""
-
-    def unstored_clients(self) -> Sequence[str]:
-        """Return the connected clients that have no stored session."""
 
 
 class Cluster(Protocol):
@@ -248,38 +274,51 @@ class Cluster(Protocol):
     def others(self) -> list[str]:
         """Return the other nodes that aren't known to be gone."""
 
+    def has_client(self, client_id: str) -> bool:
+        """Return whether this is the node of a client: it has its connection, or its keys in `Engine.meta`."""
+
+    def get_client(self, wish: Wish, done: Callable[[Arrival], None], is_wanted: Callable[[], bool]) -> None:
+        """Try once to make this the node of a client, and call `done` later. Wait for that before the next attempt.
+
+        If the client is here, this node has its keys and all messages that it has sent. One without keys stays here only
+        if `done` connects it. A node that doesn't answer is expelled from the cluster. No further node is asked once
+        `is_wanted` returns False.
+        """
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this node may be about to get the clients of one that is gone."""
+
+    def released_clients(self, min_age_s: float = 0) -> Sequence[str]:
+        """Return the clients that this node has released at least so long ago, and that no other one has stored."""
+
+    # These five are for programs written against 0.2.0. The broker uses `get_client`.
+
     def node_of(self, key: bytes) -> str:
-        """Return the one of `others` that keeps a key; "" if there is none."""
+        """Return the one of `others` that keeps a key which all nodes share; "" if there is none."""
 
     def find_client(self, client_id: str, done: Callable[[tuple[str, int]], None]) -> None:
-        """Call `done` with the other node that had a client last or "", and a revision, like `Engine.when_current`."""
+        """Call `done` with the other node that has a client or "", and a revision for `own_client`."""
 
     def own_client(self, client_id: str, revision: int, done: Callable[[bool | None], None]) -> None:
-        """Make this node that of a client. `done` gets False if another one may have done so since `revision`.
-
-        It gets None if the store is full. Then only `search_client` finds the node of a client.
-        """
+        """Try to make this node that of a client. `done` gets whether it is, or None if the store is full."""
 
     def search_client(self, client_id: str, done: Callable[[list[str]], None]) -> None:
         """Call `done` with the other nodes that say that they have a client."""
 
-    def take_client(
-        self,
-        node: str,
-        client_id: str,
-        done: Callable[[], None],
-        *,
-        ends_session: bool,
-        claim: Sequence[object] = (),
-        refused: Callable[[str], None] = lambda _: None,
-    ) -> None:
-        """Call `done` when a node can store nothing more from a client, and this one has all that it has stored.
+    def take_client(self, node: str, client_id: str, done: Callable[[], None], *, ends_session: bool) -> None:
+        """Call `done` when this is the node of a client."""
 
-        If that node `refuses` a `claim`, `refused` gets the reason instead. A node that doesn't answer is expelled from the cluster.
-        """
+    # Requests to other nodes.
+
+    def start(self, task: Coroutine[Any, Any, None]) -> None:
+        """Run a task, which ends when the node closes."""
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
         """Return the result of a handler at another node. The argument and the result are what JSON can hold."""
+
+    async def ask_each(self, name: str, argument: object) -> list[Any]:
+        """Return the results of a handler at all nodes, also this one."""
 
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
         """Call `done`, later, with False if a handler returns False at all nodes. One that doesn't answer counts as True."""
@@ -338,7 +377,7 @@ class Engine(Protocol):
 
     @property
     def meta(self) -> KeyValues:
-        """The broker's state."""
+        """The broker's state. A node has the keys of its own clients only."""
 
     @property
     def time(self) -> Times:
@@ -369,7 +408,7 @@ class Engine(Protocol):
         """Return whether another node has taken over from a node."""
 
     def keeps(self, key: bytes) -> bool:
-        """Return whether this node was the last to change a key, or has taken over from the one that was."""
+        """Return whether this node has the client of a key; for other keys, whether it is their last writer or its heir."""
 
     def is_elsewhere(self, key: bytes) -> bool:
         """Return whether another node was the last to change a key, and isn't gone."""

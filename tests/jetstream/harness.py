@@ -8,7 +8,7 @@ import time
 import pytest
 
 from highway.clock import SystemClock
-from highway.jetstream import JetStream, calls, cluster, connection, engine, link as link_module, nodes
+from highway.jetstream import JetStream, calls, clients, cluster, connection, engine, link as link_module, nodes
 from highway.jetstream.access import Access
 from highway.jetstream.link import Link
 from highway.storage import LogSettings
@@ -17,8 +17,8 @@ from tests.jetstream.server import NatsServer
 from tests.storage.harness import StorageHarness
 
 # The event loops of the other nodes don't run, so they don't answer.
-calls.PING_S = cluster.COPY_S = cluster.ABSENT_S = 0.05
-cluster.HAND_OVER_S = 15.0  # on a busy machine, a node that hands over slowly must not be fenced
+calls.PING_S = cluster.COPY_S = cluster.ABSENT_S = clients.ABSENT_S = 0.05
+clients.HAND_OVER_S = clients.SETTLE_S = 15.0  # on a busy machine, a node that hands over slowly must not be fenced
 # Time passes while the event loop of a node doesn't run. That must not end its requests or its lease.
 connection.SILENT_S = link_module.ANSWER_S = 15
 nodes.LEASE_S = nodes._STEADY_S = 120.0
@@ -82,14 +82,19 @@ class JetStreamHarness(StorageHarness):
             self.complete(asyncio.wait_for(settle(), 60))
 
     def complete(self, work):
-        """Return the result of a coroutine. Another node runs only while this one waits for one of its clients."""
+        """Return the result of a coroutine. Another node runs only while this one waits for clients."""
         task = self.loop.create_task(work)
         while not task.done():
             self.loop.run_until_complete(asyncio.wait([task], timeout=0.005))
             for other in self.server.harnesses:
-                if other.storage and other.storage.node in self.storage.cluster._wanted and not other.is_frozen:
+                if other is not self and other.storage and not other.is_frozen and self._waits_for(other):
                     other.run(0.005)
         return task.result()
+
+    def _waits_for(self, other):
+        cluster = self.storage.cluster
+        asked = cluster.others() if cluster.nodes._is_preparing else cluster.clients.asking
+        return other.storage.node in asked
 
     def run(self, seconds):
         """Run the event loop for some time."""

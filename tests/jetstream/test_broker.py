@@ -330,9 +330,44 @@ def test_each_message_of_a_shared_subscription_goes_to_one_member_in_the_cluster
     members = [join(node, "a"), join(other, "b"), join(other, "c")]
     publish_numbers(node, 30)
     other.follow()
+    assert members[1].payloads() == [], "the node that has written them comes first"
+    node.run_timers()  # its member has no room, so it gives the rest back
+    other.follow()
     received = [[int(payload) for payload in member.payloads()] for member in members]
     assert [len(numbers) for numbers in received] == [10, 10, 10]
     assert sorted(chain(*received)) == list(range(30))
+
+
+def test_a_group_takes_the_batches_of_each_node_there_without_claims_or_decoding_at_others(node, other):
+    members, publishers = [join(node, "a"), join(other, "b")], [node.connect("p"), other.connect("q")]
+    work((node, other))
+    for one in (node, other):
+        one.storage.cluster.claims.change = lambda *_: None
+    for number in range(6):
+        publish(publishers[number % 2], b"%d" % number)
+    assert work((node, other), *members) == [[0, 2, 4], [1, 3, 5]]
+    assert [other.storage.logs["all"].read(offset)._columns is None for offset in range(2)] == [True, False]
+
+
+def test_the_only_member_gets_the_messages_of_all_nodes_in_the_order_of_the_log(node, other):
+    member, publishers = join(node, "a"), [node.connect("p"), other.connect("q")]
+    for number in range(8):
+        publish(publishers[number % 2], b"%d" % number)
+    assert work((node, other), member) == [list(range(8))]
+
+
+@pytest.mark.parametrize("is_passed", [False, True])
+def test_what_a_writer_has_taken_without_a_claim_goes_to_others_if_it_dies(node, other, is_passed):
+    join(node, "a")
+    member, publisher = join(other, "b"), other.connect("q")
+    publish_numbers(node, 3)
+    publish(publisher, b"3")
+    assert work([other], member) == [[3]]
+    if is_passed:
+        other.run_timers()  # its checkpoint moves the claims past the batch
+    node.engine.kill()
+    take_over(other, node)
+    assert set(work([other], member)[0]) - {3} == {0, 1, 2}
 
 
 def test_members_get_all_messages_that_need_no_acknowledgement(node):
@@ -352,7 +387,8 @@ def test_unacknowledged_messages_of_a_member_go_to_a_member_at_another_node(node
 
 def test_messages_that_were_claimed_for_a_member_that_leaves_go_to_a_member_at_another_node(node, other):
     leaving, staying = join(node, "a"), join(other, "b")
-    node.connect("p").feed(packets.publish("plant/1", b"0", qos=1, packet_id=1))
+    leaving.subscribe(("$share/workers/plant/#", 2))
+    node.connect("p").feed(packets.publish("plant/1", b"0", qos=2, packet_id=1))
     node.engine.settle()
     node.scheduler.run()  # the claim isn't stored yet
     leaving.client.connection_lost()
@@ -373,8 +409,8 @@ def test_messages_are_given_back_although_another_node_claims_some_at_the_same_t
 def test_messages_that_a_killed_node_had_claimed_go_to_members_at_others(node, other):
     join(node, "a"), join(node, "b")
     publish_numbers(node, 30)
-    node.engine.kill()
     member = join(other, "c")
+    node.engine.kill()
     take_over(other, node)
     assert sorted(work([other], member)[0]) == list(range(30))
 
@@ -479,7 +515,7 @@ def test_a_new_subscription_gets_only_messages_that_were_accepted_after_it(node)
 
 
 def test_qos_2_messages_keep_their_order_although_the_old_node_of_their_publisher_returns(node, other, monkeypatch):
-    monkeypatch.setattr("highway.jetstream.cluster.HAND_OVER_S", 0.1)
+    monkeypatch.setattr("highway.jetstream.clients.HAND_OVER_S", 0.1)
     session = {"session_expiry_interval": 3600, "clean_start": False}
     node.connect5("p", **session).feed(packets5.publish("plant/1", b"open", qos=2, packet_id=1))
     node.engine.is_frozen = True
@@ -512,9 +548,10 @@ def test_a_node_that_stops_publishes_no_will_of_a_client_that_moves(node, other)
 
 
 def test_the_last_message_of_the_log_is_retained_although_its_node_had_not_seen_the_one_before(node, other):
+    early = node.connect("early")
     other.connect("late").feed(packets.publish("plant/1", b"new", retain=True))
     node.storage.number += 1000
-    publish(node.connect("early"), b"old", retain=True)
+    publish(early, b"old", retain=True)
     other.settle()
     for number, one in enumerate((node, other, node)):
         assert one.connect(f"s{number}").send(packets.subscribe(1, ("plant/#", 0))).payloads() == [b"new"]
@@ -551,15 +588,6 @@ def test_a_repetition_is_not_acknowledged_while_the_servers_refuse_the_original(
         node.settle()
         ((first_byte, body),) = publisher.take()
         assert body[0 if first_byte == 0xE0 else 2] == 0x97, "quota exceeded"
-
-
-def test_a_node_with_a_refused_qos_2_message_is_fenced_when_its_publisher_moves(node, other, monkeypatch):
-    monkeypatch.setattr("highway.jetstream.servers.Servers.room_bytes", 0)
-    monkeypatch.setattr("highway.jetstream.cluster.HAND_OVER_S", 0.5)
-    node.storage.room_bytes = 0
-    node.connect5("p", session_expiry_interval=3600).feed(packets5.publish("plant/1", b"1", qos=2, packet_id=1))
-    other.connect5("p", session_expiry_interval=3600, clean_start=False)
-    assert other.storage.is_gone(node.storage.node)
 
 
 def test_a_message_on_a_dollar_topic_and_the_state_of_a_bridge_reach_another_node(node, other):

@@ -243,12 +243,15 @@ def test_the_whole_state_is_copied_again_after_its_stream_was_deleted(nodes):
 
 
 def test_the_stream_of_the_state_is_purged_after_it_was_copied(node, monkeypatch):
-    monkeypatch.setattr("highway.jetstream.engine._FOLLOWED_S", 0)
+    monkeypatch.setattr("highway.jetstream.checkpoints._FOLLOWED_S", 0)
     for number in range(5):
         node.storage.put([(b"k", b"%d" % number)])
         node.settle()
     copy_state(node)
-    assert node.loop.run_until_complete(node.storage.link.read("HW_state", seq=1)) == []
+    assert node.complete(node.storage.link.read("HW_state", seq=1)), "the copy of the clients is older"
+    node.complete(node.storage._copy_clients())
+    copy_state(node)
+    assert node.complete(node.storage.link.read("HW_state", seq=1)) == []
     node.kill()
     assert node.reopen().meta.get(b"k") == b"4"
 

@@ -140,9 +140,9 @@ def test_nothing_is_stored_after_a_fence(nodes, monkeypatch, has_expired):
 def test_retained_changes_survive_if_retention_deletes_their_messages_while_all_nodes_are_down(node):
     node.storage.change_logs([LogSettings("a", retention_ms=3_600_000)])
     node.store("a", b"1", puts=[(b"r/changed", b"old"), (b"r/deleted", b"old")])
-    node.complete(node.storage._copy_and_shorten())
+    node.complete(node.storage._checkpoints.make())
     assert node.complete(node.storage.link.describe("HW_retained"))["state"]["messages"] == 0
-    node.complete(node.storage._copying.acquire())
+    node.complete(node.storage._checkpoints._copying.acquire())
     node.store("a", b"2", puts=[(b"r/changed", b"new"), (b"r/deleted", None)])
     node.kill()
     purge(node)

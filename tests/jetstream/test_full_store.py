@@ -1,18 +1,16 @@
-"""Clients still move between nodes while the NATS store is too full to record the node of each client."""
+"""While the NATS store is full, a node serves its own clients and new ones, and refuses the moves that aren't safe."""
 
 from __future__ import annotations
 
 import pytest
 
-from highway.broker.access.authentication import Login
-from highway.errors import NodeExpelledError
 from highway.jetstream.errors import error_of
 from highway.jetstream.link import Link
 from tests.harness import packets
-from tests.jetstream.test_broker import join, publish, take_over, work
-from tests.jetstream.test_owners import SESSION, claims_at, run_until
+from tests.jetstream.test_broker import publish
+from tests.jetstream.test_owners import run_until
 
-CLIENTS = "$KV.HW_clients."
+UNAVAILABLE = [(0x20, b"\x00\x03")]
 
 
 @pytest.fixture
@@ -27,114 +25,98 @@ def refused(monkeypatch):
 
     monkeypatch.setattr(Link, "store", store_or_refuse)
     monkeypatch.setattr("highway.jetstream.stream._REFUSED_RETRY_S", 0.01)
-    monkeypatch.setattr("highway.jetstream.cluster.ABSENT_S", 30)
+    monkeypatch.setattr("highway.jetstream.clients.ABSENT_S", 30)
     return prefixes
 
 
-def connect(nodes, node, *, clean=True):
-    client = node.unsettled(packets.connect("c", clean=clean))
+def connect(nodes, node, client_id="c", *, clean=True):
+    client = node.unsettled(packets.connect(client_id, clean=clean))
     run_until(nodes, lambda: client.link.written)
-    assert not client.link.closed
     return client
 
 
-def test_a_client_id_is_connected_to_one_node_while_its_key_cannot_be_stored(pair, refused):
-    refused.append(CLIENTS)
+def fill(nodes, refused):
+    """Refuse everything, and let some nodes notice that."""
+    refused.append("")
+    for node in nodes:
+        node.storage.put([(b"k", b"1")])
+    run_until(nodes, lambda: all(node.storage.fault for node in nodes))
+
+
+def test_a_client_without_a_session_moves_and_is_connected_to_one_node(pair, refused):
+    fill(pair, refused)
     clients = [connect(pair, node) for node in (*pair, *pair)]
     assert [client.link.closed for client in clients] == [True, True, True, False]
 
 
-@pytest.mark.parametrize("clean", [True, False])
-def test_one_of_two_nodes_gets_a_client_that_connects_to_both_at_once(pair, refused, clean):
-    refused.append(CLIENTS)
-    clients = [node.unsettled(packets.connect("c", clean=clean)) for node in pair]
-
-    def have_logins_ended():
-        assert sum("c" in node.broker.sessions for node in pair) <= 1
-        return not any(one.client.is_waiting for one in clients)
-
-    run_until(pair, have_logins_ended)
-    assert sorted(client.link.closed for client in clients) == [False, True]
-
-
-@pytest.mark.parametrize("is_key_stored_first", [True, False])
-def test_a_client_that_connected_to_a_full_store_is_taken_over_afterwards(pair, refused, is_key_stored_first):
+@pytest.mark.parametrize("full", [0, 1])
+def test_a_session_stays_at_its_node_until_there_is_space(pair, refused, full):
     node, other = pair
-    refused.append(CLIENTS)
-    first = connect(pair, node)
+    node.connect("c", clean=False).send(packets.subscribe(1, ("plant/#", 1))).drop()
+    publish(node.connect("p"), b"1")
+    fill([pair[full]], refused)
+    assert connect(pair, other, clean=False).take() == UNAVAILABLE
+    assert connect(pair, node, clean=False).take()[0] == (0x20, b"\x01\x00")
     refused.clear()
-    if is_key_stored_first:
-        node.engine.complete(node.storage.cluster.store_refused_clients())
-    second = other.connect("c")
-    if not is_key_stored_first:
-        node.engine.complete(node.storage.cluster.store_refused_clients())
-    assert (first.link.closed, second.link.closed) == (True, False)
+    run_until(pair, lambda: not any(one.storage.fault for one in pair))
+    assert other.connect("c", clean=False).payloads() == [b"1"]
 
 
-def test_a_node_with_a_refused_qos_2_message_gives_it_up_although_no_fence_can_be_stored(pair, refused, monkeypatch):
-    monkeypatch.setattr("highway.jetstream.cluster.HAND_OVER_S", 0.1)
+@pytest.mark.parametrize("clean", [True, False])
+def test_the_sender_of_a_refused_message_does_not_move_until_that_is_stored(pair, refused, clean):
     node, other = pair
-    publisher = connect(pair, node, clean=False)
-    refused.append("")
+    publisher = connect(pair, node, clean=clean)
+    refused.append("hw.append.log-all")
     publisher.feed(packets.publish("plant/1", b"0", qos=2, packet_id=1))
     run_until([node], lambda: node.storage.logs["all"].fault)
-    moved = other.unsettled(packets.connect("c", clean=False))
-    run_until(pair, lambda: moved.link.written)
-    assert not moved.link.closed
-    run_until([node], lambda: isinstance(node.storage.fault, NodeExpelledError))
-    node.engine.kill()
-    assert node.engine.open().logs["all"].is_empty, "it can start again while the store is full"
+    assert connect(pair, other, clean=clean).take() == UNAVAILABLE
+    assert not connect(pair, other, "new").link.closed
+    refused.clear()
+    run_until(pair, lambda: not node.storage.logs["all"].fault)
+    assert not connect(pair, other, clean=clean).link.closed
+
+
+def test_the_clients_of_a_node_that_cannot_be_fenced_are_refused(pair, refused, monkeypatch):
+    monkeypatch.setattr("highway.jetstream.clients.HAND_OVER_S", 0.1)
+    node, other = pair
+    node.connect("c", clean=False)
+    refused.append("")
+    assert connect([other], other, clean=False).take() == UNAVAILABLE
+    assert not other.storage.is_gone(node.storage.node)
+
+
+def test_a_node_starts_while_the_store_is_full_and_serves_when_there_is_space(node, refused):
+    node.storage.put([(b"s/c", b"session")])
+    node.settle()
+    node.kill()
+    refused.append("")
+    assert node.open().cluster.nodes.view() == 0
+    refused.clear()
+    node.complete(node.storage._nodes.check())
+    node.complete(node.storage._nodes.expel(*node.storage.cluster.others(), "its lease has expired"))
+    node.run_until(node.storage.cluster.nodes.view)
+    assert node.storage.meta.get(b"s/c") == b"session"
 
 
 def test_a_refused_put_does_not_outlive_its_deletion(pair, refused):
-    """Otherwise the next QoS 2 message with that id would be acknowledged as a repetition, and not stored."""
+    """Otherwise the next message with that sequence would be acknowledged as a repetition, and not stored."""
     node, other = pair
     # The second node has asked it for a copy at its start. Of two nodes that copy at once, one gives up.
-    node.engine.complete(node.storage._copying.acquire())
+    node.engine.complete(node.storage._checkpoints._copying.acquire())
     other.engine.complete(other.storage.copy_state())
     refused.append("hw.append.log-all")
-    node.engine.append("all", b"0", puts=[(b"q/id", b"1")])
-    for key in (b"q/id", b"later", b"last"):
+    node.engine.append("all", b"0", puts=[(b"key", b"1")])
+    for key in (b"key", b"later", b"last"):
         node.storage.put([(key, None)])
     node.engine.complete(node.storage._state_stored(node.storage.number))
     other.follow()
-    copying = other.engine.loop.create_task(other.storage._copy_and_shorten())
+    copying = other.engine.loop.create_task(other.storage._checkpoints.make())
     run_until(pair, copying.done)
     copying.result()
     assert b"later" not in dict(other.storage.meta.values()), "other deletions don't pile up meanwhile"
     refused.clear()
-    node.storage._copying.release()
+    node.storage._checkpoints._copying.release()
     node.settle()
     other.follow()
     assert other.engine.contents("all") == {0: b"0"}
-    assert other.storage.meta.get(b"q/id") is None
-
-
-@pytest.mark.parametrize("has_old_position", [False, True])
-def test_a_message_that_a_node_has_settled_and_claimed_again_is_free_when_it_dies(pair, refused, has_old_position):
-    node, other = pair
-    if has_old_position:
-        join(other, "absent", **SESSION).drop()
-    join(node, "slow", window=1)
-    publisher = node.connect("p")
-    publish(publisher, b"0")  # the node holds this one all the time
-    member = node.connect5("a", **SESSION)
-    member.subscribe(("$share/workers/plant/#", 2))
-
-    # The member moves while the packet id of its message can't be stored, so its new node gives the message back.
-    refused.append(f"hw.append.state.{node.storage.node}")
-    publisher.feed(packets.publish("plant/1", b"1", qos=2, packet_id=2))
-    run_until([node], lambda: node.storage.fault and list(node.storage.meta.items(b"o/")))
-    other.engine.follow()
-    other.broker.core.peers._handover.take(Login("a", clean_start=False), (), lambda _: None)
-    other.settle()
-    assert member.payloads() == []
-    refused.clear()
-    run_until([node], lambda: node.storage.fault is None)
-    work(pair)
-    assert claims_at(node)[0].free == [1]
-
-    assert join(node, "b").payloads() == [b"1"]
-    node.engine.kill()
-    take_over(other, node)
-    assert work([other], join(other, "c")) == [[0, 1]]
+    assert other.storage.meta.get(b"key") is None

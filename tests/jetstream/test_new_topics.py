@@ -37,11 +37,11 @@ def remove_log(node):
 def move_early(nodes, client_id, monkeypatch):
     """Connect a client to the second node, which gets the new entry only after many chances to accept the client."""
     other = nodes[1]
-    refresh = AsyncMock(wraps=other.storage.cluster.refresh)
-    monkeypatch.setattr(other.storage.cluster, "refresh", refresh)
-    monkeypatch.setattr("highway.jetstream.cluster._RETRY_S", 0)
+    attempt = Mock(wraps=other.storage.cluster.get_client)
+    monkeypatch.setattr(other.storage.cluster, "get_client", attempt)
+    monkeypatch.setattr("highway.jetstream.clients._RETRY_S", 0)
     client = other.unsettled(packets.connect(client_id, clean=False))
-    run_until(nodes, lambda: client.link.written or refresh.await_count > 20)
+    run_until(nodes, lambda: client.link.written or attempt.call_count > 20)
     add_log(other)
     return client
 

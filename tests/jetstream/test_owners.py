@@ -7,9 +7,9 @@ import pytest
 from highway.broker.cluster.claims import GROUPS, Claims
 from highway.broker.logs.kept import Copy
 from highway.errors import NodeExpelledError
-from highway.jetstream.bucket import hashed
 from highway.jetstream.errors import UnavailableError
 from highway.server.cluster.claiming import ClaimedBridges
+from highway.storage.interface import Wish
 from tests.broker.test_resuming import allow_all_but
 from tests.harness import packets, packets5
 from tests.harness.broker_process import wait_until
@@ -71,13 +71,10 @@ def test_a_node_does_not_delete_the_kept_command_of_a_session_at_another_one(pai
 
 
 def test_a_producer_without_a_session_is_stored_once_although_its_old_node_returns(pair, monkeypatch):
-    monkeypatch.setattr("highway.jetstream.cluster.HAND_OVER_S", 0.1)
+    monkeypatch.setattr("highway.jetstream.clients.HAND_OVER_S", 0.1)
     node, other = pair
     message = packets5.publish("a", b"1", qos=1, packet_id=1, user_property=[("producer", "p"), ("sequence", "1")])
     producer = node.connect5("p")
-    cluster = node.storage.cluster
-    node.engine.complete(cluster._clients._bucket.delete(hashed(b"p")))  # as if its key had expired
-    node.engine.complete(cluster.renew_clients())
     producer.feed(message)
     node.engine.is_frozen = True
     other.connect5("p").send(message)
@@ -86,28 +83,12 @@ def test_a_producer_without_a_session_is_stored_once_although_its_old_node_retur
     assert other.engine.contents("all") == {0: b"1"}
 
 
-def test_a_node_takes_back_a_session_and_a_will_that_no_other_one_has_continued(pair, monkeypatch):
-    node, _ = pair
-    node.connect5("c", will=("gone", b"c", 0, False), will_properties={"will_delay_interval": 60}, **SESSION)
-    peers = node.broker.core.peers
-    peers.release("c", ends_session=False)
-    peers.nodes_changed()
-    node.settle()
-    assert "c" not in node.broker.sessions
-    monkeypatch.setattr("highway.broker.cluster.handover.TAKEN_S", 0)
-    peers._handover.check_released()
-    node.settle()
-    node.run_timers()
-    assert "c" in node.broker.sessions
-    assert node.engine.contents("all") == {0: b"c"}
-
-
 def test_a_group_keeps_its_position_while_its_only_member_moves_and_ends_with_it(pair):
     node, other = pair
     publish(node.connect("p"), b"99")
     join(node, "a", **SESSION).drop()
     publish_numbers(node, 3)
-    node.broker.core.peers.release("a", ends_session=False)
+    node.storage.cluster.clients._give_up(other.storage.node, Wish("a"), can_move=True)  # the answer is lost
     node.settle()
     member = other.connect5("a", **SESSION)
     assert work(pair, member) == [[0, 1, 2]]
@@ -126,7 +107,7 @@ def test_a_qos_2_message_of_a_group_stays_with_its_member_if_the_node_dies_befor
     claims.change = lambda *arguments: claims_at(node)[0].next or change(*arguments)
     node.connect("p").send(packets.publish("plant/1", b"0", qos=2, packet_id=1))
     assert len(member.drain() if is_completed else member.messages()) == 1
-    assert list(claims_at(node)[0].held.values()) == [[0]]
+    assert list(claims_at(node)[0].held.values()) == [[[0, 1]]]
     node.engine.kill()
     take_over(other, node)
     assert work([other], join(other, "b")) == [[]]
@@ -184,7 +165,7 @@ def test_a_denied_message_of_a_group_waits_only_if_a_member_at_another_node_may_
 
 
 def test_the_claims_of_version_0_1_0_move_to_the_bucket_without_the_changes_that_came_too_late(node):
-    node.complete(node.storage._copying.acquire())  # a copy by this version would have the last value
+    node.complete(node.storage._checkpoints._copying.acquire())  # a copy by this version would have the last value
     key = GROUPS + b"all\0$share/g/a"
     for version, value in ((1, b"first"), (2, b"second"), (2, b"too late")):
         node.storage.put([(key, version.to_bytes(8, "big") + value)])
@@ -206,7 +187,7 @@ def test_a_node_joins_again_if_the_list_of_members_is_deleted(pair):
 
 def test_a_node_without_a_lease_refuses_a_client_whose_earlier_login_still_waits(pair, monkeypatch):
     node, _ = pair
-    monkeypatch.setattr(node.storage.cluster, "find_client", lambda *_: None)
+    monkeypatch.setattr(node.storage.cluster, "get_client", lambda *_, **__: None)
     node.unsettled(packets.connect("c"))
     node.settle()
     monkeypatch.setattr("highway.jetstream.nodes.LEASE_S", 0)

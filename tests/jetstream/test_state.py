@@ -31,7 +31,7 @@ def test_a_deleted_packet_id_does_not_return_at_a_node_that_reads_its_message_la
         slow.complete(slow.storage._streams["state"].refresh())
         for _ in range(3):
             with suppress(UnavailableError):
-                slow.complete(slow.storage._copy_and_shorten())
+                slow.complete(slow.storage._checkpoints.make())
     node.kill()
     assert node.reopen().meta.get(b"q/id") is None
     slow.follow()
@@ -43,7 +43,7 @@ def test_a_deleted_packet_id_does_not_return_at_a_node_that_reads_its_message_la
 def test_deleted_keys_are_forgotten_but_their_numbers_are_not_used_again(node, monkeypatch, restarts):
     """Another node may still know a deletion, and would ignore a new value with a lower number."""
     for number in range(50):
-        node.storage.put([(b"q/%d" % number, None)])
+        node.storage.put([(b"i/%d" % number, None)])
     node.settle()
     last = node.storage.number
     node.complete(node.storage.copy_state())
@@ -52,7 +52,7 @@ def test_deleted_keys_are_forgotten_but_their_numbers_are_not_used_again(node, m
         node.reopen()
     monkeypatch.setattr(keys, "_SMALL_BYTES", -1 << 30)
     for _ in range(2):
-        node.complete(node.storage._copy_and_shorten())
+        node.complete(node.storage._checkpoints.make())
     assert len(node.storage.meta._values) <= 1
     node.kill()
     assert node.reopen().number >= last

@@ -1,11 +1,13 @@
 """What the nodes of a cluster have claimed of a log for a group, as it is stored in `Cluster.claims`.
 
-    [70, [[60, 62]], 0, {"<node>.<number>": [[64, 65], [66, 70]]}]      next, free, history_until, held
+    [70, [[60, 62]], 0, {"a.7": [[64, 65], [66, 70]]}, ["a.7"]]      next, free, history_until, held, writers
 
     next     all matching messages below it were claimed
     free     ranges that were claimed and given back, because their node has no member online that may get them
-    held     ranges that are not acknowledged yet, by node. If the node is gone, they are free. The number is another one
-             after each change by the node, so it shows whether a change took effect whose answer was lost
+    held     ranges that are not acknowledged yet, by `<node>.<number>`. If the node is gone, they are free. The number is
+             another one after each change by the node, so it shows whether a change took effect whose answer was lost
+    writers  holders that take the batches of their own node from `next` on, without a claim. Whoever moves `next` past
+             such a batch adds it to what they hold. So a writer that is gone leaves nothing that others can't see here
 
 A QoS 2 message belongs to a session once its packet id is stored. The claims can't change in the same step, because they
 are in another stream. So with the packet id, a node stores in the state which of its held messages are settled. Those
@@ -26,35 +28,38 @@ from highway.storage import KeyValues, RevisedValues
 GROUPS = b"c/group\0"  # the key of claims continues with the log, NUL, and the source of the group
 _SETTLED = b"j/\0"  # a key of the state continues with the node, NUL, and the key of the claims
 
+Ranges = list[list[int]]  # each is [start, end]
+
 
 class Claims(NamedTuple):
-    """What the nodes have claimed of a log for one group, as offsets in ascending order."""
+    """What the nodes have claimed of a log for one group, in ascending order."""
 
     next: int
     free: list[int]
     history_until: int
-    held: dict[str, list[int]]
+    held: dict[str, Ranges]
+    writers: Sequence[str] = ()
 
     def encode(self) -> bytes:
-        held = {holder: _ranges(offsets) for holder, offsets in self.held.items()}
-        return json.dumps([self.next, _ranges(self.free), self.history_until, held]).encode()
+        return json.dumps([self.next, ranges_of(self.free), self.history_until, self.held, self.writers]).encode()
 
     @classmethod
     def decode(cls, encoded: bytes) -> Claims:
-        next_offset, free, history_until, held = json.loads(encoded)
-        return cls(next_offset, _offsets(free), history_until, {name: _offsets(found) for name, found in held.items()})
+        next_offset, free, history_until, held, *writers = json.loads(encoded)  # version 0.2.0 had no writers
+        return cls(next_offset, _offsets(free), history_until, held, tuple(*writers))
 
     def left_by(self, holders: Iterable[str], key: bytes, state: KeyValues | Mapping[bytes, bytes]) -> list[int]:
         """Return the offsets that are free if some holders are gone; `key` is that of these claims."""
         free = set(self.free)
         for holder in holders:
             settled = decode_settled(state.get(settled_key(node_of(holder), key)))
-            free |= set(self.held[holder]) - settled
+            free |= set(_offsets(self.held[holder])) - settled
         return sorted(free)
 
 
-def _ranges(offsets: Iterable[int]) -> list[list[int]]:
-    found: list[list[int]] = []
+def ranges_of(offsets: Iterable[int]) -> Ranges:
+    """Return ascending offsets as ranges."""
+    found: Ranges = []
     for offset in offsets:
         if found and found[-1][1] == offset:
             found[-1][1] += 1
@@ -89,7 +94,7 @@ def settled_key(node: str, key: bytes) -> bytes:
 
 def encode_settled(offsets: Iterable[int]) -> bytes:
     """Return the value for `settled_key`."""
-    return json.dumps(_ranges(sorted(offsets))).encode()
+    return json.dumps(ranges_of(sorted(offsets))).encode()
 
 
 def decode_settled(value: bytes | None) -> set[int]:

@@ -2,25 +2,22 @@
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
-from highway.broker.connections.ownership import Claim
 from highway.broker.connections.registry import Registry
+from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Group
 from highway.broker.extensions.generations import Generations
 from highway.broker.keeping import Keeper
 from highway.broker.logs.feed import Feed
-from highway.broker.message import Message
 from highway.broker.peers import Peers
 from highway.broker.publishing.retained import Retained
 from highway.broker.scheduling import Steps
-from highway.broker.sessions.inflight import decode_entry
-from highway.errors import ProtocolError
-from highway.storage import Cluster, Engine, Log
+from highway.storage import Cluster, Engine, Log, Wish
 
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
 from .handover import Handover
@@ -28,6 +25,7 @@ from .shared_feed import SharedFeed
 from .shared_groups import SharedGroup
 from .shared_keeping import SharedKeeper
 from .shared_retained import SharedRetained
+from .shares import Shares
 
 logger = logging.getLogger("highway.broker")
 
@@ -84,6 +82,7 @@ class ClusterPeers(Peers):
         self._registry = registry
         self._core = registry.core
         self._handover = Handover(cluster, registry)
+        self._shares = Shares(cluster, registry, self._handover)
         cluster.serve(self)
         cluster.handlers["may_get"] = self._may_get
         delete_abandoned(self._core, cluster.claims, registry.groups)
@@ -111,42 +110,43 @@ class ClusterPeers(Peers):
     # Clients that come from other nodes, or go there.
 
     def take_client(self, login: Login, claim: Sequence[object]) -> Steps[None]:
-        refusal = yield partial(self._handover.take, login, claim)
+        if self._handover.has(login.client_id):
+            return
+        wish = Wish(login.client_id, login.clean_start, claim)
+        refusal = yield partial(self._handover.take, wish, is_wanted=lambda: not login.is_abandoned)
         if refusal is not None:
             raise refusal
 
-    def refuses(self, claim: Sequence[Any]) -> str:
-        try:
-            self._registry.check_claim(Claim(*claim))
-        except ProtocolError as refusal:
-            return refusal.detail
-        return ""
+    def refuses(self, wish: Wish) -> str:
+        return self._handover.refuses(wish)
 
-    def release(self, client_id: str, *, ends_session: bool) -> None:
-        self._handover.release(client_id, ends_session=ends_session)
+    def release(self, wish: Wish) -> Puts:
+        return self._handover.release(wish)
 
-    def has_client(self, client_id: str) -> bool:
-        return self._handover.has_client(client_id)
+    def is_connected(self, client_id: str) -> bool:
+        return client_id in self._registry.clients
+
+    def connected_clients(self) -> Iterable[str]:
+        return self._registry.clients
 
     def _when_loaded(self, done: Callable[[], None]) -> None:
-        """Call `done`, later, when the sessions have arrived that are on their way to this node now."""
-        logins = self._handover.logins()
+        """Call `done`, later, when the sessions have arrived that are on their way to this node now, or from it."""
+        cluster, logins = self._cluster, self._handover.logins()
+        released = set(cluster.released_clients())
 
         def check() -> None:
-            if self._loading or any(logins):
+            released.intersection_update(cluster.released_clients())
+            if self._loading or any(logins) or released or cluster.is_taking_over:
                 self._core.scheduler.call_later(_LOADED_S, check)
             else:
                 done()
 
         self._core.scheduler.call_soon(check)  # after `nodes_changed`
 
-    def unstored_clients(self) -> list[str]:
-        return [client_id for client_id, session in self._registry.items() if not session.persistent]
-
     async def _may_get(self, request: tuple[str, str]) -> bool:
         """Return whether a member of a group at this node may get the messages on a topic, now or when it returns."""
         source, topic_name = (text.encode() for text in request)
-        if self._loading or self._handover.has_moving_sessions:
+        if self._loading or self._cluster.is_taking_over or self._cluster.released_clients():
             return True  # no node has these sessions at the moment
         group = self._registry.groups.get(source)
         return isinstance(group, SharedGroup) and group.has_member_for(topic_name)
@@ -165,7 +165,9 @@ class ClusterPeers(Peers):
         if had_lease and not self._had_lease:
             self._send_clients_away("this node has no lease on the NATS servers")
         if self._had_lease:
-            self._handover.check_released()
+            self._handover.take_back_overdue()
+            if not self._loading:
+                self._shares.check()
 
     def before_reads(self) -> None:
         """Detect a pause of the process, for example while its virtual machine moves to another host."""
@@ -186,14 +188,8 @@ class ClusterPeers(Peers):
     def _apply_changes(self, puts: Sequence[tuple[bytes, bytes | None]]) -> None:
         """Apply what other nodes have stored."""
         for key, value in puts:
-            kind, client_id = key[:2], key[2:].decode(errors="replace")
-            if kind == b"s/" or (kind == b"w/" and value is not None):
-                self._handover.note_stored(client_id)
-            elif kind == b"w/":
-                self._registry.wills.resumed(client_id)
-            elif kind == b"o/" and value is not None:
-                self._delete_late_entry(key, value)
-            elif kind == BANS:
+            kind = key[:2]
+            if kind == BANS:
                 self._registry.bans.note_stored(key)
                 self._core.scheduler.call_soon(self._registry.disconnect_banned)
             elif kind == b"i/":
@@ -208,39 +204,20 @@ class ClusterPeers(Peers):
                 if group is not None and feed in group.cursors:
                     group.cursors[feed].wake()
 
-    def _delete_late_entry(self, key: bytes, value: bytes) -> None:
-        """Delete the entry of a message in flight that the client's old node stored after the session continued here.
-
-        That happens if the store was full at the hand-over. The old node hasn't sent that message. If it is one of a shared
-        subscription, this node delivers it to a member.
-        """
-        if key[2:-3].decode() not in self._registry:
-            return
-        self._core.store([(key, None)])
-        _, found = decode_entry(value)
-        if not isinstance(found, Message):
-            offset, log, source = found
-            group, feed = self._registry.groups.get(source), self._registry.router.logs.feeds.get(log)
-            if group is None:
-                return
-            group.enter_new_logs()  # it has no cursors if no member has been online at this node
-            if feed in group.cursors:
-                group.cursors[feed].redeliver(offset)
-
     def nodes_changed(self) -> None:
         self._core.scheduler.call_soon(self._continue_sessions)
 
     def _continue_sessions(self) -> None:
-        """Continue the sessions and wills of the clients of a node that is gone, if this node keeps them."""
-        storage = self._core.storage
-        left = [key[2:].decode() for key, _ in storage.meta.items(b"s/") if storage.keeps(key)]
-        missing = [client_id for client_id in left if client_id not in self._registry]
+        """Continue the sessions and wills that this node has got from one that is gone."""
+        stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(b"s/")]
+        missing = [client_id for client_id in stored if client_id not in self._registry]
         self._loading += 1
-        self._core.for_each(missing, self._handover.continue_session, self._sessions_continued)
+        self._core.for_each(missing, self._handover.load_if_here, self._sessions_continued)
 
     def _sessions_continued(self) -> None:
         self._loading -= 1
-        self._registry.wills.start(self._registry, {*self._registry.clients, *self._handover.released})
+        self._registry.wills.start(self._registry, self._registry.clients)
+        self._shares.nodes_changed()
         delete_abandoned(self._core, self._cluster.claims, self._registry.groups)
         for group in self._registry.groups.values():
             for cursor in group.cursors.values():

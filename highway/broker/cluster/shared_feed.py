@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from highway.broker.core import Core, Puts
+from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.logs.feed import Batch, Deliver, Feed
 from highway.broker.message import Message
 from highway.broker.sessions.stored import read_retained
@@ -59,9 +60,12 @@ class SharedFeed(Feed):
         super().advance()
 
     def _needs_records(self) -> bool:
-        """Return whether to decode the new messages. Otherwise they are only counted, and later readers search them."""
+        """Return whether to decode the new messages. Otherwise they are only counted, and later readers search them.
+
+        Groups read the messages that they claim by themselves, and these are mostly the node's own.
+        """
         has_retained = self.log.retained_end > self._taken
-        has_readers = bool(self.cursors) or self.has_sleepers
+        has_readers = self.has_sleepers or any(not isinstance(cursor, GroupCursor) for cursor in self.cursors)
         return has_readers or bool(self.invisible) or has_retained or self.core.settings.sparkplug_certificates
 
     def _show(self, batch: Batch) -> None:

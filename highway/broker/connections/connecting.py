@@ -116,6 +116,7 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
         yield from _take_from_peers(client)
     if client.client_id in registry.clients:
         yield from _let_older_finish(client)
+        yield from _take_from_peers(client)  # it may have moved during that wait
     settings, rights = core.settings, registry.rights_for(client)
     while True:
         _check_bans(client)

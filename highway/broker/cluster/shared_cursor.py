@@ -1,0 +1,443 @@
+"""The position of a group in one log of a cluster: what this node takes and claims there. See `shared_groups`."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import compress, count
+from typing import NamedTuple, cast
+
+from highway.broker.core import Puts, serve
+from highway.broker.delivery.groups.cursor import MAX_SET_ASIDE, GroupCursor
+from highway.broker.delivery.groups.group import Group
+from highway.broker.logs.feed import Feed
+from highway.broker.sessions.inflight import SENT_1
+from highway.storage import FLAG_QOS_MASK, Record, SharedLog
+
+from .claims import GROUPS, Claims, decode_settled, encode_settled, node_of, ranges_of, settled_key, stored_groups
+
+MAX_HELD = 1024  # unacknowledged messages that a node claims in one log and group; each claim stores all of them again
+# A writer has fallen behind if a message waits this long while its members have no room, or the longer time for any reason.
+FULL_S, STUCK_S = 0.05, 2.0
+_DECLINED_S = 30.0  # then a node checks whether the messages that it has given back still have a member
+_EXACTLY_ONCE = 2
+
+_numbers = count()
+
+
+class SharedCursor(GroupCursor):
+    """The position of a group in one log, and what this node has claimed there.
+
+    The offsets in `_returned` are claimed and wait for a member. The position is the next one to examine: those from
+    `Claims.next` on up to there don't match, belong to a writer, or are in `_wanted`.
+    """
+
+    __slots__ = (
+        "_declined",
+        "_freed",
+        "_has_fallen_behind",
+        "_held",
+        "_holder",
+        "_is_storing",
+        "_is_watched",
+        "_key",
+        "_may_take",
+        "_members_room",
+        "_must_store",
+        "_room",
+        "_seen",
+        "_taken",
+        "_values",
+        "_wanted",
+        "_writers",
+    )
+
+    reader: Group
+
+    def __init__(
+        self, group: Group, feed: Feed, next_offset: int, returned: Sequence[int], room: Callable[[], int]
+    ) -> None:
+        """`room` returns how many messages the members can take now."""
+        super().__init__(group, feed, next_offset, returned)
+        assert group.core.storage.cluster is not None
+        self._values = group.core.storage.cluster.claims
+        self._members_room = room
+        self._key = GROUPS + feed.log.name.encode() + b"\0" + group.source
+        self._holder = self._new_holder()
+        self._wanted: list[int] = []  # to claim with the next change
+        self._freed: list[int] = []  # to give back with it
+        self._held: set[int] = set()  # what the last change that took effect has claimed
+        self._declined: set[int] = set()  # given back, because no online member at this node may get them
+        self._room = 0  # messages that may still be claimed with it
+        self._is_storing = False
+        self._must_store = False  # without waiting for the next checkpoint
+        self._writers: dict[str, str] = {}  # the holders in `Claims.writers` that aren't gone, by node
+        self._taken = 0  # the batches of this node below this offset were taken or claimed, while it was a writer
+        self._may_take = True  # no change is on its way that may decide otherwise about the next ones
+        self._is_watched = self._has_fallen_behind = False
+        self._seen: tuple[bytes, Claims] | None = None  # the last stored value, and its content
+        if (claims := self._claims()) is not None:
+            self._continue_at(claims.next)
+
+    def _claims(self) -> Claims | None:
+        """Return the stored claims of all nodes, None if there are none."""
+        value = self._values.get(self._key)
+        if value is None:
+            return None
+        if self._seen is None or self._seen[0] != value:
+            self._seen = value, Claims.decode(value)
+        return self._seen[1]
+
+    @property
+    def has_claims(self) -> bool:
+        return bool(self._held) or self._is_writer
+
+    @property
+    def is_idle(self) -> bool:
+        """Also a cursor at the end of its log needs turns while there are free messages that it may claim."""
+        if not super().is_idle or self._is_storing:
+            return super().is_idle  # the end of a change wakes it
+        claims = self._claims()
+        return claims is None or self._declined.issuperset(self._free(claims))
+
+    def has_claimed(self, offset: int) -> bool:
+        """Return whether this node has claimed the message that is given now."""
+        return bool(self._returned) and self._returned[0] == offset
+
+    def may_give(self, record: Record) -> bool:
+        """Return False for a message with QoS 2 that the claims don't name yet. After a crash, it would be sent twice."""
+        if record[1] & FLAG_QOS_MASK != _EXACTLY_ONCE or record[0] in self._held or not self._is_writer:
+            return True
+        self._must_store = True
+        return False
+
+    def claim(self, offset: int) -> bool:
+        """Claim a message with the next change, or pass over that of a writer; return False if it has to wait."""
+        if self._writers or offset < self._taken:
+            ((_, _, node),) = self._runs(offset, offset + 1)
+            if not node:  # it may be that of a writer, and they all know
+                return False
+            if self._is_of_other_writer(node) or (node == self._node and offset < self._taken):
+                return True
+        if len(self._wanted) >= self._room:
+            return False
+        self._wanted.append(offset)
+        return True
+
+    def advance(self, budget: int) -> int:
+        """Give up to `budget` claimed messages to members, and claim more; return the number of examined messages."""
+        claims = self._claims()
+        self._room = 0
+        if claims is not None and not self._is_storing:
+            self._follow(claims)
+        if self._may_take:
+            self._pass_writers()
+        if claims is not None and not self._is_storing:
+            available = max(1, (self.feed.visible - self.next_offset) // len(claims.held or (0,)))
+            online = [session.inflight for session in self.reader.active_holders if session.connection is not None]
+            held = len(self._returned) + sum(len(inflight) - len(inflight.withheld) for inflight in online)
+            self._room = min(self._members_room() - len(self._returned), available, MAX_HELD - held)
+            free = self._free(claims)
+            if self._declined:
+                self._declined &= {*free, *self._freed}
+                free = [offset for offset in free if offset not in self._declined]
+            self._wanted = free[: max(0, self._room)]
+        given = super().advance(budget)
+        self._watch()
+        if self._wanted or self._freed or self._must_store or self._writes() != self._is_writer:
+            self.store()
+        elif given and not self.live:
+            self.reader.wake()  # members may take more, and QoS 0 has no acknowledgements that would say so
+        return given
+
+    # The batches of writers.
+
+    @property
+    def _node(self) -> str:
+        return self.reader.core.storage.node
+
+    @property
+    def _is_writer(self) -> bool:
+        return self._writers.get(self._node) == self._holder
+
+    def _is_of_other_writer(self, node: str) -> bool:
+        return self._writers.get(node, self._holder) != self._holder
+
+    def _runs(self, start: int, end: int) -> Iterator[tuple[int, int, str]]:
+        return cast("SharedLog", self.feed.log).writers(start, end)
+
+    def _follow(self, claims: Claims) -> None:
+        """Continue after what other nodes have stored."""
+        is_gone, before = self.reader.core.storage.is_gone, self._writers
+        self._writers = {node_of(holder): holder for holder in claims.writers if not is_gone(node_of(holder))}
+        if claims.next > self.next_offset or before.keys() != self._writers.keys():
+            self._wanted = []
+            self._continue_at(claims.next)  # back, if batches that were passed over have lost their writer
+        self._take(min(claims.next, self.feed.log.high_watermark))
+
+    def _pass_writers(self) -> None:
+        """Move past the batches of writers at the position, and take those of this node."""
+        start = end = self.next_offset
+        for _, stop, node in self._runs(start, self.feed.visible) if self._writers else ():
+            if node not in self._writers:
+                break
+            end = stop
+        if end > start:
+            self.handed_over(end)
+        self._take(end)
+
+    def _take(self, end: int) -> None:
+        """Take the messages of this node below an offset, if it is a writer."""
+        if not self._is_writer or end <= self._taken:
+            return
+        for start, stop, node in self._runs(self._taken, end):
+            if node in (self._node, ""):  # in doubt, a message is repeated rather than lost
+                self._returned += self._matching(start, stop)
+        self._returned.sort()
+        self._taken = end
+        self.reader.dirty = True
+
+    def _matching(self, start: int, end: int) -> list[int]:
+        """Return the offsets in a range whose messages may match the filter of the group."""
+        found: list[int] = []
+        while start < end and (batch := self.feed.log.read(start)) is not None and batch.base_offset <= start:
+            first, last, columns = batch.index_of(start), batch.index_of(end), batch.columns()
+            found += compress(
+                columns.offsets[first:last], map(self.reader.matches.__getitem__, columns.topics[first:last])
+            )
+            start = batch.end_offset
+        return [*found, *range(start, end)]
+
+    def go_live(self) -> None:
+        super().go_live()
+        if self._is_writer:
+            self.feed.waiting.add(self)  # it looks at each batch, so that the others needn't keep any for it
+
+    def _writes(self) -> bool:
+        """Return whether this node should be a writer."""
+        if not self.reader.is_online or self._has_fallen_behind:
+            return False
+        if self._node in self._writers:
+            return self._is_writer  # the cursor of an earlier member may still be leaving
+        start, end = self.next_offset, self.feed.visible
+        waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
+        return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
+
+    def _watch(self) -> None:
+        """Check after some time whether the messages that wait now are still waiting."""
+        if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible:
+            self._is_watched = True
+            self.reader.core.scheduler.call_later(FULL_S, self._check, self.feed.visible, FULL_S)
+
+    def _check(self, end: int, waited_s: float) -> None:
+        is_waiting = self._is_writer and self.first_waiting < end
+        if is_waiting and self._members_room() > 0 and waited_s < STUCK_S:
+            self.reader.core.scheduler.call_later(FULL_S, self._check, end, waited_s + FULL_S)
+            return
+        self._is_watched, self._has_fallen_behind = False, is_waiting
+        if is_waiting:
+            self.store()
+        else:
+            self._watch()
+
+    # Claims.
+
+    def _continue_at(self, offset: int) -> None:
+        """Examine the messages from `offset` on, which may not be visible at this node yet."""
+        if (offset := min(offset, self.feed.visible)) != self.next_offset:
+            self.seek(offset)
+
+    def _free(self, claims: Claims) -> list[int]:
+        """Return the offsets that were given back, or whose node is gone."""
+        is_gone = self.reader.core.storage.is_gone
+        gone = [holder for holder in claims.held if is_gone(node_of(holder))]
+        return claims.left_by(gone, self._key, self.reader.core.storage.meta) if gone else claims.free
+
+    @property
+    def owed(self) -> list[int]:
+        claims = self._claims()
+        return [*self.without_member, *self._freed, *(() if claims is None else self._free(claims))]
+
+    def redeliver(self, offset: int) -> None:
+        """Deliver a message again, at another node if this one has no member online."""
+        claims = self._claims()
+        if claims is not None and self.next_offset <= offset < max(claims.next, self._taken):
+            insort(self._returned, offset)  # it was claimed or taken, so this position is going to skip it
+        super().redeliver(offset)
+        if self.reader.members and not self.reader.is_online:
+            self.store_soon()
+
+    def set_aside(self, offset: int) -> bool:
+        """Give a message back, because the member that may get it is at another node, or may return there."""
+        if len(self._declined) >= MAX_SET_ASIDE:
+            return False
+        if not self._declined:
+            self.reader.core.scheduler.call_later(_DECLINED_S, self.reader.reconsider)
+        self._declined.add(offset)
+        self._freed.append(offset)
+        return True
+
+    def reconsider(self) -> None:
+        self._declined.clear()
+        self.wake()
+
+    def _unsettled(self) -> Iterator[int]:
+        """Yield the messages that go to other members if this node is gone: all that it holds, but sent QoS 2 messages.
+
+        This includes stored QoS 1 messages: their session deletes them when it goes offline, before the claims change.
+        """
+        yield from self.without_member
+        for session in self.reader.active_holders:
+            for packet_id, (cursor, where, state) in session.inflight:
+                is_own = cursor is self and state == SENT_1
+                if (
+                    is_own
+                    and isinstance(where, int)
+                    and (where in self._held or packet_id not in session.inflight.stored)
+                ):
+                    yield where
+
+    def settled_puts(self) -> Puts:
+        """Return the change which says that some of the held messages must not go to another member."""
+        settled = self._held.difference(self._unsettled(), self._freed)
+        key = settled_key(self.reader.core.storage.node, self._key)
+        return [(key, encode_settled(settled))] if settled else []
+
+    def _unsettle(self, held: list[int]) -> None:
+        """Store that messages which have come back to this node aren't settled. The next change waits for that."""
+        core = self.reader.core
+        key = settled_key(core.storage.node, self._key)
+        settled = decode_settled(core.storage.meta.get(key))
+        if not settled.isdisjoint(held):
+            core.store([(key, encode_settled(settled.difference(held)))])
+
+    def leave(self) -> None:
+        """Give back all claims, because the group has no members at this node any more."""
+        self.release()
+        self._freed += self._unsettled()
+        self._returned.clear()
+        self.store_soon()
+
+    def store_soon(self) -> None:
+        """Store the claims after the puts of this turn, which they rely on."""
+        if self._claims() is None:
+            self.store()  # the SUBACK must wait for the start of a new group
+        else:
+            self.reader.core.scheduler.call_soon(self.store)
+
+    def store(self) -> None:
+        """Store what has changed at this node, with the claims of the others."""
+        group, stored = self.reader, self._claims()
+        if self._is_storing or (stored is None and not group.members):
+            return
+        claims = stored or Claims(self.next_offset, [], self.history_until, {})
+        if self._held and self._holder not in claims.held:
+            # Another node has freed them, so this one is about to find its fence, which doesn't cover the claims.
+            self._is_storing, self._wanted = True, []
+            self._continue_at(claims.next)
+            group.core.storage.when_current(self._begin_again)
+            return
+        if stored is not None:
+            self._follow(claims)
+        if self._is_writer and self._taken < claims.next:  # this node doesn't know all of its batches there yet
+            self._is_storing = True
+            group.core.storage.when_current(self._store_again)
+            return
+        self._must_store, writes = False, self._writes()
+        if not group.is_online or self._has_fallen_behind:  # members at other nodes may take what waits here
+            self.release()
+            self._freed += self._returned
+            self._returned.clear()
+        self.history_until = claims.history_until
+        wanted, freed, self._wanted = self._wanted, set(self._freed), []
+        held = sorted({*self._unsettled(), *wanted}) if group.members else None
+        changed = self._changed(claims, held, wanted, freed, writes=writes)
+        has_ended = not changed.held and group.source not in stored_groups(group.core.storage.meta)
+        if changed == claims and not has_ended:
+            self._freed.clear()
+            self._has_fallen_behind = False
+            return
+        holder = self._new_holder()
+        if held is not None:
+            changed.held[holder] = changed.held.pop(self._holder)
+            changed = changed._replace(
+                writers=sorted(holder if one == self._holder else one for one in changed.writers)
+            )
+            self._unsettle(held)
+        self._is_storing, self._may_take = True, writes and self._is_writer and not wanted
+        change = _Change(claims, holder, held, wanted, freed, changed.next if writes or self._is_writer else 0)
+        done = partial(serve, group, self._stored, change)
+        self._values.change(self._key, None if has_ended else changed.encode(), done)
+
+    def _store_again(self) -> None:
+        self._is_storing = False
+        self.wake()
+        self.store()
+
+    def _begin_again(self) -> None:
+        self._held = set()
+        self._store_again()
+
+    def _changed(
+        self, claims: Claims, own: list[int] | None, wanted: list[int], freed: set[int], *, writes: bool
+    ) -> Claims:
+        """Return the claims with the changes of this node, which holds `own`, or has left if that is None."""
+        is_gone, position = self.reader.core.storage.is_gone, self.next_offset
+        held = {holder: ranges for holder, ranges in claims.held.items() if not is_gone(node_of(holder))}
+        held.pop(self._holder, None)
+        if own is not None:
+            held[self._holder] = ranges_of(own)
+        free = freed.union(self._free(claims)).difference(wanted)
+        next_offset = max(claims.next, position, self._taken)
+        for start, end, node in self._runs(claims.next, next_offset):
+            if self._is_of_other_writer(node):
+                holder = self._writers[node]
+                held[holder] = [*held[holder], [start, end]]
+            elif node != self._node:
+                free.update(range(max(start, position), end))  # its writer has left since this node passed over it
+        writers = {holder for holder in self._writers.values() if writes or holder != self._holder}
+        if writes:
+            writers.add(self._holder)
+        return Claims(next_offset, sorted(free), claims.history_until, held, tuple(sorted(writers)))
+
+    def _new_holder(self) -> str:
+        """Return a name that no change has used, so that the stored claims show whether the next one takes effect."""
+        return f"{self.reader.core.storage.node}.{next(_numbers)}"
+
+    def _stored(self, change: _Change, is_changed: bool) -> None:  # noqa: FBT001  a callback
+        """Continue after a change, whether it took effect or not."""
+        core, claims = self.reader.core, self._claims()
+        holders = claims.held if claims else {}
+        has_left = change.held is None and self._holder in change.before.held and self._holder not in holders
+        self._is_storing, self._may_take = False, True
+        was_late = not (is_changed or has_left or change.holder in holders)
+        if was_late:
+            self._must_store = True
+            self._continue_at((claims or change.before).next)
+        else:
+            self._taken, self._has_fallen_behind = max(self._taken, change.taken), False
+            self._holder, self._held = change.holder, set(change.held or ())
+            self._returned = sorted([*self._returned, *change.wanted])
+            self._freed = [offset for offset in self._freed if offset not in change.freed]
+            key = settled_key(core.storage.node, self._key)
+            if not self._held and core.storage.meta.get(key) is not None:
+                core.store([(key, None)])
+        if claims is not None:
+            self._follow(claims)
+        self.wake()
+        if self.reader.is_online:
+            self.reader.dirty = True  # acknowledgements may have come meanwhile
+        elif was_late or change.held is not None:
+            self.store()
+
+
+class _Change(NamedTuple):
+    """A change of the claims that is on its way."""
+
+    before: Claims
+    holder: str
+    held: list[int] | None  # None if the node leaves the group
+    wanted: list[int]
+    freed: set[int]
+    taken: int  # the next value of `_taken`

@@ -1,0 +1,77 @@
+"""Keep the shares of the nodes even, so that the memory of each grows with its share of the sessions.
+
+Clients even the shares out by themselves, because a session stays where it had its last connection. But a node that starts
+has none, and the oldest node gets those of all that are gone. So after the members have changed, a node with too many
+sessions has the others take some that are offline.
+"""
+
+import asyncio
+from itertools import islice
+
+from highway.broker.connections.registry import Registry
+from highway.errors import StorageError
+from highway.storage import Cluster, Wish
+
+from .handover import Handover
+
+MIN_SURPLUS = 100  # fewer sessions aren't worth moving
+_TOLERANCE = 1.1
+_AT_ONCE = 200
+_TAKE_S = 10.0
+
+
+class Shares:
+    """The sessions that this node has, compared with the others."""
+
+    def __init__(self, cluster: Cluster, registry: Registry, handover: Handover) -> None:
+        self._cluster = cluster
+        self._registry = registry
+        self._handover = handover
+        self._may_be_uneven = self._is_moving = False
+        cluster.handlers |= {"share": self._share, "take": self._take}
+
+    def nodes_changed(self) -> None:
+        self._may_be_uneven = True
+
+    def check(self) -> None:
+        """Begin to give sessions away if that may be due."""
+        if self._may_be_uneven and not self._is_moving:
+            self._may_be_uneven, self._is_moving = False, True
+            self._cluster.start(self._even_out())
+
+    async def _even_out(self) -> None:
+        try:
+            while await self._move_some():
+                pass
+        except StorageError:  # mostly a node is still starting
+            self._may_be_uneven = True
+        finally:
+            self._is_moving = False
+
+    async def _move_some(self) -> bool:
+        """Have the node with the fewest sessions take some of this one; return whether more may have to move."""
+        registry, meta = self._registry, self._registry.core.storage.meta
+        if len(registry) < MIN_SURPLUS:
+            return False
+        shares = await self._cluster.ask_each("share", None)
+        (least, node), mean = min(shares), sum(count for count, _ in shares) / len(shares)
+        if len(registry) - mean * _TOLERANCE < MIN_SURPLUS:
+            return False
+        # The delay of a will would begin again at the other node.
+        movable = (
+            client_id
+            for client_id, session in registry.items()
+            if session.connection is None and meta.get(b"w/" + client_id.encode()) is None
+        )
+        some = list(islice(movable, min(_AT_ONCE, int(len(registry) - mean), int(mean - least) + 1)))
+        return bool(some and await self._cluster.call(node, "take", some, _TAKE_S))
+
+    async def _share(self, _: None) -> list[int | str]:
+        return [len(self._registry), self._registry.core.storage.node]
+
+    async def _take(self, client_ids: list[str]) -> int:
+        """Take offline sessions from their node; return how many have arrived."""
+        refusals: asyncio.Queue[object] = asyncio.Queue()
+        for client_id in client_ids:
+            self._handover.take(Wish(client_id, is_for_offline=True), refusals.put_nowait)
+        return sum([await refusals.get() is None for _ in client_ids])

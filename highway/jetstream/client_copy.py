@@ -1,0 +1,222 @@
+"""The stream `HW_sessions`: each node's copy of the keys of its clients, on a subject of its own.
+
+A checkpoint is some messages with changed keys, encoded like the puts of an append, and then one with JSON:
+
+    number      the copy has the puts of the node's appends up to this one, and of no later one
+    sequences   its later appends come after these messages of the streams
+    first       the copy begins at this message of `HW_sessions`; earlier ones are replaced
+
+No node follows this stream. `read_clients` reads it for a node that is gone, and adds the appends since its last checkpoint.
+"""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from operator import itemgetter
+from typing import NamedTuple
+
+from zstandard import FRAME_HEADER, compress, decompress
+
+from .client_keys import ClientKeys
+from .errors import ConflictError, MissingStreamError, UnavailableError
+from .format import Put, Section, Stored, decode_arrivals, decode_entry, decode_puts, encode_puts, in_chunks
+from .link import Link
+from .node import Node
+from .streams import STATE, Streams
+
+_STREAM = "HW_sessions"
+_SUBJECT = "hw.sessions."
+_SMALL_KEYS = 20_000  # so many old values are read so fast that they don't matter
+_FOREVER = 1 << 63
+
+
+def unfinished_key(client: bytes) -> bytes:
+    """Return the key that a client has while its node stores it in several appends."""
+    return b"s/%b\0" % client
+
+
+class _End(NamedTuple):
+    number: int
+    sequences: dict[str, int]
+    first: int
+
+
+class ClientCopy:
+    """The copy of this node."""
+
+    def __init__(self, node: Node, streams: Streams) -> None:
+        self._node = node
+        self._streams = streams
+        self._subject = _SUBJECT + node.node
+        self._lock = asyncio.Lock()
+        self._last = 0  # the sequence of the last message
+        self._end: _End | None = None  # of the last checkpoint
+        self._added = 0  # the number of keys that were added since the last whole copy
+        self._whole = 0  # the number of keys in that copy
+
+    @property
+    def exists(self) -> bool:
+        """Whether another node would find the clients of this one. Until then, this one must have none."""
+        return self._end is not None
+
+    async def create(self) -> None:
+        config = {"name": _STREAM, "subjects": [_SUBJECT + "*"], "storage": "file", "allow_direct": True}
+        await self._node.link.create_stream({**config, "num_replicas": self._node.replicas})
+
+    async def update(self) -> None:
+        """Make a checkpoint, or a whole copy if most of the stored values are old. Raises StorageError."""
+        async with self._lock:
+            clients = self._node.meta.clients
+            changed, clients.uncopied = clients.uncopied, set()
+            try:
+                await self._update(changed)
+            except BaseException:
+                clients.uncopied |= changed
+                raise
+
+    async def _update(self, changed: Collection[bytes]) -> None:
+        node, before = self._node, self._end
+        number, sequences = node.number, self._streams.sequences()
+        if before is not None and self._last and not changed and sequences == before.sequences:
+            return
+        puts: list[Put] = [(key, node.meta.clients.value(key)) for key in changed]
+        first = 0 if before is None or not self._last else before.first
+        is_whole = not first or self._added + len(puts) > self._whole + _SMALL_KEYS
+        if is_whole:
+            puts, first = list(node.meta.clients.starting_with(b"")), self._last + 1
+        await self._streams.wait_for(number)  # a value of an append that is lost must not survive
+        for stream in self._streams.refused():
+            if stream.fault is not None and any(append.of_clients for append in stream.unstored):
+                raise stream.fault.with_traceback(None)
+        for chunk in in_chunks(puts, node.link.max_message_bytes):
+            encoded = encode_puts(number, chunk)
+            await self._append(min(encoded, compress(encoded, 1), key=len))
+        end = _End(number, sequences, first)
+        await self._append(json.dumps(end._asdict()).encode())
+        self._end = end
+        self._added += len(puts) + 1
+        if is_whole:
+            self._added, self._whole = 0, len(puts)
+            if before is not None:
+                await node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": first})
+
+    async def _append(self, data: bytes) -> None:
+        """Store a message. The servers refuse it if another node has taken over and deleted the copy."""
+        link = self._node.link
+        try:
+            self._last = await link.store(self._subject, data, after_on_subject=self._last)
+        except ConflictError:  # or an answer was lost
+            found = await link.read_leader(_STREAM, last_by_subj=self._subject)
+            await self._streams.refresh()  # this finds a fence
+            self._last, self._whole = (0 if found is None else found.sequence), -_FOREVER
+            raise
+        except UnavailableError:
+            await self.create()  # it may have been deleted
+            raise
+
+    async def first_needed(self) -> int:
+        """Return the first message of the state's stream that may be needed to read the clients of any node."""
+        link, first = self._node.link, _FOREVER
+        for node in await nodes_with_copy(link):
+            found = await link.read_leader(_STREAM, last_by_subj=_SUBJECT + node)
+            end = None if found is None else _end_of(found)
+            first = min(first, 1 if end is None else end.sequences.get(STATE, 0) + 1)
+        return first
+
+
+async def nodes_with_copy(link: Link) -> set[str]:
+    """Return the nodes that have a copy, also those that are gone."""
+    try:
+        state = (await link.describe(_STREAM, subjects_filter=">"))["state"]
+    except MissingStreamError:  # earlier versions had none
+        return set()
+    return {subject.removeprefix(_SUBJECT) for subject in state.get("subjects") or ()}
+
+
+async def delete_copy(link: Link, node: str) -> None:
+    """Delete the copy of a node that is gone."""
+    await link.request(f"STREAM.PURGE.{_STREAM}", {"filter": _SUBJECT + node})
+
+
+# Reading.
+
+
+async def read_clients(
+    reader: Node, nodes: Iterable[str], read_streams: Callable[[], Awaitable[Mapping[str, int]]]
+) -> dict[bytes, dict[bytes, bytes]]:
+    """Return the clients that some nodes had last, with their keys. `read_streams` returns where the streams end.
+
+    The `reader` uses higher numbers than these nodes afterwards.
+    """
+    link = reader.link
+    copies = {node: await _read_copy(link, node) for node in nodes}
+    last = await read_streams()
+    found: dict[bytes, dict[bytes, bytes]] = {}
+    for node, copy in copies.items():
+        if copy is None:
+            continue
+        clients, end = copy
+        changes = [change async for change in _changes_after(link, node, end, last)]
+        reader.number = max([reader.number, end.number, *map(itemgetter(0), changes)])
+        for _, puts, departed in sorted(changes, key=itemgetter(0)):
+            clients.put(puts)
+            for client in departed:
+                clients.forget(client)
+        found |= {client: keys for client, keys in clients.items() if unfinished_key(client) not in keys}
+    return found
+
+
+async def _read_copy(link: Link, node: str) -> tuple[ClientKeys, _End] | None:
+    """Return the clients of a node at its last checkpoint; None if it has made none."""
+    messages = [message async for message in _messages(link, _STREAM, _SUBJECT + node, range(1, _FOREVER))]
+    while messages and _end_of(messages[-1]) is None:
+        messages.pop()
+    end = _end_of(messages[-1]) if messages else None
+    if end is None:
+        return None
+    clients = ClientKeys()
+    for message in messages:
+        if message.sequence >= end.first and _end_of(message) is None:
+            clients.put(_puts_of(message))
+            await asyncio.sleep(0)  # this node serves its own clients meanwhile
+    return clients, end
+
+
+def _end_of(message: Stored) -> _End | None:
+    return _End(**json.loads(message.data)) if message.data.startswith(b"{") else None
+
+
+def _puts_of(message: Stored) -> Iterator[Put]:
+    data = decompress(message.data) if message.data.startswith(FRAME_HEADER) else message.data
+    for _, puts in decode_puts(data):
+        yield from puts
+
+
+async def _changes_after(
+    link: Link, node: str, end: _End, last: Mapping[str, int]
+) -> AsyncIterator[tuple[int, list[Put], list[bytes]]]:
+    """Yield the number of each later append, its puts if it is the node's, and the clients that it has taken if not.
+
+    A node that takes a client uses higher numbers than the node before it. So the numbers give the order for each client.
+    """
+    for stream, sequence in last.items():
+        subject = f"hw.append.{stream}.{'*' if stream == STATE else node}"
+        sequences = range(end.sequences.get(stream, 0) + 1, sequence + 1)
+        async for message in _messages(link, f"HW_{stream}", subject, sequences):
+            entry = decode_entry(message.data, f"{stream}, message {message.sequence}")
+            if f"{entry.writer:x}" != node:
+                for number, clients in decode_arrivals(entry.puts):
+                    yield number, [], clients
+                continue
+            for number, puts in decode_puts(entry.puts, Section.CLIENTS):
+                if number > end.number:
+                    yield number, puts, []
+
+
+async def _messages(link: Link, stream: str, subject: str, sequences: range) -> AsyncIterator[Stored]:
+    start = sequences.start
+    while start < sequences.stop and (messages := await link.read(stream, seq=start, next_by_subj=subject)):
+        start = messages[-1].sequence + 1
+        for message in messages:
+            if message.sequence < sequences.stop:
+                yield message

@@ -1,0 +1,75 @@
+"""The keys of clients: their sessions and wills. Only the node that has a client has its keys in memory.
+
+`highway/broker/sessions/stored.py` describes the keys. Shared subscriptions are no keys of their client, because each
+node needs to know whether a group has members.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from highway.mqtt.topics import SHARE_PREFIX
+
+from .format import Put
+
+_KINDS = frozenset([b"s/", b"u/", b"p/", b"o/", b"q/", b"w/"])
+
+
+def is_client_key(key: bytes) -> bool:
+    """Return whether a key moves with its client."""
+    kind = key[:2]
+    return kind in _KINDS and (kind != b"u/" or SHARE_PREFIX not in key)
+
+
+def client_of(key: bytes) -> bytes:
+    """Return the client id in a key of a client."""
+    return key[2:].partition(b"\0")[0]
+
+
+def split(puts: Iterable[Put]) -> tuple[list[Put], list[Put]]:
+    """Return the puts of shared keys, and those of clients."""
+    shared: list[Put] = []
+    of_clients: list[Put] = []
+    for put in puts:
+        (of_clients if is_client_key(put[0]) else shared).append(put)
+    return shared, of_clients
+
+
+class ClientKeys(dict[bytes, dict[bytes, bytes]]):
+    """The keys and values of each client that has any, by its id. They have one writer, so they need no ranks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.uncopied: set[bytes] = set()  # keys that have changed since the last checkpoint
+
+    def value(self, key: bytes) -> bytes | None:
+        keys = self.get(client_of(key))
+        return None if keys is None else keys.get(key)
+
+    def starting_with(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys that begin with a prefix, and their values."""
+        if len(prefix) > 1 and prefix[:2] not in _KINDS:
+            return
+        clients: Collection[dict[bytes, bytes]] = self.values()
+        if b"\0" in prefix:
+            clients = [self.get(client_of(prefix), {})]
+        for keys in clients:
+            for item in keys.items():
+                if item[0].startswith(prefix):
+                    yield item
+
+    def put(self, puts: Iterable[Put]) -> None:
+        for key, value in puts:
+            client = client_of(key)
+            keys = self.get(client)
+            if value is not None:
+                if keys is None:
+                    keys = self[client] = {}
+                keys[key] = value
+            elif keys is None or keys.pop(key, None) is None:
+                continue
+            elif not keys:
+                del self[client]
+            self.uncopied.add(key)
+
+    def forget(self, client: bytes) -> None:
+        """Remove the keys of a client that another node has stored as its own."""
+        self.uncopied.update(self.pop(client, ()))

@@ -1,0 +1,31 @@
+"""The clock of the logs of a cluster."""
+
+from highway.clock import Clock
+from highway.storage import Record
+
+
+class WallTime:
+    """Commit times are those of the servers. `storage.interface.Times` describes the methods."""
+
+    doubt = ""
+
+    def __init__(self, clock: Clock) -> None:
+        self.now_ms = clock.now_ms
+
+    def age_ms(self, commit_ms: int) -> int:
+        return max(0, self.now_ms() - commit_ms)
+
+    def wall_ms(self, commit_ms: int) -> int:
+        return commit_ms
+
+    def original_ms(self, commit_ms: int) -> int:
+        return self.wall_ms(commit_ms)
+
+    def compare(self, wall_ms: int) -> None:
+        """Do nothing, because the servers date the messages."""
+
+    def corrected(self, clock: Clock) -> Clock:
+        return clock
+
+    def dated(self, record: Record) -> Record:
+        return record
