@@ -5,7 +5,7 @@ has none, and the oldest node gets those of all that are gone. So after the memb
 sessions has the others take some that are offline.
 """
 
-import asyncio
+from collections.abc import Callable
 from itertools import islice
 
 from highway.broker.connections.registry import Registry
@@ -28,7 +28,8 @@ class Shares:
         self._registry = registry
         self._handover = handover
         self._may_be_uneven = self._is_moving = False
-        cluster.handlers |= {"share": self._share, "take": self._take}
+        cluster.handlers["share"] = self._share
+        cluster.answer("take", self._take)
 
     def nodes_changed(self) -> None:
         self._may_be_uneven = True
@@ -69,9 +70,14 @@ class Shares:
     async def _share(self, _: None) -> list[int | str]:
         return [len(self._registry), self._registry.core.storage.node]
 
-    async def _take(self, client_ids: list[str]) -> int:
-        """Take offline sessions from their node; return how many have arrived."""
-        refusals: asyncio.Queue[object] = asyncio.Queue()
+    def _take(self, client_ids: list[str], answer: Callable[[int], None]) -> None:
+        """Take offline sessions from their node, and answer how many have arrived."""
+        refusals: list[object] = []
+
+        def ended(refusal: object) -> None:
+            refusals.append(refusal)
+            if len(refusals) == len(client_ids):
+                answer(refusals.count(None))
+
         for client_id in client_ids:
-            self._handover.take(Wish(client_id, is_for_offline=True), refusals.put_nowait)
-        return sum([await refusals.get() is None for _ in client_ids])
+            self._handover.take(Wish(client_id, is_for_offline=True), ended)
