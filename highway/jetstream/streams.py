@@ -3,8 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from highway.storage import Gap, LogSettings
-from highway.storage.settings import unconfigured
+from highway.storage import Gap, LogSettings, unconfigured
 
 from .errors import UnavailableError
 from .format import Position, Stored

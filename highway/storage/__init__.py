@@ -34,5 +34,5 @@ from highway.storage.segment.records import (
     join_columns,
     pick,
 )
-from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettings, StorageSettings
+from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettings, StorageSettings, unconfigured
 from highway.storage.versions import COMPARED, content_of, following_put

@@ -18,8 +18,7 @@ from highway.config.rendering import to_tree
 from highway.config.schema import ConfigFile
 from highway.config.settings import to_settings
 from highway.errors import NodeExpelledError, StorageError
-from highway.storage import Cluster, Durability, Engine, LogSettings
-from highway.storage.settings import unconfigured
+from highway.storage import Cluster, Durability, Engine, LogSettings, unconfigured
 
 logger = logging.getLogger("highway.server")
 
