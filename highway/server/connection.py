@@ -16,7 +16,8 @@ from typing import Any, cast
 
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
-from highway.broker.connections.receiving import receive, take_plain
+from highway.broker.connections.plain_messages import take_plain
+from highway.broker.connections.receiving import receive
 from highway.broker.connections.registry import Client
 from highway.broker.scheduling import Deliveries
 from highway.errors import MqttError
