@@ -21,8 +21,8 @@ from highway.storage.interface import (
     Wish,
 )
 from highway.storage.log.deletions import AGE, ORDER, SIZE, BeforeRetention
-from highway.storage.log.log import LogTotals
 from highway.storage.log.retention import Deletion
+from highway.storage.log.totals import LogTotals
 from highway.storage.recovery.report import LostState, RecoveryReport
 from highway.storage.segment.records import (
     FLAG_QOS_MASK,

@@ -254,7 +254,7 @@ class Storage:
         else:
             self._space.hit(full)  # refuse appends until a checkpoint is durable
         self._core.scheduler.call_later(self.settings.reaper_interval_ms / 1000, self._reap)
-        if any(log.undurable_entry for log in self.logs.values()):
+        if any(log.tail.undurable_entry for log in self.logs.values()):
             self._checkpointer.note_commit()
 
     # The methods of `interface.Engine`.
@@ -483,7 +483,7 @@ class Storage:
             return
         for log in self.logs.values():
             if self._core.layout.log_directory(log.name, log.uuid) == directory:
-                log.segment_failed(error)
+                log.drainer.segment_failed(error)
                 return
 
     def _committed(self) -> None:
@@ -497,7 +497,7 @@ class Storage:
             return
         if not any(log.writer.busy for log in self._largest):
             writable = (log for log in self.logs.values() if log.faults.writing is None)
-            self._largest = heapq.nlargest(_DRAINED_TOGETHER, writable, key=attrgetter("tail_bytes"))
+            self._largest = heapq.nlargest(_DRAINED_TOGETHER, writable, key=attrgetter("tail.bytes"))
             for log in self._largest:
                 log.drain()
 
@@ -518,7 +518,7 @@ class Storage:
             self._save_runs()
             self._warn_of_clock()
             for log in self.logs.values():
-                log.try_again()
+                log.drainer.try_again()
             self._reaper.run()
             self.maintainer.begin_round()
             self.scrubber.begin_round()

@@ -15,8 +15,8 @@ from highway.metrics import Histogram
 
 from .gaps import Gap
 from .log.deletions import BeforeRetention
-from .log.log import LogTotals
 from .log.retention import Deletion
+from .log.totals import LogTotals
 from .recovery.report import RecoveryReport
 from .segment.records import Record, RecordBatch
 from .settings import Durability, LogSettings

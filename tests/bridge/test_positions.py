@@ -234,7 +234,7 @@ def test_the_positions_and_producer_ids_of_an_earlier_release_stay_valid(harness
 
 def test_the_lag_in_bytes_counts_all_ranges_of_a_log(harness: BrokerHarness):
     log = harness.storage.logs["a"]
-    log.flush(log.synced, everything=True)
+    log.drainer.flush(log.drainer.synced, everything=True)
     harness.settle()
 
     async def lag_bytes() -> int:

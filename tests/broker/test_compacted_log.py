@@ -36,7 +36,7 @@ def compact(harness: BrokerHarness) -> None:
     """Run the compaction that otherwise happens in the background."""
     storage = harness.storage
     log = storage.logs["other"]
-    log.flush(log.synced, everything=True)
+    log.drainer.flush(log.drainer.synced, everything=True)
     harness.settle()
     log.roll(lambda: None)
     harness.settle()

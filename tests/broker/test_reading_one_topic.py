@@ -121,7 +121,7 @@ def seal(harness: BrokerHarness) -> None:
     """Move the log into a sealed segment with many frames, and empty the cache."""
     log = harness.storage.logs["other"]
     log.change(replace(log.settings, flush_bytes=FRAME_BYTES))
-    while log.tail_bytes:
+    while log.tail.bytes:
         log.drain()
         harness.settle()
     log.roll(lambda: None)

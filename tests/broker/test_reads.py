@@ -15,7 +15,7 @@ from highway.errors import StorageError
 from highway.storage import Durability
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.pool import Pool
-from highway.storage.log import log as log_module
+from highway.storage.log import search
 from highway.storage.segment import records
 from tests.broker.harness import BrokerHarness, FakeLink
 from tests.harness import packets, packets5
@@ -88,9 +88,9 @@ def test_few_subscribers_read_at_once_but_all_receive_everything(harness, slow_d
 @pytest.mark.usefixtures("lone_readers")
 def test_subscribers_that_wait_for_the_same_frame_share_one_read(harness, slow_disk, monkeypatch):
     read = []
-    load_at = log_module.load_at
+    load_at = search.load_at
     monkeypatch.setattr(
-        log_module,
+        search,
         "load_at",
         lambda segments, offset, *a, **k: read.append(offset) or load_at(segments, offset, *a, **k),
     )
@@ -171,7 +171,7 @@ def test_a_failed_read_is_repeated_later_and_not_in_every_turn(harness, monkeypa
         raise StorageError("the disk is on holiday")
 
     with monkeypatch.context() as patch:
-        patch.setattr(log_module, "load_at", fail)
+        patch.setattr(search, "load_at", fail)
         peer = harness.connect("r").send(packets.subscribe(1, (topic_filter, 0)))
         for _ in range(50):
             peer.client.write_buffer_drained()  # starts the delivery again
@@ -249,9 +249,9 @@ def test_subscribers_of_different_topics_share_reads(tmp_path, slow_disk, monkey
             harness.settle()
     forget_cache(harness)
     read = []
-    load_at = log_module.load_at
+    load_at = search.load_at
     monkeypatch.setattr(
-        log_module,
+        search,
         "load_at",
         lambda segments, offset, *a, **k: read.append(offset) or load_at(segments, offset, *a, **k),
     )

@@ -79,9 +79,9 @@ MUTANTS = (
     ),
     Mutant(
         "records are written to a segment before the journal is synced",
-        "highway/storage/log/log.py",
-        "bisect_right(self._entries, self._committer.synced),",
-        "bisect_right(self._entries, self._committer.written),",
+        "highway/storage/log/drainer.py",
+        "drainable(self._committer.synced,",
+        "drainable(self._committer.written,",
         (PROMISES,),
     ),
     Mutant(
@@ -243,7 +243,7 @@ MUTANTS = (
     ),
     Mutant(
         "a replaced empty segment stays in its log",
-        "highway/storage/log/log.py",
+        "highway/storage/log/drainer.py",
         "segments.pop()",
         "pass",
         (f"{DELETIONS}::test_retention_never_takes_the_segment_that_replaced_a_damaged_empty_one",),
@@ -292,7 +292,7 @@ MUTANTS = (
     ),
     Mutant(
         "a damaged segment gets new records",
-        "highway/storage/log/log.py",
+        "highway/storage/log/drainer.py",
         " or self._is_active_damaged()",
         "",
         (f"{COPIES}::test_a_segment_from_a_backup_closes_its_gap",),
@@ -350,7 +350,7 @@ MUTANTS = (
     ),
     Mutant(
         "a fault of one log ends the broker",
-        "highway/storage/log/log.py",
+        "highway/storage/log/drainer.py",
         "if not is_local(error):",
         "if error:",
         (f"{STOPPED}::test_a_log_that_can_not_write_continues_when_it_can",),

@@ -159,9 +159,9 @@ def test_the_last_records_of_a_quiet_log_go_to_a_segment_after_a_few_checkpoints
     harness.append("quiet", b"x")
     harness.settle()
     harness.checkpoint()
-    assert harness.log("quiet").tail_bytes > 0
+    assert harness.log("quiet").tail.bytes > 0
     harness.advance(30)
-    assert harness.log("quiet").tail_bytes == 0
+    assert harness.log("quiet").tail.bytes == 0
     assert harness.contents("quiet") == {0: b"x"}
 
 

@@ -141,7 +141,7 @@ def goes_on(harness, work):
     harness.advance(8, step=0.5)
     assert harness.storage.fault is None
     for log in harness.storage.logs.values():
-        log.try_again()
+        log.drainer.try_again()
     harness.settle()
     running = [log for log in LOGS if harness.log(log.name).fault is None]
     assert len(LOGS) - len(running) <= harness.filesystem.exists(DIRECTORY / "POISON"), "a failed sync stops one log"

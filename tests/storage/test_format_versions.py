@@ -47,7 +47,9 @@ def write_example(harness):
             harness.storage.maintainer.begin_round()
             harness.advance(10, step=0.1)
     assert harness.reached(Durability.SAFE) == [None]
-    assert all(log.undurable_entry for log in harness.storage.logs.values()), "only the journal has the last records"
+    assert all(log.tail.undurable_entry for log in harness.storage.logs.values()), (
+        "only the journal has the last records"
+    )
 
 
 def unpacked(version, tmp_path):

@@ -376,7 +376,7 @@ def test_reading_behind_the_last_frame_of_a_topic_needs_no_disk():
     harness.settle()
     assert isinstance(results[0], OffsetNotFoundError)
     harness.storage._checkpointer.closed = True  # keeps new records in memory
-    log.settings = LogSettings("a")
+    log.settings = log.writer.settings = LogSettings("a")
     harness.append("a", b"in the tail", topic=b"t/none")
     log.load(31, results.append, frozenset([b"t/0"]))
     harness.settle()

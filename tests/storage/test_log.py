@@ -192,7 +192,7 @@ def test_records_are_read_from_segments_the_cache_and_memory():
     harness = fill_segments(count=42)
     log = harness.log("a")
     assert len(log.writer.segments) > 3
-    assert log._tail
+    assert log.tail.batches
     expected = {number: b"%d" % number + b"." * 30 for number in range(42)}
     assert harness.contents("a") == expected
     log._cache._batches.clear()
@@ -304,9 +304,9 @@ def test_many_records_in_memory_are_written_to_a_segment_after_the_next_sync():
     for _ in range(5):
         harness.append("a", bytes(500))
         harness.settle()
-    assert harness.log("a").tail_bytes > 2500
+    assert harness.log("a").tail.bytes > 2500
     harness.advance(1)
-    assert harness.log("a").tail_bytes < 1000
+    assert harness.log("a").tail.bytes < 1000
 
 
 def test_many_small_appends_become_one_frame():
@@ -336,10 +336,10 @@ def test_the_largest_log_in_memory_is_written_before_the_memory_budget_is_used_u
     harness.append("b", bytes(2000))
     harness.append("c", bytes(300))
     harness.settle()
-    assert harness.log("b").tail_bytes > 0
+    assert harness.log("b").tail.bytes > 0
     harness.append("c", bytes(600))
     harness.settle()
-    assert harness.log("b").tail_bytes == 0
+    assert harness.log("b").tail.bytes == 0
     assert not harness.storage.is_behind
 
 
@@ -387,7 +387,7 @@ def test_records_stay_readable_if_their_segment_can_not_be_written():
     harness.append("a", bytes(200))
     harness.settle()
     harness.settle()
-    assert harness.log("a").tail_bytes < 400
+    assert harness.log("a").tail.bytes < 400
     assert list(harness.contents("a")) == [0, 1]
 
 

@@ -72,7 +72,7 @@ def test_small_batches_in_memory_are_read_together():
         pieces.append(batch)
         found += batch.records()
         offset = batch.end_offset
-    assert found == [record for batch in log._tail for record in batch.records()]
+    assert found == [record for batch in log.tail.batches for record in batch.records()]
     assert len(pieces) == 3
     assert log.read(1500) is pieces[1], "the joined batch must be reused"
     harness.append("a", b"more")

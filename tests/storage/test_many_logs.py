@@ -93,7 +93,7 @@ def test_a_checkpoint_syncs_segments_in_groups(monkeypatch):
     monkeypatch.setattr(checkpointer, "_SYNCED_TOGETHER", 30)
     harness = harness_with_records_in_memory(bytes(checkpointer._QUIET_BYTES))
     assert syncs_of(harness, harness.checkpoint) == ["syncfs"] * 4
-    assert not any(log.undurable_entry for log in harness.storage.logs.values())
+    assert not any(log.tail.undurable_entry for log in harness.storage.logs.values())
     harness.power_cut()
     harness.reopen()
     assert [list(harness.contents(name)) for name in NAMES] == [[0]] * len(NAMES)

@@ -223,7 +223,7 @@ def harness_with_unsynced_frames(*, checkpoint):
         if checkpoint and number == 5:
             assert harness.checkpoint()
     assert harness.reached(SAFE) == [None]
-    assert all(harness.log(log.name).unsynced for log in LOGS)
+    assert all(harness.log(log.name).drainer.unsynced for log in LOGS)
     return harness
 
 

@@ -10,11 +10,7 @@ from highway.broker.publishing.denials import note_refused_in_bundle
 from highway.broker.publishing.requests import requests_of
 from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
-from highway.mqtt import (
-    PubackPacket,
-    PublishPacket,
-    ReasonCode,
-)
+from highway.mqtt import PubackPacket, PublishPacket, ReasonCode
 from highway.storage import Durability
 
 from .checked_messages import count_new_topics

@@ -8,12 +8,7 @@ from highway.broker.publishing.dispatcher import check_writable
 from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_of
 from highway.broker.sessions.recipient import Recipient
 from highway.errors import ProtocolError, StorageError, UnknownSequenceError
-from highway.mqtt import (
-    V5,
-    PublishPacket,
-    PubrecPacket,
-    ReasonCode,
-)
+from highway.mqtt import V5, PublishPacket, PubrecPacket, ReasonCode
 from highway.storage import Durability
 
 from .publish_acks import (

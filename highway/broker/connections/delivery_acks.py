@@ -6,13 +6,7 @@ from highway.broker.core import Puts
 from highway.broker.sessions.inflight import RELEASED, SENT_1
 from highway.broker.sessions.recipient import Recipient
 from highway.log_lines import about
-from highway.mqtt import (
-    PubackPacket,
-    PubcompPacket,
-    PubrecPacket,
-    PubrelPacket,
-    ReasonCode,
-)
+from highway.mqtt import PubackPacket, PubcompPacket, PubrecPacket, PubrelPacket, ReasonCode
 from highway.storage import Durability
 
 from .registry import Client

@@ -11,12 +11,7 @@ from itertools import compress
 from highway.broker.access.authorisation import Right
 from highway.broker.devices import is_sign_of_life
 from highway.broker.logs.feed import Route
-from highway.mqtt import (
-    PUBACK,
-    PublishColumns,
-    ReasonCode,
-    ack_bytes,
-)
+from highway.mqtt import PUBACK, PublishColumns, ReasonCode, ack_bytes
 from highway.mqtt.publish import topic_name_in
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 

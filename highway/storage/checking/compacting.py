@@ -71,7 +71,7 @@ def compact(directory: Path, names: Sequence[str], on_log: Callable[[int], None]
 def _seal(storage: Storage, logs: Sequence[Log]) -> None:
     """Write all records to sealed segments, then write checkpoints until none names these segments as active."""
     for log in logs:
-        log.flush(log.synced, everything=True)
+        log.drainer.flush(log.drainer.synced, everything=True)
         storage.settle()
         log.roll(lambda: None)
         storage.settle()

@@ -26,7 +26,7 @@ _logger = logging.getLogger(__name__)
 async def carry_forward(core: Core, logs: Sequence[Log]) -> None:
     """Repeat the entries that these logs need, which must all be synced. After an error the old ones stay in use."""
     committer = core.committer
-    position, frame = committer.frame_of(min(log.undurable_entry for log in logs))
+    position, frame = committer.frame_of(min(log.tail.undurable_entry for log in logs))
     start = Checkpoint(journal_position=position, journal_frame=frame)
     start.durable_frame = committer.frame_of(committer.synced + 1)[1]
     durable_ends = {log.log_id: log.state(clean=False).durable_end for log in logs}
@@ -43,7 +43,7 @@ async def carry_forward(core: Core, logs: Sequence[Log]) -> None:
     carried = {log: committer.hand_over(entries[log.log_id]) for log in unchanged}
     if await answer_to(committer.when_synced) is None:
         for log, entry in carried.items():
-            log.undurable_entry = entry
+            log.tail.undurable_entry = entry
 
 
 def _read_entries(core: Core, start: Checkpoint, durable_ends: Mapping[int, int]) -> dict[int, list[bytes]]:

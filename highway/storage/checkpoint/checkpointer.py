@@ -82,7 +82,7 @@ class Checkpointer:
     def _due(self) -> None:
         self._armed = False
         is_new = self._waiting or self._committer.entry > self._cut_entries[-1]
-        if is_new or any(log.undurable_entry and log.faults.writing is None for log in self._logs.values()):
+        if is_new or any(log.tail.undurable_entry and log.faults.writing is None for log in self._logs.values()):
             self.request()
 
     def _distance(self, position: int) -> int:
@@ -157,28 +157,29 @@ class Checkpointer:
         together = self._root >= 0 and len(chosen) > _MANY
         for start in range(0, len(chosen), _SYNCED_TOGETHER):
             group = chosen[start : start + _SYNCED_TOGETHER]
-            await wait_for_all([partial(log.flush, everything=everything) for log, everything in group])
-            segments = {log: log.writer.segments[-1] for log, _ in group if log.unsynced}
+            await wait_for_all([partial(log.drainer.flush, everything=everything) for log, everything in group])
+            segments = {log: log.writer.segments[-1] for log, _ in group if log.drainer.unsynced}
             errors: dict[Log, OSError] = {}
             await self._try(partial(self._sync, segments, errors, together=together), "sync the segments")
             for log, error in errors.items():
-                log.segment_failed(error)
+                log.drainer.segment_failed(error)
             for log, _ in group:
-                log.synced()
+                log.drainer.synced()
 
     def _choose_logs(self, *, clean: bool) -> Iterator[tuple[Log, bool]]:
         """Yield the logs with something to sync, each with whether its tail has to be written first."""
         logs = [log for log in self._logs.values() if log.faults.writing is None]
-        empties = clean and sum(1 for log in logs if log.undurable_entry) <= _EMPTIED_AT_CLOSE
+        empties = clean and sum(1 for log in logs if log.tail.undurable_entry) <= _EMPTIED_AT_CLOSE
         old_entry = 0 if clean else self._cut_entries[0]
         for log in logs:
-            everything = bool(log.undurable_entry) and (
+            everything = bool(log.tail.undurable_entry) and (
                 empties
-                or log.tail_bytes >= _QUIET_BYTES
-                or log.undurable_entry <= old_entry
-                or self._distance(self._committer.frame_of(log.undurable_entry)[0]) >= self._settings.checkpoint_bytes
+                or log.tail.bytes >= _QUIET_BYTES
+                or log.tail.undurable_entry <= old_entry
+                or self._distance(self._committer.frame_of(log.tail.undurable_entry)[0])
+                >= self._settings.checkpoint_bytes
             )
-            if everything or log.unsynced:
+            if everything or log.drainer.unsynced:
                 yield log, everything
 
     def _sync(self, segments: Mapping[Log, Segment], errors: dict[Log, OSError], *, together: bool) -> None:
@@ -198,7 +199,7 @@ class Checkpointer:
         """Keep stopped logs from holding more than about `checkpoint_bytes` of the journal; see `carrying`."""
         if self._distance(self._carried_position) < self._settings.checkpoint_bytes:
             return
-        stopped = [log for log in self._logs.values() if log.faults.writing is not None and log.undurable_entry]
+        stopped = [log for log in self._logs.values() if log.faults.writing is not None and log.tail.undurable_entry]
         synced = [log for log in stopped if log.recovery_point == log.log_end_offset]
         if synced:
             await carry_forward(self._core, synced)
@@ -227,8 +228,8 @@ class Checkpointer:
             first_needed = min(first_needed, self._snapshot_entry)
         encoded = []
         for log in self._logs.values():
-            if log.undurable_entry:
-                first_needed = min(first_needed, log.undurable_entry)
+            if log.tail.undurable_entry:
+                first_needed = min(first_needed, log.tail.undurable_entry)
             encoded.append(log.encoded_state(clean=clean))
         position, frame = committer.frame_of(first_needed)
         self.removed = {

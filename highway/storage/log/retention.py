@@ -191,8 +191,8 @@ class Reaper:
         stored = await self._facts([log for log, _ in changes])
         found = {}
         for (log, settings), facts in zip(changes, stored, strict=True):
-            if log.tail_bytes:  # the tail counts as one more segment, without a length
-                facts.append(SegmentFacts(log.segment_end, 0, log.count_tail(), log.last_ms))
+            if log.tail.bytes:  # the tail counts as one more segment, without a length
+                facts.append(SegmentFacts(log.tail.segment_end, 0, log.tail.count_records(), log.last_ms))
             first = count(log, facts, log.settings) if only_new else 0
             deletion = _deletion(log, facts, first, count(log, facts, settings))
             if deletion is not None:

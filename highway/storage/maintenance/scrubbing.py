@@ -59,7 +59,7 @@ class Scrubber(Background):
 def _segments_of(log: Log) -> list[tuple[Log, Segment, int]]:
     """Return the segments of a log, each with the offset at which its records end."""
     segments = log.writer.segments
-    ends = [*(segment.base_offset for segment in segments[1:]), log.segment_end]
+    ends = [*(segment.base_offset for segment in segments[1:]), log.tail.segment_end]
     return [(log, segment, end) for segment, end in zip(segments, ends, strict=False)]
 
 

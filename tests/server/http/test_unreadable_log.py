@@ -20,7 +20,7 @@ from highway.server.http.events import events
 from highway.server.http.problems import answer_problems
 from highway.server.http.records import record, records
 from highway.storage.disk.filesystem import FileSystem
-from highway.storage.log import log as log_module
+from highway.storage.log import search
 from highway.storage.log.reader import Loaded
 from highway.storage.segment.segment import Segment
 from tests.broker.harness import BrokerHarness
@@ -83,7 +83,7 @@ def test_an_unreadable_log_is_answered_with_503(harness: BrokerHarness, monkeypa
 
 
 def test_an_interrupted_answer_does_not_look_complete(harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    load_at = log_module.load_at
+    load_at = search.load_at
 
     def load_some(segments: Sequence[Segment], offset: int, *rest: Any, **options: Any) -> Loaded:
         if offset >= EACH:
@@ -96,7 +96,7 @@ def test_an_interrupted_answer_does_not_look_complete(harness: BrokerHarness, mo
         with pytest.raises(ClientPayloadError):
             await answer.read()
 
-    monkeypatch.setattr(log_module, "load_at", load_some)
+    monkeypatch.setattr(search, "load_at", load_some)
     ask(harness, request)
 
 

@@ -1,0 +1,233 @@
+"""Moving the tail of a log to its segments: one job of its writer at a time, and what follows from its outcome.
+
+A batch is written to a segment ("drained") when it is visible and the journal is synced up to it, so that after a power
+cut no segment has a record that the journal has lost.
+
+Only the loop thread uses this module.
+"""
+
+import logging
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from highway.storage.checkpoint.checkpoint import NO_SEGMENT, LogState
+from highway.storage.core import Core
+from highway.storage.disk.filesystem import storage_error
+from highway.storage.disk.pool import run
+from highway.storage.gaps import CORRUPTION, Gap
+from highway.storage.segment.records import RecordBatch
+from highway.storage.segment.segment import Segment
+
+from .faults import LogFaults, is_local
+from .last_block import copy_last_block
+from .tail import Tail
+from .writer import SETTLING_CHECKPOINTS, LogWriter, Written
+
+_logger = logging.getLogger(__name__)
+
+
+class Drained(Protocol):
+    """What a `Drainer` uses of its log."""
+
+    name: str
+    log_id: int
+    log_start_offset: int
+    high_watermark: int
+    gaps: list[Gap]
+    tail: Tail
+    writer: LogWriter
+    faults: LogFaults
+
+    def renew_base_time(self) -> None: ...
+
+    def note_change(self) -> None: ...
+
+    def update_fault(self) -> None: ...
+
+
+class Drainer:
+    """Decides when the writer of one log writes, rolls, or rests for a sync."""
+
+    def __init__(self, core: Core, log: Drained, state: LogState) -> None:
+        # Base offset and length of the active segment, and the offset after its last record, as far as they are synced.
+        self.durable = (state.active_base, state.durable_length, state.durable_end)
+        # Weak, so that a removed log is freed without the garbage collector. Only a log without a job is removed.
+        self._log: Drained = weakref.proxy(log)
+        self._tail = log.tail
+        self._writer = log.writer
+        self._faults = log.faults
+        self._core = core
+        self._committer = core.committer
+        self._flush: tuple[int, Callable[[], None]] | None = None  # (offset, callback) of the running flush
+        self._copied_block = (NO_SEGMENT, 0)  # (base offset, durable length) for which the journal has the last block
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job or a flush is running."""
+        return self._flush is not None or self._writer.busy
+
+    def drain(self) -> bool:
+        """Write the first batches of the tail to a segment, about `flush_bytes`; return whether a job was started."""
+        return self._faults.writing is None and self._start_drain()
+
+    def _start_drain(self) -> bool:
+        if self._writer.busy or not self._committer.can_write:
+            return False
+        flush_bytes = self._writer.settings.flush_bytes
+        batches = self._tail.drainable(self._committer.synced, self._log.high_watermark, flush_bytes)
+        if not batches:
+            return False
+        self._log.renew_base_time()
+        self._writer.busy = True
+        run(self._write(batches))
+        return True
+
+    async def _write(self, batches: list[RecordBatch]) -> None:
+        is_protected = await self._protect_last_block()
+        roll = not is_protected or self._is_active_damaged()
+        self._core.pool.submit(partial(self._writer.write, batches, self._core.time.now_ms(), roll=roll), self._drained)
+
+    async def _protect_last_block(self) -> bool:
+        """Return whether a write to the active segment puts no durable frame at risk; see `last_block`."""
+        base, length, _ = self.durable
+        active = self._writer.segments[-1] if self._writer.segments else None
+        if active is None or active.sealed or active.base_offset != base or self._copied_block == (base, length):
+            return True
+        if not await copy_last_block(self._core, self._log.log_id, active, length):
+            return False
+        if self._tail.undurable_entry:  # then checkpoints keep the copy, because it comes after this entry
+            self._copied_block = base, length
+        return True
+
+    def _is_active_damaged(self) -> bool:
+        """Return whether the active segment has lost records. It must get no new ones: a backup may replace the file."""
+        base = self._writer.segments[-1].base_offset if self._writer.segments else self._tail.segment_end
+        lost = [gap for gap in self._log.gaps if gap.reason == CORRUPTION]
+        return any(gap.to_offset > base and gap.from_offset < self._tail.segment_end for gap in lost)
+
+    def _drained(self, outcome: Written | Exception) -> None:
+        self._writer.busy = False
+        if isinstance(outcome, Exception):
+            self.segment_failed(outcome)
+            self._continue_flush(failed=True)
+            return
+        if self._faults.writing is not None and not self._faults.needs_restart:
+            self._resume()
+        count = outcome.batches
+        size = sum(len(frame.data) for frame in outcome.frames)
+        self._take_active(outcome.segment)
+        self._tail.remove(count, size)
+        if self._faults.writing is not None:
+            self._log.update_fault()  # a sync failed during this job, so these batches count as stuck
+        for frame in outcome.frames:
+            if frame.end_offset > self._log.log_start_offset:
+                self._core.cache.add(self._log.log_id, frame)
+        if self._flush is not None:
+            self._continue_flush()
+        elif self._tail.bytes >= self._writer.settings.flush_bytes:
+            self.drain()
+        self._committer.drained(count, size)
+
+    def _take_active(self, segment: Segment) -> None:
+        """Add the active segment if it is new. Before it was created, the segment before it was synced."""
+        segments = self._writer.segments
+        if segments and segments[-1] is segment:
+            return
+        if segments and segments[-1].path == segment.path:
+            # The new segment has replaced an empty one. If that stayed in the list, retention would delete the file.
+            segments.pop()
+        elif segments:
+            segments[-1].settled_at = self._committer.checkpoints + SETTLING_CHECKPOINTS
+        segments.append(segment)
+
+    def roll(self, done: Callable[[], None], *, at_once: bool = False) -> None:
+        """Create a new active segment if the active one has records, then call `done`.
+
+        Without `at_once`, a log with a tail leaves this to its next write.
+        """
+        segments = self._writer.segments
+        has_records = segments and segments[-1].next_offset > segments[-1].base_offset
+        if self._writer.busy or self._faults.writing or not has_records or (self._tail.batches and not at_once):
+            done()
+            return
+
+        def rolled(outcome: Segment | Exception) -> None:
+            self._writer.busy = False
+            if isinstance(outcome, Exception):
+                self.segment_failed(outcome)
+            else:
+                self._take_active(outcome)
+            self._continue_flush()
+            done()
+
+        self._writer.busy = True
+        base_offset = max(self._tail.segment_end, segments[-1].next_offset)
+        work = partial(self._writer.roll, base_offset, self._core.time.now_ms())
+        # Sealing cuts the remains of a crash, which changes the last block.
+        run(self._protect_last_block(), lambda _: self._core.pool.submit(work, rolled))
+
+    @property
+    def unsynced(self) -> bool:
+        """Whether a checkpoint must sync the active segment, because it has new frames or is new itself."""
+        segments = self._writer.segments
+        if not segments or self._faults.writing is not None:
+            return False
+        return self._tail.segment_end > self.durable[2] or not segments[-1].named
+
+    def flush(self, done: Callable[[], None], *, everything: bool) -> None:
+        """Prepare the active segment for a sync; with `everything`, write the visible part of the tail to it first.
+
+        `done` is called at the end, also after a disk error. From then on, no frame is written until `synced`.
+        """
+        self._flush = self._log.high_watermark if everything else self._tail.segment_end, done
+        self._continue_flush()
+
+    def _continue_flush(self, *, failed: bool = False) -> None:
+        if self._flush is None or self._writer.busy:
+            return
+        target, done = self._flush
+        if self._tail.segment_end < target and not failed and self.drain():
+            return
+        self._flush = None
+        self._writer.busy = True
+        done()
+
+    def synced(self) -> None:
+        """Continue after a flush, whether the active segment was synced or not."""
+        self._writer.busy = False
+        segments = self._writer.segments
+        if self._faults.writing is not None:
+            return
+        if segments and segments[-1].named and 0 < segments[-1].length == segments[-1].durable_length:
+            self.durable = (segments[-1].base_offset, segments[-1].length, self._tail.segment_end)
+            self._tail.undurable_entry = self._tail.entries[0] if self._tail.entries else 0
+            self._log.note_change()
+        if self._tail.bytes >= self._writer.settings.flush_bytes:
+            self.drain()  # publishers may wait for it
+
+    def segment_failed(self, error: Exception) -> None:
+        """Handle a failed job. The tail stays in memory and the journal until another job or start writes it."""
+        if not is_local(error):
+            self._committer.report(storage_error(error, f"log {self._log.name}: can't write its segment"))
+            return
+        is_new = self._faults.writing is None
+        fault = self._faults.write_failed(error)
+        self._log.update_fault()
+        if is_new:
+            self._committer.report(fault)
+
+    def try_again(self) -> None:
+        """Continue after a failed write if the tail can be written now."""
+        if self._faults.writing is None or self._faults.needs_restart:
+            return
+        if self._tail.batches:
+            self._start_drain()
+        else:
+            self._resume()
+
+    def _resume(self) -> None:
+        self._faults.writing = None
+        self._log.update_fault()
+        _logger.warning("log writes its segments again: log=%s", self._log.name)

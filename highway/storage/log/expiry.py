@@ -1,0 +1,70 @@
+"""A short retention: it moves the log start on time, long before the files can be deleted."""
+
+from typing import Protocol
+
+from highway.errors import StorageError
+from highway.storage.core import Core
+from highway.storage.disk.pool import Handle, run
+from highway.storage.settings import LogSettings
+
+from .deletions import AGE
+from .search import Search, Searched
+from .writer import roll_age_ms
+
+_SHORT_MS = 600_000  # with a longer retention, an eighth of it is more than the delay of deleting files
+_MIN_WAIT_MS = 50  # between two runs of the timer for expired messages
+
+
+class Expiring(Searched, Protocol):
+    """What `Expiry` uses of its log."""
+
+    settings: LogSettings
+    last_ms: int
+
+    def move_start(self, offset: int, last_ms: int = 0) -> None: ...
+
+
+class Expiry:
+    """The timer for the expired messages of one log. Only the loop thread uses it."""
+
+    __slots__ = ("_core", "_is_expiring", "timer")
+
+    def __init__(self, core: Core) -> None:
+        self.timer: Handle | None = None  # None while no message can expire; then an append has to call `run`
+        self._core = core
+        self._is_expiring = False
+
+    def restart(self, log: Expiring) -> None:
+        """Run again soon, because the retention may have changed."""
+        if self.timer is not None:
+            self.timer.cancel()
+        self.timer = self._core.committer.scheduler.call_later(_MIN_WAIT_MS / 1000, self.run, log)
+
+    def run(self, log: Expiring) -> None:
+        """Make expired messages unreadable if the retention is short, and start a timer for the next ones.
+
+        Deleting files takes a minute or more: a quiet log writes its newest messages to a segment after some checkpoints,
+        the segment is sealed an eighth of the retention later, and the next round of retention deletes it. This delay
+        doesn't matter with a retention of days.
+        """
+        self.timer = None
+        time, retention_ms = self._core.time, log.settings.retention_ms
+        if retention_ms is None or retention_ms > _SHORT_MS or log.log_start_offset == log.log_end_offset:
+            return
+        if not self._is_expiring:
+            expired_ms = time.younger_than(retention_ms)
+            run(self._expire_before(log, expired_ms))
+        left_ms = retention_ms - time.age_ms(log.last_ms)
+        wait_ms = max(min(roll_age_ms(log.settings), left_ms), _MIN_WAIT_MS)
+        self.timer = self._core.committer.scheduler.call_later(wait_ms / 1000, self.run, log)
+
+    async def _expire_before(self, log: Expiring, expired_ms: int) -> None:
+        self._is_expiring = True
+        try:
+            offset = min(await Search(self._core, log).find(expired_ms), log.high_watermark)
+            if offset > log.log_start_offset and await self._core.deletions.announce([(log.name, offset, AGE)]):
+                log.move_start(offset, expired_ms)
+        except StorageError:
+            pass  # the segments can't be read now; the timer tries again
+        finally:
+            self._is_expiring = False

@@ -1,0 +1,42 @@
+"""The totals of a log, for operators."""
+
+from typing import NamedTuple
+
+from highway.errors import CorruptionError
+from highway.storage.segment.segment import Segment
+
+from .tail import Tail
+
+
+class LogTotals(NamedTuple):
+    """The totals of a log's segments; its newest records may be only in memory and in the journal.
+
+    `oldest_ms` is the commit time of the log's oldest record, wherever it is.
+    """
+
+    segments: int = 0
+    records: int = 0
+    raw_bytes: int = 0
+    stored_bytes: int = 0
+    oldest_ms: int | None = None
+    end_offset: int = 0  # the offset after the last record in a segment
+
+
+def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
+    """Return the totals of a log, none of whose records is older than `start_ms`. This may read indexes."""
+    records = raw_bytes = stored_bytes = end_offset = 0
+    oldest_ms = None
+    for segment in segments:
+        try:
+            index = segment.index
+        except (CorruptionError, FileNotFoundError):
+            continue  # damaged, which readers report, or deleted meanwhile
+        end_offset = segment.next_offset
+        records += index.records
+        raw_bytes += index.raw_bytes
+        stored_bytes += segment.length
+        if oldest_ms is None and index.frames:
+            oldest_ms = max(index.min_ms, start_ms)
+    if oldest_ms is None and (first := tail.batches[:1]):
+        oldest_ms = first[0].last_ms
+    return LogTotals(len(segments), records, raw_bytes, stored_bytes, oldest_ms, end_offset)
