@@ -425,7 +425,7 @@ DELIVERY_MUTANTS = (
     Mutant(
         "only the newest layout says where a subscription begins",
         "highway/broker/logs/layouts.py",
-        "if since_ms < begun_ms:",
+        "if layout.since_ms < begun_ms:",
         "if True:",
         (
             (
