@@ -194,3 +194,13 @@ def test_a_command_that_a_group_has_taken_back_from_its_member_outlasts_a_flood(
     tidy(limited)
     tidy(limited)
     assert wake(other)[0] == [b"1"]
+
+
+def test_an_unacknowledged_command_is_sent_again_at_another_node_after_a_flood(limited):
+    node, other = limited
+    door = other.connect("door", clean=False).send(packets.subscribe(1, ("door/#", 2)))
+    node.connect("office").send(packets.publish("door/lock", b"1", qos=2, packet_id=1))
+    other.follow()
+    assert door.payloads() == [b"1"]
+    reap(limited, flood(node))
+    assert wake(node) == ([b"1"], False)

@@ -92,3 +92,16 @@ def test_a_value_in_a_new_log_replaces_one_that_a_late_node_has_stored_in_the_fo
     node.follow()
     publisher.send(retain("new/1", b"new"))
     assert values_at(node) == {"new/1": b"new"}
+
+
+def test_a_value_keeps_its_delay_although_its_message_is_deleted(delayed):
+    node, other = delayed
+    node.connect("p").send(retain("valve", b"closed"))
+    node.storage.trim("all", 1, lambda _: None)
+    node.settle()
+    other.follow()
+    other.run_timers()
+    other.broker.dispatcher.retained.follow(b"r/valve", None)
+    assert values_at(other) == {}
+    pass_delay(other)
+    assert values_at(other) == {"valve": b"closed"}

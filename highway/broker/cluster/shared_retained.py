@@ -26,6 +26,7 @@ class SharedRetained(Retained):
         self._cluster = core.storage.cluster
         self._feeds = feeds
         self._changes: dict[bytes, dict[str, deque[Message]]] = {}  # by topic and delayed log
+        self._due_to: dict[str, int] = {}  # by log: the offset of the last such change that is due
         self._due: set[bytes] = set()  # topics with such a change that is due
         self._stale: set[bytes] = set()  # topics whose stored value has changed
         self._is_settling = False
@@ -68,7 +69,9 @@ class SharedRetained(Retained):
         if is_stored:
             self._stale.discard(topic_name)
             super().set(self._last_due(topic_name) or message)
-        elif (due := self._last_due(topic_name)) is not None:
+            return
+        self._due_to[message.log] = max(message.offset, self._due_to.get(message.log, -1))
+        if (due := self._last_due(topic_name)) is not None:
             self._show(due)
             self._due.add(topic_name)
             self._settle_later()
@@ -96,8 +99,7 @@ class SharedRetained(Retained):
         return list(by_log.values())
 
     def _is_due(self, change: Message) -> bool:
-        feed = self._feeds.get(change.log)
-        return feed is None or not feed.is_delayed or change.offset < feed.visible
+        return change.offset <= self._due_to.get(change.log, -1)
 
     def _last_due(self, topic_name: bytes) -> Message | None:
         if topic_name not in self._changes:
