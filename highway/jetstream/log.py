@@ -303,12 +303,10 @@ class StreamLog(EntryStream):
         return tail[index][0] if index < len(tail) else None
 
     def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
-        """See `storage.interface.SharedLog`."""
         batch = self._read_tail(offset)
         return offset if batch is None else max(offset, self._tail.first_match(batch, topics))
 
     def finds_quickly(self, offset: int) -> bool:
-        """See `storage.interface.SharedLog`."""
         if self._read_tail(offset) is not None:
             return True
         mark = self._marks[max(bisect_right(self._marks, offset, key=lambda one: one.offset), 1) - 1]

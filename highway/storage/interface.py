@@ -157,6 +157,12 @@ class Log(Protocol):
         then try again later.
         """
 
+    def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
+        """Return an offset below which no message from `offset` on matches a filter, as far as memory tells."""
+
+    def finds_quickly(self, offset: int) -> bool:
+        """Return whether a reader of few topics gets its messages from an offset on without decoding many others."""
+
     def read_before(self, offset: int) -> RecordBatch | None:
         """Return the batch with the last message below `offset` if it is in memory."""
 
@@ -179,12 +185,6 @@ class SharedLog(Log, Protocol):
     """A log that several nodes append to."""
 
     retained_end: int  # no message from this offset on has changed a retained message
-
-    def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
-        """Return an offset below which no message from `offset` on matches a filter, as far as memory tells."""
-
-    def finds_quickly(self, offset: int) -> bool:
-        """Return whether a reader of few topics gets its messages from an offset on without decoding many others."""
 
     def writers(self, start: int, end: int) -> Iterator[tuple[int, int, str]]:
         """Yield consecutive ranges that cover [start, end), each with the node that wrote it.

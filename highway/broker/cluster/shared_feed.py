@@ -35,12 +35,6 @@ class SharedFeed(Feed):
 
         self.log.append(topics, batch.flags, batch.properties, batch.payloads, durability, puts, placed)
 
-    def first_match(self, offset: int, topic_filters: frozenset[bytes]) -> int:
-        return self.log.first_match(offset, topic_filters)
-
-    def finds_quickly(self, offset: int) -> bool:
-        return self.log.finds_quickly(offset)
-
     def advance(self) -> None:
         """Deliver what has become visible."""
         while self._taken < self.log.high_watermark:

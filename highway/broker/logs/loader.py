@@ -70,7 +70,7 @@ class Loader:
         log = self.feed.log
         if offset < log.log_start_offset:
             return Searched(offset, log.log_start_offset)
-        first = self.feed.first_match(offset, topic_filters) if topic_filters else offset
+        first = log.first_match(offset, topic_filters) if topic_filters else offset
         found: RecordBatch | Searched | None = Searched(offset, first) if first > offset else log.read(offset)
         if found is None and self._loaded is not None and self._loaded[:2] == (offset, topic_filters):
             found = self._loaded[2]

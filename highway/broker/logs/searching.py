@@ -168,7 +168,7 @@ def _may_share(cursor: Cursor, router: Router) -> bool:
     topic_filters = filters_in(cursor.reader, cursor.feed)
     if cursor.reads_alone or feed.topic_name or topic_filters is None or feed.visible - offset < MANY_RECORDS:
         return False
-    if feed.finds_quickly(offset):
+    if feed.log.finds_quickly(offset):
         return False
     backlogs = [router.filters.backlogs.find(topic_filter, feed) for topic_filter in topic_filters]
     return all(backlog is None or backlog.floor <= offset for backlog in backlogs)

@@ -374,6 +374,12 @@ class Log:
         self.update_fault()
         _logger.error("%s", self.fault)
 
+    def first_match(self, offset: int, topics: Topics) -> int:  # noqa: ARG002  `load` has the index
+        return offset
+
+    def finds_quickly(self, offset: int) -> bool:  # noqa: ARG002  a frame has the messages of many topics
+        return False
+
     def read_before(self, offset: int) -> RecordBatch | None:
         if self.faults.reading is not None:
             return None
