@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-import zstandard
 from nats.aio.msg import Msg
+from zstandard import ZstdCompressor, ZstdDecompressor
 
 from highway.errors import HighwayError, StorageError
 
@@ -26,10 +26,6 @@ _PART = b"part "  # a request with this and a name gets a part of an answer
 _PARTS_S = 30.0
 
 
-def _encode(content: object) -> bytes:
-    return zstandard.compress(json.dumps(content).encode(), 1)
-
-
 class Calls:
     """The requests of this node, and its answers."""
 
@@ -38,7 +34,14 @@ class Calls:
         self.handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}  # by the name of the request
         self._link = link
         self._start = start
+        self._compressor, self._decompressor = ZstdCompressor(1), ZstdDecompressor()
         self._parts: dict[bytes, bytes] = {}  # by name
+
+    def _encode(self, content: object) -> bytes:
+        return self._compressor.compress(json.dumps(content).encode())
+
+    def _decode(self, data: bytes) -> Any:
+        return json.loads(self._decompressor.decompress(data))
 
     async def listen(self, node: str) -> None:
         """Answer the requests to `node`."""
@@ -52,9 +55,9 @@ class Calls:
         if message.data.startswith(_PART):
             answer = self._parts.pop(message.data.removeprefix(_PART), b"")
         else:  # an empty request is the ping of 0.2.0, and an empty answer keeps that release from starting
-            answer = _encode(await self._handle(message.data)) if message.data else b""
+            answer = self._encode(await self._handle(message.data)) if message.data else b""
         if len(answer) > self._link.max_message_bytes:
-            answer = _encode({"parts": self._keep_in_parts(answer)})
+            answer = self._encode({"parts": self._keep_in_parts(answer)})
         with suppress(StorageError):  # the other node notices that it gets no answer
             await self._link.publish(message.reply, answer)
 
@@ -69,7 +72,7 @@ class Calls:
         return names
 
     async def _handle(self, request: bytes) -> dict[str, Any]:
-        name, argument = json.loads(zstandard.decompress(request))
+        name, argument = self._decode(request)
         if name == _PING:
             return {"result": FORMAT}
         if name not in self.handlers:
@@ -81,11 +84,11 @@ class Calls:
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
         """Return the result of a handler at another node. Raises StorageError if that fails or takes longer."""
-        data = await self._ask(node, _encode([name, argument]), seconds)
-        answer = json.loads(zstandard.decompress(data)) if data else {"error": "it has an earlier version"}
+        data = await self._ask(node, self._encode([name, argument]), seconds)
+        answer = self._decode(data) if data else {"error": "it has an earlier version"}
         if "parts" in answer:
             parts = [await self._ask(node, _PART + part.encode(), seconds) for part in answer["parts"]]
-            answer = json.loads(zstandard.decompress(b"".join(parts))) if all(parts) else {"error": "it took too long"}
+            answer = self._decode(b"".join(parts)) if all(parts) else {"error": "it took too long"}
         if "error" in answer:
             raise UnavailableError(f"node {node} can't answer: {answer['error']}")
         return answer["result"]
@@ -99,11 +102,11 @@ class Calls:
     async def may_be_online(self, node: str) -> bool:
         """Return False if a node isn't connected to the servers. Raises StorageError if it has another format."""
         try:
-            answer = await self._link.ask(_SUBJECT + node, _encode([_PING, None]), PING_S)
+            answer = await self._link.ask(_SUBJECT + node, self._encode([_PING, None]), PING_S)
         except NoResponderError:
             return False
         except UnavailableError:
             return True
-        if not answer or json.loads(zstandard.decompress(answer)).get("result") != FORMAT:
+        if not answer or self._decode(answer).get("result") != FORMAT:
             raise other_version(node)
         return True

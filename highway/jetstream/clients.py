@@ -18,7 +18,6 @@ follows as far. So it knows each message of the client, and it notices a client 
 import asyncio
 import random
 import time
-from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,7 +30,7 @@ from .calls import Calls
 from .client_copy import unfinished_key
 from .client_keys import client_of
 from .errors import NoResponderError, RefusedError
-from .format import Put, decode_puts, encode_puts, in_chunks
+from .format import in_chunks
 from .node import Node
 from .nodes import Nodes
 from .streams import Streams
@@ -42,8 +41,9 @@ SETTLE_S = 1.0  # a node that needs longer to store says AGAIN, so that it isn't
 _RETRY_S = 0.2
 _AT_ONCE = 200  # closing so many connections must not block the other node for long
 
-# The answers. Those with a text are lists: [_KEYS, the encoded puts] and [_REFUSED, why].
+# The answers. Two are lists: [_KEYS, the values by key] and [_REFUSED, why].
 _NONE, _AGAIN, _FULL, _KEYS, _REFUSED = range(5)
+_BYTES = "latin-1"  # JSON holds bytes as text
 
 
 @dataclass(eq=False)
@@ -180,14 +180,15 @@ class Clients:
         for search, answer in answers:
             if not self._is_open(search):
                 continue
-            kind, text = answer if isinstance(answer, list) else (answer, "")
+            kind = answer[0] if isinstance(answer, list) else answer
             search.unanswered.discard(node)
             search.is_in_doubt |= kind != _NONE
             if kind == _KEYS:
-                arrived[search.wish.client_id.encode()] = _decode(text)
+                keys = {key.encode(_BYTES): value.encode(_BYTES) for key, value in answer[1].items()}
+                arrived[search.wish.client_id.encode()] = keys
                 ended.append(search)
             elif kind in (_REFUSED, _FULL):
-                self._end(search, Arrival(refusal=text) if kind == _REFUSED else _no_space())
+                self._end(search, Arrival(refusal=answer[1]) if kind == _REFUSED else _no_space())
             elif not search.unanswered:
                 self._conclude(search)
         self.store(arrived)
@@ -294,8 +295,10 @@ class Clients:
         client, member = wish.client_id.encode(), self.member
         if client in self._searches or self.offered.get(client, (asker,))[0] != asker:
             return _AGAIN
+        if client not in self._keys and not self.has(wish.client_id):
+            return _NONE
         if member is None:
-            return _AGAIN if client in self._keys else _NONE
+            return _AGAIN
         if client in self._keys and not can_move:
             return _FULL
         if why := member.refuses(wish):
@@ -304,7 +307,8 @@ class Clients:
         if client not in self._keys:
             return _NONE
         self.offered[client] = asker, time.monotonic()
-        return [_KEYS, b64encode(encode_puts(0, [*self._keys[client].items(), *progress])).decode()]
+        puts = (*self._keys[client].items(), *progress)
+        return [_KEYS, {key.decode(_BYTES): value.decode(_BYTES) for key, value in puts if value is not None}]
 
     async def _settle(self) -> bool:
         """Wait until the appends of this node are stored or refused; return False if that takes long."""
@@ -315,8 +319,3 @@ class Clients:
                 await self._streams.wait_for(self._node.number)
                 return True
         return False
-
-
-def _decode(text: str) -> dict[bytes, bytes]:
-    puts: list[Put] = [put for _, puts in decode_puts(b64decode(text)) for put in puts]
-    return {key: value for key, value in puts if value is not None}

@@ -27,12 +27,13 @@ from highway.storage import Arrival, Cluster, Wish
 logger = logging.getLogger("highway.broker")
 
 ARRIVED_S = 3.0  # a client that hasn't arrived at the other node within this time is taken back
+_FEW_FILTERS = 16
 
 Done = Callable[[ProtocolError | None], None]
 
 
 def _no_lease() -> ProtocolError:
-    return ProtocolError("this node can't reach the NATS servers", ReasonCode.SERVER_UNAVAILABLE)
+    return ProtocolError("this node has no lease on the NATS servers", ReasonCode.SERVER_UNAVAILABLE)
 
 
 def _run(steps: Steps[None], result: object = None) -> None:
@@ -74,6 +75,7 @@ class Handover:
         session = None if client_id in self._registry else load_foreign_session(self._registry.groups, client_id)
         if session is not None:
             self._registry.add_offline(session)
+            self._skip_to_missed(session)
 
     def take(self, wish: Wish, done: Done, is_wanted: Callable[[], bool] = lambda: True) -> None:
         """Call `done` when this node has a client, with the reason to refuse it, or when it isn't wanted any more.
@@ -167,20 +169,28 @@ class Handover:
         registry.wills.resumed(client_id)
         progress: Puts = []
         if (session := registry.get(client_id)) is not None:
-            progress = self._progress_of(session)
+            self._skip_to_missed(session)
+            progress = session.position_puts()
             session.give_up()
             registry.end_session(session, "the client connected to another node")
         registry.histories.pop(client_id.encode(), None)  # the other node continues it
         return progress
 
-    def _progress_of(self, session: Session) -> Puts:
-        """Return the positions of an offline session at its first missed messages, so that the next node searches less."""
+    def _skip_to_missed(self, session: Session) -> None:
+        """Move the positions of an offline session to its first missed messages, as far as memory tells.
+
+        Both nodes of a move do that, so that a sensor which has missed nothing needs no search.
+        """
         reader = session.subscriptions.ordinary
         for feed, cursor in () if reader.paused or reader.held else reader.cursors.items():
             start = cursor.next_offset
             if not feed.log.log_start_offset <= start < feed.visible:
                 continue
-            if (tails := tails_of(reader, feed, start, self._registry.router)) is not None:
+            tails = tails_of(reader, feed, start, self._registry.router)
+            if tails is not None:
                 missed = [offset_of(backlog.entries[index]) for backlog, index in tails]
-                cursor.cross(Searched(start, min([feed.visible, *missed])))
-        return session.position_puts()
+            elif len(reader.filters) <= _FEW_FILTERS:
+                missed = [feed.log.first_match(start, reader.filters)]
+            else:
+                continue
+            cursor.cross(Searched(start, min([feed.visible, *missed])))
