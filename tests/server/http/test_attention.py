@@ -34,7 +34,9 @@ def server(
 ) -> Reloader:
     """What the list of problems asks the server about."""
     listeners = SimpleNamespace(expiry_times=lambda: expiry_times or {})
-    parts = SimpleNamespace(failure=failure, listeners=listeners, bridges=SimpleNamespace(by_name=bridges))
+    parts = SimpleNamespace(
+        failure=failure, shared_topics=None, listeners=listeners, bridges=SimpleNamespace(by_name=bridges)
+    )
     return cast("Reloader", parts)
 
 
