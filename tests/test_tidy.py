@@ -253,8 +253,16 @@ def test_the_shipped_configuration_contains_and_explains_every_key():
         assert is_explained(key, text), f"{key} is not explained"
 
 
-def test_the_architecture_names_functions_and_classes_where_they_are():
+def test_the_architecture_shows_every_package():
     text = (ROOT / "docs/architecture.md").read_text("utf-8")
+    packages = [*PACKAGE.glob("*/__init__.py"), *PACKAGE.glob("*/*/__init__.py")]
+    shown = [path.parent for path in packages if path.parent.parent.name != "server"]
+    assert [name_of(path) for path in shown if f" {path.name}/" not in text] == []
+
+
+@pytest.mark.parametrize("page", ["docs/architecture.md", "highway/broker/README.md"])
+def test_the_architecture_names_functions_and_classes_where_they_are(page):
+    text = (ROOT / page).read_text("utf-8")
     places = re.findall(r"`([\w.]+)`\s\(`([\w/]+\.py)`\)", text)
     assert len(places) > 5
     for name, path in places:
