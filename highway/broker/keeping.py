@@ -81,7 +81,7 @@ class _Allowance:
     def take(self, copy: Copy) -> int:
         """Count the copy of the offset that was just admitted, and return its cost."""
         if not self._count:
-            self._since_ms = min(self._seen_ms, copy.record[2])
+            self._since_ms = min(self._seen_ms, copy.commit_ms)
         self._count += 1
         self._size += copy.size
         return self._size * (max(0, self._now_ms - self._since_ms) + _GRACE_MS)
@@ -414,7 +414,7 @@ class Keeper:
         retention_ms = feed.log.settings.retention_ms
         if retention_ms is None or self._has_built_in_retention(feed):
             return False
-        return self._core.time.age_ms(copy.record[2]) > retention_ms
+        return self._core.time.age_ms(copy.commit_ms) > retention_ms
 
 
 def _positions(subscribers: Subscribers, feed: Feed) -> set[int]:

@@ -13,6 +13,7 @@ import pytest
 from highway.broker import client_caches, devices
 from highway.broker.access.authentication import Answer, Identity, Login
 from highway.broker.access.authorisation import AclRule, Right, Rights
+from highway.broker.message import Message
 from highway.broker.operations import administration
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient5
@@ -136,11 +137,11 @@ def test_room_comes_back_with_unsubscribe_pubrel_and_disconnect(tmp_path: Path) 
 
 def test_a_retained_message_without_room_for_its_copy_comes_with_qos_0(tmp_path: Path) -> None:
     harness = broker(tmp_path)
-    harness.connect5("p").send(packets5.publish("large", bytes(400_000), retain=True, qos=1, packet_id=1))
+    harness.connect5("p").send(packets5.publish("large", bytes(250_000), retain=True, qos=1, packet_id=1))
     first, second = (harness.connect5(name, **LASTING) for name in "ab")
     for client in (first, second):
         client.subscribe(("large", 1))
-    assert [(message.qos, len(message.payload)) for message in second.drain()] == [(0, 400_000)]
+    assert [(message.qos, len(message.payload)) for message in second.drain()] == [(0, 250_000)]
     assert [message.qos for message in first.drain()] == [1]
     second.subscribe(("large", 1))
     assert [message.qos for message in second.drain()] == [1]
@@ -255,3 +256,16 @@ def test_nothing_is_expanded_while_storage_is_behind(tmp_path: Path, way: str) -
     for _ in range(10):
         harness.advance(1)
     assert log.log_end_offset == 200
+
+
+def test_the_copies_of_retained_messages_count_with_their_stored_form(tmp_path: Path) -> None:
+    harness = broker(tmp_path)
+    publisher = harness.connect5("p")
+    for number in range(10):
+        publisher.send(packets5.publish("large", bytes([number]) * 200_000, retain=True, qos=1, packet_id=1))
+        client = harness.connect5(f"c{number}", **LASTING)
+        client.subscribe(("large", 1))
+        client.drop()
+    copies = [where for one in harness.broker.sessions.values() for _, (_, where, _) in one.inflight]
+    in_memory = sum(len(copy.payload) for copy in copies if isinstance(copy, Message))
+    assert 0 < in_memory + stored_bytes(harness, b"o/") <= LIMIT // 2 + len(copies) * 2 * USUAL

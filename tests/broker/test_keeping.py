@@ -1,12 +1,14 @@
 """A size limit, or the built-in retention of `other`, doesn't delete the few messages that a session waits for."""
 
 import random
+import tracemalloc
 from dataclasses import replace
 
 import pytest
 
 from highway.broker import TopicEntry, keeping
 from highway.broker.logs import backlog
+from highway.broker.logs.kept import Kept
 from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
 from highway.storage import SIZE, Durability
@@ -469,3 +471,35 @@ def test_a_large_new_backlog_takes_no_command_from_a_long_sleeper(harness, monke
     command(harness, *[bytes(3000)] * 4)
     flood(harness)
     assert wake(harness, "lamp") == ([b"on"], False)
+
+
+def test_a_message_that_many_sessions_have_not_acknowledged_is_stored_once(harness, monkeypatch):
+    peers = [harness.connect(f"door{n}", clean=False).send(packets.subscribe(1, ("door/#", 1))) for n in range(20)]
+    command(harness, b"open")
+    for peer in peers:
+        peer.drop()
+    keys, put = [], harness.storage.put
+
+    def noting(puts, *args, **options):
+        keys.extend(key for key, _ in puts if key.startswith(b"k/"))
+        return put(puts, *args, **options)
+
+    monkeypatch.setattr(harness.storage, "put", noting)
+    flood(harness)
+    assert len(keys) == 1
+    assert wake(harness, "door7") == ([b"open"], False)
+
+
+def test_a_copy_takes_no_memory_beside_its_stored_form(harness):
+    sleep(harness)
+    command(harness, random.Random(0).randbytes(3000))
+    flood(harness)
+    values = dict(harness.storage.meta.items(b"k/"))
+    tracemalloc.start()
+    try:
+        kept = Kept(harness.storage.meta, harness.broker.logs.feeds)
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(values) == 1
+    assert size < 3000 < kept.size

@@ -11,7 +11,6 @@ from bisect import bisect_left, insort
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from io import BytesIO
-from typing import NamedTuple
 
 from highway.storage import KeyValues, Record
 
@@ -23,29 +22,41 @@ _HEAD = struct.Struct(">BQHHI")
 _COPY_BYTES = 200  # that a copy counts in addition to its content
 
 
-class Copy(NamedTuple):
-    """A kept message, and the filters whose readers get it."""
+class Copy:
+    """A kept message, and the filters whose readers get it. Its content is only in `value`, which the storage shares."""
 
-    record: Record
-    topic_filters: frozenset[bytes]
+    __slots__ = ("offset", "topic_filters", "value")
+
+    def __init__(self, record: Record, topic_filters: frozenset[bytes]) -> None:
+        self.offset, flags, commit_ms, topic_name, properties, payload = record
+        self.topic_filters = topic_filters
+        head = _HEAD.pack(flags, commit_ms, len(topic_name), len(properties), len(payload))
+        self.value = b"".join((head, topic_name, properties, payload, b"\0".join(sorted(topic_filters))))
+
+    @classmethod
+    def load(cls, offset: int, value: bytes) -> "Copy":
+        copy = cls.__new__(cls)
+        _, _, *lengths = _HEAD.unpack_from(value)
+        copy.offset, copy.value = offset, value
+        copy.topic_filters = frozenset(value[_HEAD.size + sum(lengths) :].split(b"\0")) - {b""}
+        return copy
+
+    @property
+    def record(self) -> Record:
+        stream = BytesIO(self.value)
+        flags, commit_ms, *lengths = _HEAD.unpack(stream.read(_HEAD.size))
+        topic_name, properties, payload = map(stream.read, lengths)
+        return self.offset, flags, commit_ms, topic_name, properties, payload
+
+    @property
+    def commit_ms(self) -> int:
+        commit_ms: int = _HEAD.unpack_from(self.value)[1]
+        return commit_ms
 
     @property
     def size(self) -> int:
-        _, _, _, topic_name, properties, payload = self.record
-        return _COPY_BYTES + sum(map(len, (topic_name, properties, payload, *self.topic_filters)))
-
-    def encode(self) -> bytes:
-        _, flags, commit_ms, topic_name, properties, payload = self.record
-        head = _HEAD.pack(flags, commit_ms, len(topic_name), len(properties), len(payload))
-        return head + topic_name + properties + payload + b"\0".join(sorted(self.topic_filters))
-
-
-def _decode(offset: int, value: bytes) -> Copy:
-    stream = BytesIO(value)
-    flags, commit_ms, *lengths = _HEAD.unpack(stream.read(_HEAD.size))
-    topic_name, properties, payload = map(stream.read, lengths)
-    topic_filters = frozenset(stream.read().split(b"\0")) - {b""}
-    return Copy((offset, flags, commit_ms, topic_name, properties, payload), topic_filters)
+        separators = max(0, len(self.topic_filters) - 1)
+        return _COPY_BYTES + len(self.value) - _HEAD.size - separators
 
 
 @dataclass(slots=True)
@@ -71,7 +82,7 @@ class Kept:
         if feed is None:
             return []
         if value is not None:
-            merged = self.add(feed, _decode(offset, value))
+            merged = self.add(feed, Copy.load(offset, value))
             return [] if merged[1] == value else [merged]
         if offset in self.copies(feed):
             self.remove(feed, offset)
@@ -105,7 +116,7 @@ class Kept:
 
     def add(self, feed: Feed, copy: Copy) -> tuple[bytes, bytes]:
         """Keep a message, also for the filters that it was kept for before; return the change to store."""
-        offset = copy.record[0]
+        offset = copy.offset
         if (before := self.copies(feed).get(offset)) is not None:
             copy = Copy(copy.record, copy.topic_filters | before.topic_filters)
             self.remove(feed, offset)
@@ -114,7 +125,7 @@ class Kept:
         for topic_filter in copy.topic_filters:
             insort(of_log.offsets.setdefault(topic_filter, []), offset)
         self.size += copy.size
-        return _key(feed, offset), copy.encode()
+        return _key(feed, offset), copy.value
 
     def remove(self, feed: Feed, offset: int) -> tuple[bytes, None]:
         """Delete a kept message; return the change to store."""

@@ -324,7 +324,7 @@ def reset_session(
 def _first_kept(kept: Kept, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
     """Return the first offset from `start` on that only a kept copy has. The last n messages are those of the log."""
     for offset in kept.offsets(feed, topic_filters):
-        commit_ms = kept.copies(feed)[offset].record[2]
+        commit_ms = kept.copies(feed)[offset].commit_ms
         is_included = (
             start.kind is FromKind.EARLIEST
             or (start.kind is FromKind.OFFSET and offset >= start.value)

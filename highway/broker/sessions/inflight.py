@@ -102,9 +102,12 @@ class Inflight:
         return self.quota > 0 and self._held_bytes < self._core.settings.write_buffer_bytes
 
     def excess_bytes(self, further: Message = NO_CONTENT) -> int:
-        """Return what the copies of messages, with a further one, take beyond the usual: see `holdings`."""
+        """Return what the copies of messages, with a further one, take beyond the usual: see `holdings`.
+
+        Each is in memory twice: as a message, and in the stored state.
+        """
         withheld = sum(_size(self._messages.get(packet_id, NO_CONTENT)) for packet_id in self.withheld)
-        return self._held_bytes + withheld + _size(further) - USUAL_BYTES
+        return 2 * (self._held_bytes + withheld + _size(further) - USUAL_BYTES)
 
     def note_full(self) -> None:
         """Record that the receive window is full, so that the next messages wait in the log."""
