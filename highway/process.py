@@ -12,6 +12,7 @@ from pathlib import Path
 # versions.
 _MACOS_LIMITS = (61_440, 10_240)
 _MAX_ADDRESS_BYTES = 103  # of a unix socket on macOS; Linux has room for 107
+_M_ARENA_MAX = -8  # of glibc's malloc.h
 
 
 def resident_bytes() -> int:
@@ -34,6 +35,18 @@ def release_free_memory() -> None:
         import ctypes  # noqa: PLC0415  some builds of Python lack it
 
         ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))  # a new CDLL would leave a reference cycle each time
+
+
+def share_free_memory() -> None:
+    """Let threads that start from now on use one heap, unless `MALLOC_ARENA_MAX` is set.
+
+    glibc gives each thread its own. Each would grow to the size of the cache, because any thread of the pool may fill that.
+    """
+    if "MALLOC_ARENA_MAX" not in os.environ:
+        with suppress(ImportError, OSError, AttributeError):
+            import ctypes  # noqa: PLC0415  some builds of Python lack it
+
+            ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
 
 
 def open_file_limit() -> int:

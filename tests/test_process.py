@@ -1,8 +1,14 @@
-"""Addresses of unix sockets."""
+"""Addresses of unix sockets, and the heap."""
 
 from __future__ import annotations
 
+import os
+import platform
+import subprocess
+import sys
 from pathlib import Path
+
+import pytest
 
 from highway.process import socket_address
 
@@ -11,3 +17,23 @@ def test_only_a_long_path_of_a_socket_needs_the_proc_file_system():
     """Containers and chroots may lack it."""
     with socket_address(Path("/var/lib/highway/admin.sock")) as address:
         assert address == "/var/lib/highway/admin.sock"
+
+
+_THREADS_THAT_ALLOCATE = """
+import ctypes, threading
+from highway.process import share_free_memory
+share_free_memory()
+thread = threading.Thread(target=bytearray, args=(50_000,))
+thread.start()
+thread.join()
+ctypes.pythonapi.malloc_stats()
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has a heap for each thread")
+@pytest.mark.parametrize(("chosen", "heaps"), [({}, 1), ({"MALLOC_ARENA_MAX": "4"}, 2)])
+def test_threads_share_one_heap_unless_the_operator_chooses_more(chosen, heaps):
+    environment = {name: value for name, value in os.environ.items() if name != "MALLOC_ARENA_MAX"} | chosen
+    command = [sys.executable, "-c", _THREADS_THAT_ALLOCATE]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    assert done.stderr.count("Arena ") == heaps
