@@ -325,8 +325,8 @@ class LimitsSection(Section):
     new session, a user with more loses the one that has been offline longest, and the broker logs a warning. So a device
     that invents client ids can't lock others out."""
     session_expiry: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _BROKER.session_expiry_ms
-    """How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. The default is
-    longer than the longest retention, so that no client loses its position while its messages are still there."""
+    """How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. Keep it
+    longer than the retention of your logs, so that no client loses its position while its messages are still there."""
     will_grace: Annotated[int, duration("0s", "1d")] = _BROKER.will_grace_ms
     """After a restart of the broker, the will of a client is published if the client does not connect again within this
     time. A will with a delay of its own waits for that delay."""
@@ -485,7 +485,7 @@ class ConfigFile(Section):
     unmatched: Literal["store", "reject"] = "store"
     """Messages that match no topic entry: store them in the log `other`, or refuse them."""
     replay_topics: Literal["prefixed", "plain"] = "prefixed"
-    """Topics of replayed messages: with the prefix of the filter, or `plain` for clients of the first release."""
+    """Topics of replayed messages: with the prefix of the filter, or `plain`, without it."""
     sparkplug_certificates: bool = False
     """Retain the birth certificates of Sparkplug B below `$sparkplug/certificates/`."""
     topics: list[TopicSection] = Field(default_factory=list, json_schema_extra=_list_or_file)

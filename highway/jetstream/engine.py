@@ -38,7 +38,7 @@ from .retained import create_retained_stream
 from .servers import Servers
 from .streams import STATE, Streams
 from .times import WallTime
-from .upgrading import earlier_clients, move_groups, read_groups
+from .upgrading import delete_client_bucket, earlier_clients, move_groups, read_groups
 from .versions import FORMAT, other_version
 
 _UNSEEN_APPENDS = 1 << 24  # more than another node can make before it sees an append of this one
@@ -197,6 +197,7 @@ class JetStream(Node):
         await self._nodes.join()
         read_groups(self.meta, self._owners)
         with suppress(DiskFullError, RefusedError):  # readers are served, and the operator can trim a log
+            await delete_client_bucket(self.link)
             self.put(await move_groups(self.meta, self._owners))
             await self.settle()
             # Only now, so that settings with which no node can start aren't kept.

@@ -1,16 +1,20 @@
 """Read what earlier versions have stored in other places, and move it.
 
 Up to version 0.2.0, the keys of clients were part of the shared state. They move to the oldest node, like those of a node
-that is gone.
+that is gone. The bucket `HW_clients`, which named the node of each client, is deleted.
 
 Version 0.1.0 kept nodes and groups in the state, under keys with the prefix `c/`; they move to the bucket `HW_owners`. Its
 stream also has the changes that came too late: those whose version doesn't follow the last one.
 """
 
+from contextlib import suppress
+
 from highway.storage.versions import COMPARED, content_of, version_of
 
 from .client_keys import ClientKeys, is_client_key
+from .errors import MissingStreamError
 from .format import Put
+from .link import Link
 from .owners import Owners
 from .state import State
 
@@ -47,3 +51,9 @@ def earlier_clients(state: State) -> dict[bytes, dict[bytes, bytes]]:
     clients = ClientKeys()
     clients.put((key, value) for key, (_, value) in state.values() if is_client_key(key))
     return clients
+
+
+async def delete_client_bucket(link: Link) -> None:
+    """Delete what only the running nodes of version 0.2.0 needed."""
+    with suppress(MissingStreamError):
+        await link.request("STREAM.DELETE.KV_HW_clients")

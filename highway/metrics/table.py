@@ -86,7 +86,7 @@ state_damaged: gauge, 0 or 1
     count.
 gap_notices_dropped_total: counter, gaps
     Gaps that were not reported to an MQTT 5 client, because no message had room for the notice within its Maximum
-    Packet Size; not notices that were only delayed.
+    Packet Size, or because 100 notices were waiting; not notices that were only delayed.
 passed_over_total: counter, messages
     Stored messages that a subscription will never deliver, because access rules deny their topics to the client;
     not messages of a paused subscription.

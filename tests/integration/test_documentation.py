@@ -62,7 +62,7 @@ def test_commands_have_no_comments_which_zsh_does_not_accept(page: Path) -> None
 
 
 def test_each_guide_ends_with_its_limits() -> None:
-    guides = [page for page in MANUAL if page.name not in {*REFERENCES, "cluster.md"}]
+    guides = [page for page in MANUAL if page.name not in REFERENCES]
     last_headings = {page.name: re.findall(r"^## (.+)", page.read_text("utf-8"), re.MULTILINE)[-1] for page in guides}
     assert last_headings == dict.fromkeys(last_headings, "Limits")
 
@@ -75,7 +75,7 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
         rf"(?<![\d.])(?:{earlier})(?!\.?\d)|\b(?:earlier|first|older|previous)\s+release", re.IGNORECASE
     )
     # The reference of keys is generated, and says there what `replay_topics: plain` is for.
-    allowed = {"upgrading.md", "releasing.md", "configuration.md"}
+    allowed = {"upgrading.md", "releasing.md"}
     pages = [page for page in (ROOT / "README.md", *MANUAL) if page.name not in allowed]
     assert [(page.name, found) for page in pages for found in mention.findall(page.read_text("utf-8"))] == []
 

@@ -12,7 +12,7 @@
                                              offset below it that must be delivered again
     h/<share name and filter> NUL <log>      u64: messages below it were stored before the group began; members need the
                                              right to replay for them
-    j/ NUL <node> NUL <key of claims>        in a cluster, which has no g/ and h/: see `delivery.claims`
+    j/ NUL <node> NUL <key of claims>        in a cluster, which has no g/ and h/: see `cluster.claims`
     q/<client id> NUL <packet id, 2 B>       a received QoS 2 message that is not released
     w/<client id>                            the will of a connection: see `wills`
     d/<log> NUL <offset u64>                 a message with RETAIN in a delayed log, until subscribers may see it: topic
