@@ -25,7 +25,7 @@ test: $(VENV)/.installed-test speedups ## Install and run all tests; ARGS="..." 
 
 # The module is optional, so the broker starts even if this step fails.
 speedups: | $(BIN)/pip ## Compile the C module if it is missing or outdated, and if there is a compiler
-	-@$(BIN)/python -m highway.speedups.building
+	-@$(BIN)/python -m highway.speedups.compiler
 
 check: lint types types-darwin ## Lint, format and types; -j2 checks the types for both platforms at once
 

@@ -15,14 +15,14 @@ class SpeedupsHook(BuildHookInterface):
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         sys.path.insert(0, self.root)  # Highway is not installed yet
-        from highway.speedups import FOLDER, building  # noqa: PLC0415
+        from highway.speedups import FOLDER, compiler  # noqa: PLC0415
 
         self._temporary = TemporaryDirectory()
         if version == "editable":
-            building.build(FOLDER)
+            compiler.build(FOLDER)
             return
         # A module in the source folder may come from another machine, so a wheel gets a new one.
-        module = building.build(Path(self._temporary.name))
+        module = compiler.build(Path(self._temporary.name))
         if module is not None:
             platform = sysconfig.get_platform().replace("-", "_").replace(".", "_")
             if platform.endswith("universal2"):  # Python has code for two processors, but the module only for one

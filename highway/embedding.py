@@ -20,7 +20,7 @@ import uvloop
 
 from highway.config import Settings, Source
 from highway.errors import HighwayError, StorageError
-from highway.server.serving import serving
+from highway.server.lifecycle import serving
 
 logger = logging.getLogger("highway.server")
 

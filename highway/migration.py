@@ -34,10 +34,10 @@ from highway.server.engines import (
 )
 from highway.storage import COMPARED, DISK, Durability, LogSettings, RecordBatch, Storage, skip_gaps
 from highway.storage.checking.directory_view import is_data_directory
+from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import read_only
 from highway.storage.disk.layout import Layout
-from highway.storage.disk.locking import locked
-from highway.storage.log.runs import TIME_KEYS
+from highway.storage.log.broker_runs import TIME_KEYS
 from highway.storage.segment.format import FRAME_RECORDS
 from highway.storage.segment.records import MAX_DELTA_MS, encode_record
 

@@ -15,7 +15,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from highway import __version__, speedups
-from highway.speedups.building import missing_tool
+from highway.speedups.compiler import missing_tool
 from tests.harness.broker_process import ROOT, BrokerProcess
 
 TEST_PACKAGES = Path(sysconfig.get_path("purelib"))

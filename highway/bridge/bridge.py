@@ -38,18 +38,18 @@ from highway.mqtt import (
 
 from .bookmarks import Bookmarks
 from .connection import Connection, ConnectionFailedError
+from .dead_links import Watchdog
 from .handshake import Handshake, Peer
 from .inbound import Inbound
 from .local_client import client_prefix
 from .messages import Encoder, Identities
 from .outbound import STATE_PACKET_ID, Outbound
-from .pace import Pace
-from .progress import Watchdog
 from .queues import LeftOver, OwnValues, RetainedQueue
 from .remote_values import RemoteValues
+from .send_rate import Pace
 from .set_aside import SetAside
 from .subscriptions import Subscriptions
-from .trial import Trial
+from .suspect_messages import Trial
 
 logger = logging.getLogger("highway.bridge")
 

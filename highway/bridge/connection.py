@@ -174,7 +174,7 @@ class Connection:
         await self._pings_answered.wait()
 
     async def keep_alive(self, keep_alive_s: float) -> None:
-        """Ping until the task is cancelled. `progress.Watchdog` waits for the answers."""
+        """Ping until the task is cancelled. `dead_links.Watchdog` waits for the answers."""
         step_s = min(keep_alive_s / 4, 1.0)
         while True:
             await asyncio.sleep(step_s)

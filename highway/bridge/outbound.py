@@ -1,7 +1,7 @@
 """Forward messages to the other broker, and move the positions when it answers.
 
 The log is the queue: nothing is copied, and a new connection continues at the stored positions. Messages of one log are
-sent in order, up to `max_inflight` of all logs at a time. `pace` allows fewer after a failure.
+sent in order, up to `max_inflight` of all logs at a time. `send_rate` allows fewer after a failure.
 
 Another Highway gets small messages in bundles, see `highway.broker.extensions.bundle`. That takes a fraction of the
 bytes and of the time.
@@ -33,8 +33,8 @@ from .connection import Connection, ConnectionFailedError, words
 from .handshake import Peer
 from .messages import Encoder, Identities, Outgoing, Producer, Route
 from .order import Order
-from .pace import Pace
 from .remote_values import RemoteValues
+from .send_rate import Pace
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond

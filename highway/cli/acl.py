@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from highway.broker.access.authorisation import Right, deciding_rule
-from highway.cli.admin import check_topic_filter
+from highway.cli.admin_socket import check_topic_filter
 from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
 from highway.cli.groups import Noun

@@ -11,14 +11,14 @@ import click
 
 from highway.cli.cluster import cluster_of, move_to_cluster, readable_directory, scratch_directory
 from highway.cli.config_search import DEFAULT_DATA_DIR, broker_options
-from highway.cli.directory import check_directory, finding_fields, finding_lines, verification_fields
+from highway.cli.data_directory import check_directory, finding_fields, finding_lines, verification_fields
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun
 from highway.cli.tables import json_option, print_object, progress, remark
 from highway.config.last_run import copy_last_run
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.manifest import Manifest
-from highway.storage.backup.restoring import restore_backup, verify_backup
+from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.checking.verification import directory_bytes
 
 _path = click.Path(path_type=Path)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask
+from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.groups import Noun
 from highway.cli.tables import Row, json_option, print_object, print_objects

@@ -8,12 +8,19 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import check_topic_filter, check_topic_name
+from highway.cli.admin_socket import check_topic_filter, check_topic_name
 from highway.cli.client import Connection, connection_options, explained
 from highway.cli.config_search import config_option, find_data_directory
-from highway.cli.disk import Disk, measure_disk
+from highway.cli.disk_benchmark import Disk, measure_disk
 from highway.cli.groups import Noun
-from highway.cli.load import Ingest, Measured, fanout as measure_fanout, ingest, quantile, replay as measure_replay
+from highway.cli.load_generator import (
+    Ingest,
+    Measured,
+    fanout as measure_fanout,
+    ingest,
+    quantile,
+    replay as measure_replay,
+)
 from highway.cli.positions import POSITION
 from highway.cli.tables import json_option, print_object
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask, check_topic_name, in_path, listed
+from highway.cli.admin_socket import ask, check_topic_name, in_path, listed
 from highway.cli.config_search import broker_options, config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask
+from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options, config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun
@@ -13,12 +13,12 @@ from highway.cli.reload import print_plan
 from highway.cli.tables import json_option, print_object, remark, wants_json
 from highway.cli.terminal import print_data, say
 from highway.config import Source
-from highway.config.loading import find_data_dir, load_document, shipped_text
 from highway.config.other_log import describe_unmatched
 from highway.config.plan import make_plan
 from highway.config.problems import render_path
-from highway.config.rendering import dump_yaml, origins, shown_tree
 from highway.config.schema import json_schema, topics_json_schema
+from highway.config.sources import find_data_dir, load_document, shipped_text
+from highway.config.yaml_output import dump_yaml, origins, shown_tree
 from highway.errors import ConfigError
 
 _file = click.argument("file", required=False, type=click.Path(path_type=Path))

@@ -17,7 +17,7 @@ from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
 from highway.cli.cluster import readable_directory
 from highway.cli.config_search import broker_options
-from highway.cli.directory import choose_log, offsets_between, selected_messages, view_of
+from highway.cli.data_directory import choose_log, offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_names import log_or_topic_argument
 from highway.cli.positions import POSITION, parse_position

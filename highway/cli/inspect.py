@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from highway.cli.config_search import broker_options
-from highway.cli.directory import view_of
+from highway.cli.data_directory import view_of
 from highway.cli.exits import Exit
 from highway.cli.tables import json_option, number, print_objects, remark, size, wants_json
 from highway.log_lines import rfc3339

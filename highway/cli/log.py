@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from highway.cli.config_search import broker_options
-from highway.cli.directory import (
+from highway.cli.data_directory import (
     check_directory,
     choose_log,
     finding_fields,
@@ -26,10 +26,10 @@ from highway.cli.tables import json_option, number, print_object, print_objects,
 from highway.cli.terminal import say, shown_data, shown_lines
 from highway.exporting.export import TextOutput, encode_jsonl
 from highway.log_lines import counted, rfc3339
-from highway.storage.checking import compacting, repairing, verification
-from highway.storage.checking.compacting import Compaction
+from highway.storage.checking import offline_compaction, offline_repair, verification
 from highway.storage.checking.findings import Finding, Verification
-from highway.storage.checking.repairing import to_repair
+from highway.storage.checking.offline_compaction import Compaction
+from highway.storage.checking.offline_repair import to_repair
 from highway.storage.checking.verification import directory_bytes
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
 from highway.storage.disk.filesystem import DISK
@@ -148,7 +148,7 @@ def repair(data_dir: Path, *, apply_it: bool, write_off_unreadable: bool) -> int
     from highway.broker.sessions.stored import cautious_puts  # noqa: PLC0415  slow to import, and only needed here
 
     with progress("verified", 2 * directory_bytes(data_dir)) as advance:
-        result = repairing.repair(
+        result = offline_repair.repair(
             data_dir, write_off_unreadable=write_off_unreadable, restore=cautious_puts, on_bytes=advance
         )
     left = [*to_repair(result.after), *result.after.unreadable]
@@ -219,10 +219,10 @@ def compact(names: tuple[str, ...], data_dir: Path, *, apply_it: bool) -> int:
     check_directory(data_dir, names)
     unique = list(dict.fromkeys(names))
     if not apply_it:
-        found = compacting.plan(data_dir, unique)
+        found = offline_compaction.plan(data_dir, unique)
     else:
         with progress("compacted", len(unique)) as advance:
-            found = compacting.compact(data_dir, unique, on_log=advance)
+            found = offline_compaction.compact(data_dir, unique, on_log=advance)
     for one in found:
         print_object(one._asdict() | {"applied": apply_it}, [_compaction_line(one)])
     if not apply_it and not wants_json():

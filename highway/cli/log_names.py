@@ -5,7 +5,7 @@ from collections.abc import Collection
 
 import click
 
-from highway.cli.admin import check_topic_filter, listed
+from highway.cli.admin_socket import check_topic_filter, listed
 from highway.cli.exits import CommandError, Exit
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import check_topic_name
+from highway.cli.admin_socket import check_topic_name
 from highway.cli.client import Client, Connection, connection_options
 from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit

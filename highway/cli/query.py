@@ -17,10 +17,10 @@ import click
 
 from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import From
-from highway.cli.admin import check_topic_filter
+from highway.cli.admin_socket import check_topic_filter
 from highway.cli.cluster import readable_directory
 from highway.cli.config_search import broker_options
-from highway.cli.directory import offsets_between, selected_messages, view_of
+from highway.cli.data_directory import offsets_between, selected_messages, view_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
 from highway.cli.positions import POSITION, parse_position

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask, check_topic_filter
+from highway.cli.admin_socket import ask, check_topic_filter
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask
+from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun

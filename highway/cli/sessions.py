@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from highway.cli.admin import ask, in_path
+from highway.cli.admin_socket import ask, in_path
 from highway.cli.config_search import broker_options
 from highway.cli.groups import Noun
 from highway.cli.positions import POSITION

@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from highway import speedups
-from highway.cli.admin import ask
+from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.tables import age, json_option, number, print_object, print_objects, size, span
 from highway.log_lines import counted

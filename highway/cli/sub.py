@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 from paho.mqtt.client import MQTTMessage
 
-from highway.cli.admin import check_topic_filter
+from highway.cli.admin_socket import check_topic_filter
 from highway.cli.client import Client, Connection, connection_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.positions import POSITION

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin import ask, in_path
+from highway.cli.admin_socket import ask, in_path
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_names import is_topic, log_or_topic_argument, nothing_found, several_logs

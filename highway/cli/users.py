@@ -16,7 +16,6 @@ from highway.cli.groups import Noun
 from highway.cli.name_lists import read_names
 from highway.cli.tables import json_option, print_object
 from highway.cli.terminal import say
-from highway.config.loading import find_password_file
 from highway.config.passwords import (
     GENERATED_PREFIX,
     change_password_file,
@@ -28,6 +27,7 @@ from highway.config.passwords import (
     load_passwords,
     user_name_fault,
 )
+from highway.config.sources import find_password_file
 from highway.config.text_files import decode_text
 from highway.errors import HighwayError
 from highway.log_lines import counted

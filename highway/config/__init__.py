@@ -4,5 +4,5 @@
 effect, not even in part.
 """
 
-from highway.config.loading import Source
 from highway.config.settings import Settings
+from highway.config.sources import Source

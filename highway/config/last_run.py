@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from highway.broker.descriptions import Description
-from highway.config.loading import Source, find_data_dir, named_data_dir
-from highway.config.rendering import to_tree
 from highway.config.settings import Settings
+from highway.config.sources import Source, find_data_dir, named_data_dir
 from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import OTHER_LOG
 from highway.config.units import UNLIMITED, parse_duration, parse_size
 from highway.config.yaml_loader import load_yaml
+from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
 from highway.storage import DISK, replace_file
 

@@ -1,6 +1,6 @@
 """Compares two configurations: what would change, key by key, before anything changes.
 
-The comparison uses the written form of both (`rendering.to_tree`), so no key is forgotten. Each change says when it
+The comparison uses the written form of both (`yaml_output.to_tree`), so no key is forgotten. Each change says when it
 takes effect. Some need a restart, and keep their old value until then.
 
 The storage engine knows what a shorter retention would delete, and which logs hold messages. With this `make_plan`
@@ -14,11 +14,11 @@ from typing import Any
 
 from highway.broker.topic_tables import TopicMap
 from highway.config.access import HttpTokens
-from highway.config.rendering import to_tree
 from highway.config.schema import HttpSection, ListenerSection
 from highway.config.secret_files import is_credential
 from highway.config.settings import Settings, to_settings
 from highway.config.topic_entries import OTHER_LOG, Coverage
+from highway.config.yaml_output import to_tree
 from highway.log_lines import counted, hide_credentials
 from highway.mqtt.topics import intersection
 from highway.storage import Deletion, LogSettings

@@ -51,7 +51,7 @@ class Memory:
     sought_ms: int = 0  # of the last `highway bridge seek`
     sought_logs: list[str] = field(default_factory=list)  # the database doesn't have their new positions yet
     marked_as: str = ""  # the name of the sink and the broker in the marks of the database
-    receipt: tuple[str, int] = ("", 0)  # of the last write to the database, see `highway.sinks.progress`
+    receipt: tuple[str, int] = ("", 0)  # of the last write to the database, see `highway.sinks.written_offsets`
     peers: dict[str, str] = field(default_factory=dict)  # by address: the name of that Highway, "" for another broker
     owes_retained: list[str] = field(default_factory=list)  # addresses to which release 0.2.0 had yet to send them
 

@@ -8,8 +8,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from highway.config.expansion import escape
 from highway.config.text_files import TextFileError, read_bytes
+from highway.config.variables import escape
 from highway.config.yaml_loader import resolve_plain
 from highway.importing.conf_file import ConfFile
 from highway.importing.lines import Line

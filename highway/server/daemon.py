@@ -21,9 +21,9 @@ from highway.errors import NodeExpelledError, StorageError
 from highway.log_lines import LogHandler
 from highway.process import open_file_limit, raise_open_file_limit, release_free_memory, share_free_memory
 
-from .collector import Collector
+from .garbage_collector import Collector
+from .lifecycle import serving
 from .limits import max_mqtt_connections
-from .serving import serving
 from .systemd import SystemdNotifier
 
 logger = logging.getLogger("highway.server")

@@ -29,7 +29,7 @@ from highway.storage import Log
 
 from .alarms import AlarmSender
 from .device_file import DEVICES, StoredDevices, read_devices, write_devices
-from .reloading import Reloader
+from .reloader import Reloader
 
 logger = logging.getLogger("highway.server")
 

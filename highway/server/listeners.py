@@ -26,8 +26,8 @@ from highway.errors import HighwayError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
 
+from .accepted_sockets import Arrival
 from .access.client_certificates import Doubt, Trust, load_trust
-from .arrival import Arrival
 from .connection import Connection, Connections
 from .handshakes import HandshakeThreads
 from .limits import ConnectionSlot

@@ -6,7 +6,7 @@ The event loop watches only the kernel's queue of these sockets. One callback th
     handle  all that was read, together
     send    all that was written, with one system call for each socket
 
-A busy broker makes its turns at intervals instead: see `gathering.py`.
+A busy broker makes its turns at intervals instead: see `read_intervals.py`.
 
 Owner: the event loop.
 """
@@ -18,7 +18,7 @@ import selectors
 import sys
 from collections.abc import Callable
 
-from .gathering import Activity
+from .read_intervals import Activity
 
 logger = logging.getLogger("highway.server")
 

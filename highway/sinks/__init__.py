@@ -1,4 +1,4 @@
 """Sinks: databases and files that get the stored messages of some topics.
 
-`rows` makes the rows, `database` writes them in batches, and `progress` knows which are written. Each target has a module.
+`rows` makes the rows, `database` writes them in batches, and `written_offsets` knows which are written. Each target has a module.
 """

@@ -23,9 +23,9 @@ from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
 from highway.forwarding.window import Window
 from highway.storage import Record
 
-from .progress import Progress, Target
 from .rows import Portion, Row, by_message
 from .sink import INCOMPLETE, RefusedError, Sink, TargetError
+from .written_offsets import Progress, Target
 
 logger = logging.getLogger("highway.bridge")
 

@@ -18,10 +18,10 @@ from urllib.parse import urlsplit
 from highway.config.sinks import SinkSection
 from highway.forwarding.policy import Failure
 
-from .patience import Patience
-from .progress import Change, Key
 from .rows import Row
 from .sink import RefusedError, TargetError
+from .timeouts import Patience
+from .written_offsets import Change, Key
 
 # InfluxDB answers 400 both to bad points and to a bad URL. Only the text tells them apart.
 _ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)

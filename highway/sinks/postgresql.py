@@ -1,7 +1,7 @@
 """Write to PostgreSQL with COPY, each message exactly once.
 
 The rows and the positions behind them are in one transaction, so the database has both or none. The positions are in
-the table `highway_positions`, next to the table of the sink; `progress` describes its rows.
+the table `highway_positions`, next to the table of the sink; `written_offsets` describes its rows.
 
 After a lost connection, the old transaction may still be running, and may commit later. So a transaction moves only the
 positions that it began at, and fails otherwise.
@@ -25,10 +25,10 @@ from highway.forwarding.forwarder import CLOSE_TIMEOUT_S
 from highway.forwarding.policy import Failure
 from highway.log_lines import rfc3339
 
-from .patience import Patience
-from .progress import Change, Key
 from .rows import Row
 from .sink import RefusedError, TargetError
+from .timeouts import Patience
+from .written_offsets import Change, Key
 
 # Ends the session of a broker that is gone, so that its transaction doesn't keep the positions locked.
 _BEGIN = """

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from highway.broker.descriptions import UNDESCRIBED, Description
 from highway.config.sinks import SinkSection
+from highway.exporting.batched_readings import split
 from highway.exporting.readings import Column, Decoder, as_columns, path_of
-from highway.exporting.splitting import split
 from highway.mqtt.topics import matches
 from highway.storage import Columns, Record
 

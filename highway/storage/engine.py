@@ -23,9 +23,9 @@ from highway.storage.checkpoint.checkpoint import LogState
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.core import Core
+from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import DISK, FileSystem, hint_for, storage_error
 from highway.storage.disk.layout import Layout, is_read_only, remove_directories
-from highway.storage.disk.locking import locked
 from highway.storage.disk.medium import check_medium, fit_to_machine
 from highway.storage.disk.pool import Mailbox, Pool, Scheduler, answer_to, run
 from highway.storage.disk.small_files import delete_file
@@ -42,9 +42,9 @@ from highway.storage.log.log import Log
 from highway.storage.log.retention import SOON_MS, Deletion, Reaper
 from highway.storage.maintenance.full_disk import SpaceGuard
 from highway.storage.maintenance.maintainer import Maintainer
-from highway.storage.maintenance.scrubbing import Scrubber
+from highway.storage.maintenance.scrubber import Scrubber
+from highway.storage.recovery.failed_syncs import SyncError, SyncWatch, create_poison, drop_caches
 from highway.storage.recovery.log_recovery import RecoveredLog
-from highway.storage.recovery.poison import SyncError, SyncWatch, create_poison, drop_caches
 from highway.storage.recovery.recovery import Recovery, recover
 from highway.storage.recovery.report import RecoveryReport
 from highway.storage.recovery.run_mark import RunMark, read_last_run

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from highway.cli.client import Connection
-from highway.cli.load import LoadClient, LoadError, PacketCounter, ready
+from highway.cli.load_generator import LoadClient, LoadError, PacketCounter, ready
 from tests.benchmarks.replay import MIB, cpu_seconds
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Self
 
 from highway.cli.client import Connection
-from highway.cli.load import LoadClient
+from highway.cli.load_generator import LoadClient
 from tests.harness import packets
 from tests.harness.broker_process import ROOT
 

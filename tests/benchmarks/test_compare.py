@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from highway.cli.load import LoadError
+from highway.cli.load_generator import LoadError
 from tests.benchmarks import compare, peers
 from tests.benchmarks.charts import bar_chart
 from tests.benchmarks.fleet import Deliveries

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities
 from highway.bridge.outbound import Outbound
-from highway.bridge.pace import Pace
 from highway.bridge.remote_values import RemoteValues
+from highway.bridge.send_rate import Pace
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.replay_requests import user_property
 from highway.config.bridges import BridgeSection

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from highway.bridge.trial import MAX_STRIKES
+from highway.bridge.suspect_messages import MAX_STRIKES
 from tests.bridge.conftest import TOPICS, Bridged
 from tests.harness import packets5
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until

@@ -14,8 +14,8 @@ from highway.bridge.bridge import Bridge
 from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities, Producer
 from highway.bridge.outbound import Outbound
-from highway.bridge.pace import Pace
 from highway.bridge.remote_values import RemoteValues
+from highway.bridge.send_rate import Pace
 from highway.broker.extensions.generations import Generations
 from highway.config.bridges import BridgeSection
 from highway.errors import DiskFailedError, OutOfResourcesError

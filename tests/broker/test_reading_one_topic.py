@@ -11,7 +11,7 @@ import pytest
 
 from highway.storage import Durability, FileSystem
 from highway.storage.checking.directory_view import look_at
-from highway.storage.checking.dumping import iterate_records
+from highway.storage.checking.stored_records import iterate_records
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 

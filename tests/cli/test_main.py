@@ -59,7 +59,7 @@ def test_every_help_ends_with_exit_codes_and_examples_that_parse(highway):
         _, found, examples = text.rpartition("Examples:\n")
         lines = [line.strip() for line in examples.splitlines() if name in line]
         assert found
-        assert lines, f"{name}: add an example to highway/cli/manual.py"
+        assert lines, f"{name}: add an example to highway/cli/help_texts.py"
         for line in lines:
             command = line[line.index(name) :].split("|")[0].split(">")[0].rstrip(')" ')
             arguments = shlex.split(command)[len(words) :]

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.loading import Source
 from highway.config.mosquitto_acl import convert_acl
+from highway.config.sources import Source
 from highway.errors import ConfigError
 from tests.harness.commands import highway
 

@@ -9,8 +9,8 @@ import pytest
 
 from highway.broker.access.token_bucket import Rate
 from highway.config.bridges import TopicRule, client_context
-from highway.config.loading import Source
-from highway.config.rendering import to_yaml
+from highway.config.sources import Source
+from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 from tests.harness.certificates import Authority
 

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given, settings, strategies as st
 
 from highway.config.certificates import certificate_end, check_files, make_context
-from highway.config.loading import Source, shipped_text
-from highway.config.rendering import to_yaml
+from highway.config.sources import Source, shipped_text
+from highway.config.yaml_output import to_yaml
 from highway.errors import CertificateError, ConfigError
 from tests.harness.certificates import Authority, tls_section
 

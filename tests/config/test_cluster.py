@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from highway.config.loading import Source
+from highway.config.sources import Source
 from highway.errors import ConfigError
 
 SERVERS = {"engine": "jetstream", "servers": ["nats://10.0.0.1:4222"]}

@@ -3,8 +3,8 @@
 import pytest
 
 from highway.config.last_run import LAST_RUN, descriptions_of, record_run
-from highway.config.loading import Source
-from highway.config.rendering import to_yaml
+from highway.config.sources import Source
+from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 
 EVERY_KEY = """\

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from highway.config import Source
-from highway.config.loading import load_document
 from highway.config.plan import in_force
-from highway.config.rendering import origins
+from highway.config.sources import load_document
+from highway.config.yaml_output import origins
 from highway.storage.settings import DAY_MS, MIB, Durability
 
 

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.loading import Source
 from highway.config.plan import (
     exposed_listeners,
     in_force,
     make_plan,
     weaker_logs,
 )
-from highway.config.rendering import to_tree
 from highway.config.settings import digests_of
+from highway.config.sources import Source
+from highway.config.yaml_output import to_tree
 from highway.storage import Deletion
 
 BASE = """

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from highway.config.loading import Source
-from highway.config.rendering import to_yaml
+from highway.config.sources import Source
+from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 
 EVERY_OPTION = """\

@@ -46,7 +46,7 @@ JOURNAL = "tests/storage/test_journal.py"
 MANY_LOGS = "tests/storage/test_many_logs.py"
 REWRITING = "tests/storage/test_segment_rewriter.py::test_a_crash_at_any_operation_leaves_the_old_or_the_new_segment"
 MODEL = "tests/broker/model/test_model.py"
-POISON = "tests/storage/test_poison.py"
+POISON = "tests/storage/test_failed_syncs.py"
 PROMISES = "tests/storage/test_promises.py"
 RETENTION = "tests/storage/test_retention.py"
 POWER_CUT = "tests/crash/test_campaigns.py::test_every_durability_mode_keeps_its_promise_over_crashes[power-cut]"
@@ -127,21 +127,21 @@ MUTANTS = (
     ),
     Mutant(
         "cached pages are used after a failed sync",
-        "highway/storage/recovery/poison.py",
+        "highway/storage/recovery/failed_syncs.py",
         "filesystem.drop_cache(path)",
         "pass",
         (POISON,),
     ),
     Mutant(
         "a task can hide a failed sync",
-        "highway/storage/recovery/poison.py",
+        "highway/storage/recovery/failed_syncs.py",
         "self._report(owner, self._error(owner))",
         "pass",
         (POISON + "::test_the_file_decides_what_a_failed_sync_stops_whichever_task_meets_it",),
     ),
     Mutant(
         "syncs continue after a failed one",
-        "highway/storage/recovery/poison.py",
+        "highway/storage/recovery/failed_syncs.py",
         "if owner not in self._failures:",
         "if self:",
         (POISON,),
@@ -223,7 +223,7 @@ MUTANTS = (
     ),
     Mutant(
         "a rewritten segment replaces the old one before it is synced",
-        "highway/storage/maintenance/rewriting.py",
+        "highway/storage/maintenance/segment_rewriter.py",
         "successor.sync()",
         "pass",
         (REWRITING,),
@@ -257,7 +257,7 @@ MUTANTS = (
     ),
     Mutant(
         "frames after the checkpoint are dropped although the journal lacks them",
-        "highway/storage/recovery/copies.py",
+        "highway/storage/recovery/intact_copies.py",
         "_adopt(log, segment, length, frames)",
         "pass",
         (f"{COPIES}::test_segments_supply_what_the_journal_has_lost",),
@@ -271,14 +271,14 @@ MUTANTS = (
     ),
     Mutant(
         "a start deletes intact segments that it can't use",
-        "highway/storage/recovery/copies.py",
+        "highway/storage/recovery/intact_copies.py",
         "log.doubtful.append(segment.path)",
         "pass",
         (f"{COPIES}::test_a_start_deletes_no_segment_of_another_directory_and_no_file_of_the_operator",),
     ),
     Mutant(
         "a mended segment replaces the old one before it is synced",
-        "highway/storage/recovery/mending.py",
+        "highway/storage/recovery/segment_repair.py",
         "new.sync()",
         "pass",
         (f"{COPIES}::test_a_crash_while_copies_are_combined_loses_only_what_both_have_lost",),
@@ -334,7 +334,7 @@ MUTANTS = (
     ),
     Mutant(
         "a restore skips no offsets",
-        "highway/storage/backup/restoring.py",
+        "highway/storage/backup/restore.py",
         "all_logs=floor",
         "all_logs=0",
         (f"{COPIES}::test_no_offset_is_used_again_after_a_restore",),

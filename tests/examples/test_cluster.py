@@ -13,7 +13,7 @@ import psutil
 import pytest
 import yaml
 
-from highway.config.loading import Source
+from highway.config.sources import Source
 from tests.harness.broker_process import PROGRAM, ROOT, free_port, wait_until
 from tests.harness.http import request
 from tests.harness.publisher import publish_all

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from highway.config.loading import Source
+from highway.config.sources import Source
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
 from tests.harness.http import request
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from highway.config.loading import Source
+from highway.config.sources import Source
 from tests.harness.broker_process import ROOT
 
 CHART = ROOT / "examples" / "helm"

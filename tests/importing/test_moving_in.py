@@ -7,7 +7,7 @@ import pytest
 from paho.mqtt import client as paho
 
 from highway.config import Source
-from highway.config.loading import find_data_dir
+from highway.config.sources import find_data_dir
 from tests.harness import packets
 from tests.harness.broker_process import wait_until
 from tests.harness.certificates import Authority

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.config import Source
-from highway.config.rendering import to_tree
+from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
 from highway.importing import keywords, listeners, mosquitto
 from highway.importing.lines import Report

@@ -12,7 +12,7 @@ import pytest
 from highway.clock import SystemClock
 from highway.storage import Durability, LogSettings, Storage
 from highway.storage.checking.directory_view import look_at
-from highway.storage.checking.dumping import iterate_records
+from highway.storage.checking.stored_records import iterate_records
 from tests.cli.data_directory import NoTimers, flip
 from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.commands import highway

@@ -12,7 +12,7 @@ import pytest
 from highway.broker.settings import TopicEntry
 from highway.config import Source
 from highway.errors import NodeExpelledError, StorageError
-from highway.server.serving import serving
+from highway.server.lifecycle import serving
 from highway.storage import LogSettings
 from tests.harness import packets
 from tests.jetstream.test_nodes import storage_of

@@ -12,7 +12,7 @@ from highway.config import Source
 from highway.errors import StorageError
 from highway.jetstream import calls, cluster
 from highway.server.http.attention import attention
-from highway.server.serving import serving
+from highway.server.lifecycle import serving
 from tests.jetstream.test_nodes import storage_of
 
 ENTRY = {"topic": "plant/#", "log": "plant", "durability": "SAFE", "retention": "7d"}

@@ -8,7 +8,7 @@ from itertools import chain
 from types import FrameType, FunctionType, GeneratorType
 
 from highway.cli.main import run
-from highway.server.collector import Collector
+from highway.server.garbage_collector import Collector
 
 
 def name_of(found):

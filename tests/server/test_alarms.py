@@ -11,8 +11,8 @@ import pytest
 from highway import Broker
 from highway.broker.extensions.bridging import Trail
 from highway.broker.operations import listening
-from highway.config.loading import Source
 from highway.config.schema import TopicSection
+from highway.config.sources import Source
 from highway.server import alarms
 from highway.server.devices import DeviceWatch
 from highway.storage import Durability

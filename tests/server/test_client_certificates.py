@@ -9,8 +9,8 @@ import pytest
 
 from highway.config.certificates import make_context
 from highway.server.access import client_certificates
+from highway.server.access.certificate_chains import chain_fault
 from highway.server.access.client_certificates import ClientCertificates, load_trust
-from highway.server.access.verifying import chain_fault
 from tests.harness.access import SiteBroker, return_code
 from tests.harness.certificates import Authority, tls_section
 from tests.harness.raw_client import RawClient

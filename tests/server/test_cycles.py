@@ -1,4 +1,4 @@
-"""No load leaves reference cycles, so the broker needs no full garbage collections: see `highway/server/collector.py`."""
+"""No load leaves reference cycles, so the broker needs no full garbage collections: see `highway/server/garbage_collector.py`."""
 
 import contextlib
 import json

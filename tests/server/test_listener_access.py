@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from highway.config.loading import Source
+from highway.config.sources import Source
 from highway.process import socket_address
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.raw_client import RawClient

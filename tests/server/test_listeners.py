@@ -19,7 +19,7 @@ from highway.clock import SystemClock
 from highway.config.schema import ListenerSection, TlsSection
 from highway.config.units import format_address
 from highway.errors import CertificateError, HighwayError
-from highway.server import connection, gathering, handshakes, poller, transport
+from highway.server import connection, handshakes, poller, read_intervals, transport
 from highway.server.connection import Connections
 from highway.server.listeners import Listeners, OpenListener
 from highway.storage import LogSettings, Storage, StorageSettings
@@ -409,7 +409,7 @@ def test_a_delayed_client_connects_and_resumes_its_tls_session(
 def test_a_reload_turns_gathering_off(
     run: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gathering.Activity, "note", lambda *_: True)
+    monkeypatch.setattr(read_intervals.Activity, "note", lambda *_: True)
 
     async def test() -> None:
         async with serving(tmp_path, listener("local", "127.0.0.1", 0)) as ([opened], connections, listeners):

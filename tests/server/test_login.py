@@ -14,8 +14,8 @@ import pytest
 
 from highway.broker.access.authentication import Login
 from highway.config.passwords import change_password_file, generate_secret, hash_password, load_passwords
-from highway.server.access import hashing
-from highway.server.access.hashing import PasswordChecker
+from highway.server.access import password_checks
+from highway.server.access.password_checks import PasswordChecker
 from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority
@@ -241,7 +241,7 @@ class Hashes:
         self.count = 0
         self.count_at_login = 0  # when the last right password was checked
         self.passwords = load_passwords(path)
-        monkeypatch.setattr(hashing, "verify_password", self.verify)
+        monkeypatch.setattr(password_checks, "verify_password", self.verify)
 
     def verify(self, _: str, password: bytes) -> bool:
         self.count += 1

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from highway.broker.access.authentication import Login
 from highway.config.passwords import Passwords, change_users, generate_secret
-from highway.server.access.hashing import MAX_THREADS, PasswordChecker
+from highway.server.access.password_checks import MAX_THREADS, PasswordChecker
 from tests.harness import packets
 from tests.harness.access import SiteBroker
 from tests.harness.raw_client import CONNACK

@@ -14,7 +14,7 @@ from highway.errors import ConfigError
 from highway.server.engines import close_storage, open_storage
 from highway.server.retention_check import RetentionCheck, size_limit_of
 from highway.storage.backup.backup import create_backup
-from highway.storage.backup.restoring import restore_backup
+from highway.storage.backup.restore import restore_backup
 from tests.harness.broker_process import BrokerProcess, wait_until
 
 ENTRY = {"topic": "a/#", "log": "a", "retention": "unlimited"}

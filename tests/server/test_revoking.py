@@ -9,8 +9,8 @@ import ssl
 import pytest
 
 from highway.broker.access.bans import checked_name
-from highway.config.loading import Source
 from highway.config.passwords import hash_password
+from highway.config.sources import Source
 from highway.errors import ConfigError
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.broker_process import free_port

@@ -10,8 +10,8 @@ import pytest
 from highway.config.certificates import make_context
 from highway.server import poller
 from highway.server.deadlines import Deadlines
-from highway.server.gathering import MIN_SOCKETS, WINDOW_S
 from highway.server.handshakes import Handshake
+from highway.server.read_intervals import MIN_SOCKETS, WINDOW_S
 from highway.server.tls import TlsTransport
 from highway.server.transport import CLOSE_TIMEOUT_S, SocketTransport
 from tests.harness.certificates import tls_section

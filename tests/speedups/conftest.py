@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from highway.speedups import load
-from highway.speedups.building import compile_module, missing_tool
+from highway.speedups.compiler import compile_module, missing_tool
 
 
 @pytest.fixture(scope="session")

@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 
 from highway.speedups import SWITCH, load
-from highway.speedups.building import compile_module
+from highway.speedups.compiler import compile_module
 from tests.speedups.comparing import compare
 from tests.speedups.inputs import ARGUMENTS
 

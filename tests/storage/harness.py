@@ -18,7 +18,7 @@ from pathlib import Path
 
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.storage import Durability, LogSettings, RecordBatch, Storage, StorageSettings
-from highway.storage.log.runs import TIME_KEYS
+from highway.storage.log.broker_runs import TIME_KEYS
 from highway.storage.settings import MIB
 from highway.storage.versions import COMPARED
 from tests.harness.clock import ManualClock

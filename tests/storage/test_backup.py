@@ -12,7 +12,7 @@ from highway.errors import DataDirectoryError, DiskFailedError, StorageError
 from highway.storage import Durability, LogSettings
 from highway.storage.backup import backup
 from highway.storage.backup.backup import create_backup
-from highway.storage.backup.restoring import restore_backup, verify_backup
+from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.disk.small_files import replace_file
 from highway.storage.journal.files import list_journal
 from highway.storage.log import writer as log_writer

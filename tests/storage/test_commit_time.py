@@ -4,8 +4,8 @@ import struct
 
 import pytest
 
+from highway.storage.log.broker_runs import RUNS_KEY, Calendar
 from highway.storage.log.commit_time import CommitTime
-from highway.storage.log.runs import RUNS_KEY, Calendar
 from tests.harness.clock import ManualClock
 
 NOW_MS = ManualClock().now_ms()

@@ -17,7 +17,7 @@ import pytest
 from highway.errors import CorruptionError
 from highway.storage import Durability, LogSettings
 from highway.storage.checking import verification
-from highway.storage.checking.repairing import repair, to_repair
+from highway.storage.checking.offline_repair import repair, to_repair
 from highway.storage.checking.verification import verify
 from highway.storage.checkpoint.meta import write_snapshot
 from highway.storage.disk.layout import DATA_FORMAT, parse_format

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from highway.storage import Durability, LogSettings
-from highway.storage.maintenance import rewriting
+from highway.storage.maintenance import segment_rewriter
 from tests.storage.harness import StorageHarness
 from tests.storage.simulated_filesystem import Crash
 
@@ -32,7 +32,7 @@ SEEDS = range(max(3, STATES // 250))  # a workload has about 290 operations
 @pytest.fixture(autouse=True)
 def small_segments_are_written_anew(monkeypatch):
     """Lower the limits, so that both rewritten and original segments exist."""
-    monkeypatch.setattr(rewriting, "_MIN_FRAMES", 3)
+    monkeypatch.setattr(segment_rewriter, "_MIN_FRAMES", 3)
 
 
 @dataclass

@@ -7,8 +7,8 @@ import pytest
 
 from highway.storage import Durability, LogSettings
 from highway.storage.backup.backup import create_backup
-from highway.storage.backup.restoring import restore_backup
-from highway.storage.checking.repairing import repair
+from highway.storage.backup.restore import restore_backup
+from highway.storage.checking.offline_repair import repair
 from highway.storage.checking.verification import verify
 from tests.harness.clock import ManualClock
 from tests.storage.harness import DIRECTORY, ROOT, SMALL, StorageHarness
@@ -253,7 +253,7 @@ def test_no_offset_is_used_again_after_a_restore(monkeypatch):
     harness = filled()
     made = create_backup(DIRECTORY, ROOT / "backup", filesystem=harness.filesystem)
     clock = ManualClock(made.manifest.created_ms)
-    monkeypatch.setattr("highway.storage.backup.restoring.SystemClock", lambda: clock)
+    monkeypatch.setattr("highway.storage.backup.restore.SystemClock", lambda: clock)
     logs = [LOG, replace(LOG, name="later"), replace(LOG, name="each", per_topic=True)]
     harness.storage.change_logs(logs)
     used = {}
@@ -276,7 +276,7 @@ def test_a_backup_of_a_restored_directory_keeps_its_skipped_offsets(monkeypatch)
     harness = filled()
     filesystem = harness.filesystem
     clock = ManualClock()
-    for module in ("backup", "restoring"):
+    for module in ("backup", "restore"):
         monkeypatch.setattr(f"highway.storage.backup.{module}.SystemClock", lambda: clock)
     create_backup(DIRECTORY, ROOT / "backup", filesystem=filesystem)
     clock.advance(86_400)

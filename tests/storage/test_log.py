@@ -9,7 +9,7 @@ import pytest
 from highway.errors import OffsetCorruptError, OffsetGapError
 from highway.storage import Durability, LogSettings
 from highway.storage.log.cache import BatchCache
-from highway.storage.log.ceiling import RESERVATION_BLOCK
+from highway.storage.log.offset_ceiling import RESERVATION_BLOCK
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import segment_path

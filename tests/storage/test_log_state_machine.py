@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from highway.errors import OffsetCorruptError, OffsetGapError, OffsetNotFoundError
 from highway.storage import Durability, LogSettings
 from highway.storage.log.writer import SETTLING_CHECKPOINTS
-from highway.storage.maintenance import compaction, rewriting
+from highway.storage.maintenance import compaction, segment_rewriter
 from tests.storage.harness import StorageHarness
 from tests.storage.simulated_filesystem import Crash
 
@@ -123,7 +123,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.harness.settle()
         for _ in range(SETTLING_CHECKPOINTS):
             assert self.harness.checkpoint()
-        with patch.multiple(rewriting, _MIN_FRAMES=2, _WORTH_IT=2), patch.object(compaction, "_DIRTY", 0.0):
+        with patch.multiple(segment_rewriter, _MIN_FRAMES=2, _WORTH_IT=2), patch.object(compaction, "_DIRTY", 0.0):
             self.harness.storage.maintainer.begin_round()
             self.harness.settle()
             while self.harness.storage.maintainer.running:

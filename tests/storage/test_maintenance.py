@@ -12,7 +12,7 @@ import pytest
 from highway.errors import DiskFullError
 from highway.storage import Durability, LogSettings, RecordBatch
 from highway.storage.log import writer as log_writer
-from highway.storage.maintenance import maintainer, rewriting
+from highway.storage.maintenance import maintainer, segment_rewriter
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.segment import Segment
 from tests.storage.harness import SMALL, StorageHarness
@@ -167,7 +167,7 @@ def test_a_reader_receives_everything_during_a_rewriting(monkeypatch):
 
 
 def test_a_rewriting_keeps_to_its_rate(monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_BYTES", 500)
+    monkeypatch.setattr(segment_rewriter, "_STEP_BYTES", 500)
     monkeypatch.setattr(maintainer, "RATE", 1000)
     harness = ready(200)
     length = harness.log("a").writer.segments[0].length
@@ -182,7 +182,7 @@ def test_a_rewriting_keeps_to_its_rate(monkeypatch):
 
 
 def test_a_stop_during_a_rewriting_leaves_the_segment_unchanged(monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_BYTES", 500)
+    monkeypatch.setattr(segment_rewriter, "_STEP_BYTES", 500)
     monkeypatch.setattr(maintainer, "RATE", 1000)
     harness = ready(200)
     directory = harness.log("a").writer._directory
@@ -248,7 +248,7 @@ def points_of_life():
 
 
 def test_a_round_that_starts_at_any_step_starts_no_second_task(monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_FRAMES", 8)
+    monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     points = points_of_life()
     assert points > 15
     for chosen in [*([point] for point in range(points)), range(points)]:
@@ -271,7 +271,7 @@ def test_a_round_that_starts_at_any_step_starts_no_second_task(monkeypatch):
 
 
 def test_a_close_at_any_step_leaves_no_partial_file(monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_FRAMES", 8)
+    monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     for chosen in range(points_of_life()):
         harness, steps = two_logs()
         maintainer = harness.storage.maintainer
@@ -292,7 +292,7 @@ def test_a_close_at_any_step_leaves_no_partial_file(monkeypatch):
 
 
 def test_the_partial_file_of_a_rewriting_is_deleted_when_the_disk_is_full(monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_FRAMES", 8)
+    monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     harness, steps = two_logs()
     harness.storage.maintainer.begin_round()
     steps.go_on()
@@ -355,7 +355,7 @@ def test_a_damaged_segment_is_not_rewritten():
 
 
 def test_retention_can_delete_a_segment_that_is_being_rewritten(monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_BYTES", 500)
+    monkeypatch.setattr(segment_rewriter, "_STEP_BYTES", 500)
     monkeypatch.setattr(maintainer, "RATE", 1000)
     harness = ready(200, retention_bytes=1)
     directory = harness.log("a").writer._directory
@@ -423,9 +423,9 @@ def test_a_rewritten_segment_has_postings():
 def test_segments_with_small_frames_are_recognised():
     harness = ready()
     index = harness.log("a").writer.segments[0].index
-    assert rewriting.has_small_frames(index)
+    assert segment_rewriter.has_small_frames(index)
     index.records = index.frames * 256
-    assert not rewriting.has_small_frames(index)
+    assert not segment_rewriter.has_small_frames(index)
     index.records = 60
     index.frames = 15
-    assert not rewriting.has_small_frames(index)
+    assert not segment_rewriter.has_small_frames(index)

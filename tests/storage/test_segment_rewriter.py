@@ -12,7 +12,7 @@ from hypothesis import given, settings, strategies as st
 
 from highway.errors import CorruptionError
 from highway.storage import LogSettings
-from highway.storage.maintenance import rewriting
+from highway.storage.maintenance import segment_rewriter
 from highway.storage.segment.format import CODEC_NONE, SEGMENT_HEADER_BYTES, SegmentHeader
 from highway.storage.segment.postings import StoredPostings
 from highway.storage.segment.records import RecordBatch, SparseBatch
@@ -41,8 +41,8 @@ frames = st.lists(
 def always_worth_it():
     """Let every segment be rewritten, however small it is."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rewriting, "has_small_frames", lambda _: True)
-        patch.setattr(rewriting, "_WORTH_IT", math.inf)
+        patch.setattr(segment_rewriter, "has_small_frames", lambda _: True)
+        patch.setattr(segment_rewriter, "_WORTH_IT", math.inf)
         yield
 
 
@@ -85,8 +85,8 @@ def epochs(segment):
 
 def rewrite(segment, fs, keep=None, settings=SETTINGS):
     """Rewrite a segment; return the one that is in use afterwards."""
-    for step in rewriting.rewrite(segment, fs, settings, keep):
-        if isinstance(step, rewriting.Rewritten):
+    for step in segment_rewriter.rewrite(segment, fs, settings, keep):
+        if isinstance(step, segment_rewriter.Rewritten):
             segment = step.segment
     return segment
 
@@ -276,13 +276,13 @@ def test_a_read_while_the_file_is_replaced_is_repeated(fs):
 
 
 def test_a_segment_that_was_deleted_during_its_rewriting_stays_deleted(fs, monkeypatch):
-    monkeypatch.setattr(rewriting, "_STEP_FRAMES", 8)
+    monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     segment = fill(create(fs), [([b"a"] * 5, 0, 1, 0)] * 30)
     segment.seal()
-    steps = rewriting.rewrite(segment, fs, SETTINGS)
+    steps = segment_rewriter.rewrite(segment, fs, SETTINGS)
     next(steps)
     segment.delete()
-    assert not any(isinstance(step, rewriting.Rewritten) for step in steps)
+    assert not any(isinstance(step, segment_rewriter.Rewritten) for step in steps)
     assert fs.listdir(ROOT) == []
 
 
@@ -349,8 +349,8 @@ def test_a_failure_at_any_operation_changes_nothing_for_readers():
         current = segment
         fs.fail(number, Failure.ENOSPC)
         with suppress(OSError):
-            for step in rewriting.rewrite(segment, fs, SETTINGS):
-                current = step.segment if isinstance(step, rewriting.Rewritten) else current
+            for step in segment_rewriter.rewrite(segment, fs, SETTINGS):
+                current = step.segment if isinstance(step, segment_rewriter.Rewritten) else current
         fs.heal()
         assert records_of(current) == before
         assert records_of(Segment.open_sealed(segment.path, fs.kill())) == before

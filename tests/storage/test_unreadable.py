@@ -9,7 +9,7 @@ import pytest
 
 from highway.errors import DataDirectoryError, OffsetError, OffsetNotFoundError, StorageError
 from highway.storage import Durability, LogSettings, RecordBatch
-from highway.storage.checking.repairing import repair
+from highway.storage.checking.offline_repair import repair
 from highway.storage.checking.verification import verify
 from highway.storage.journal.files import list_journal
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness

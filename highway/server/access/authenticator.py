@@ -31,7 +31,7 @@ from highway.errors import ProtocolError
 from highway.metrics import Histogram
 from highway.mqtt import ReasonCode
 
-from .hashing import PasswordChecker
+from .password_checks import PasswordChecker
 
 if TYPE_CHECKING:
     from .plugins import PluginHost

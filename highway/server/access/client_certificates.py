@@ -1,7 +1,7 @@
 """Decide whether a client's certificate would pass a full handshake now. Each login and each reload asks that.
 
 The handshake of a connection doesn't say so: a reload may have replaced the authorities since, and OpenSSL checks nothing
-when a client resumes a TLS session. `verifying` gives the answer, but takes as long as a handshake. So it is asked only
+when a client resumes a TLS session. `certificate_chains` gives the answer, but takes as long as a handshake. So it is asked only
 if the files are other ones, or if a date has passed since the certificate was accepted: its own end, that of an issuer,
 or the start or end of a revocation list.
 
@@ -19,7 +19,7 @@ from highway.config.certificates import make_context
 from highway.config.schema import TlsSection
 from highway.config.settings import digests_of
 
-from .verifying import chain_fault
+from .certificate_chains import chain_fault
 
 # Only certificates that a trusted authority has signed count, but a stolen authority can sign any number. Above the
 # limit, every certificate is checked again, and a session can't be resumed if its chain needs a further one.

@@ -14,9 +14,9 @@ from hashlib import blake2b
 
 from highway.config import Settings
 from highway.config.plan import weaker_logs
-from highway.config.rendering import to_tree
 from highway.config.schema import ConfigFile
 from highway.config.settings import to_settings
+from highway.config.yaml_output import to_tree
 from highway.errors import NodeExpelledError, StorageError
 from highway.storage import Cluster, Durability, Engine, LogSettings, unconfigured
 

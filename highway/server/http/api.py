@@ -18,7 +18,7 @@ from highway.broker.logs.starting import Starts, find_starts
 from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetNotFoundError
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 from highway.storage import Record
 
 from .problems import Problem

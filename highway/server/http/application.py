@@ -14,7 +14,7 @@ from typing import cast
 from aiohttp import web
 
 from highway.server.limits import max_http_connections
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 
 from . import bans, configuration, devices, events, history, messages, metrics, records, rights, sessions, status, tree  # noqa: F401  they fill ROUTES
 from .api import Api

@@ -11,7 +11,7 @@ from highway.broker import Broker
 from highway.broker.sessions.stored import warning
 from highway.log_lines import counted, printable, rfc3339
 from highway.server.devices import DeviceWatch
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 
 _DAY_S = 86_400.0
 CERTIFICATE_WARNING_S = 14 * _DAY_S

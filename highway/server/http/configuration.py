@@ -12,7 +12,7 @@ from aiohttp import web
 
 from highway.callbacks import result_of
 from highway.config.plan import Plan
-from highway.config.rendering import shown_tree
+from highway.config.yaml_output import shown_tree
 from highway.errors import CertificateError, ConfigError, HighwayError, ReloadRefusedError
 from highway.storage import Deletion
 

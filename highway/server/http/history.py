@@ -25,9 +25,9 @@ from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
 from .api import Api, topic_filter_in
+from .last_values import RecentSearch, limited
 from .openapi import COUNT, FROM, json_of, list_of, operation, query
 from .problems import Problem
-from .recent import RecentSearch, limited
 from .records import parse_number
 from .turns import Turns, in_turns
 

@@ -17,7 +17,7 @@ from highway.broker.logs.feed import Counts, Feed, messages_between
 from highway.config.schema import LimitsSection
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 from highway.storage import LogTotals
 
 from .api import Api

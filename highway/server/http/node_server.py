@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from highway.config.schema import HttpSection
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 from highway.storage import Cluster
 
 from .nodes import NodeSampler
@@ -46,7 +46,7 @@ class NodeHttpServer(HttpServer):
 
 async def _load_forwarding() -> ModuleType:
     """Import it only when it is needed, like the application."""
-    return await asyncio.to_thread(import_module, "highway.server.http.forwarding")
+    return await asyncio.to_thread(import_module, "highway.server.http.cluster_requests")
 
 
 async def _answer_node(socket_path: Path, request: list[str]) -> object:

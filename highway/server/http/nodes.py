@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import Any
 
 from highway.errors import StorageError
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 from highway.storage import Cluster
 
 from .device_clients import QUESTIONS

@@ -15,11 +15,11 @@ from highway.broker.operations import administration
 from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
 from highway.server.devices import DeviceWatch
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 from highway.storage import LogTotals
 
 from .attention import FAR_BEHIND, attention, silent_topics
-from .meter import Meter
+from .mean_rates import Meter
 
 COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # of the charts
 INTERVAL_S = 1.0

@@ -22,7 +22,7 @@ from highway.config.units import format_address
 from highway.errors import ReadOnlyError
 from highway.process import socket_address
 from highway.server.listeners import listen_error
-from highway.server.reloading import Reloader
+from highway.server.reloader import Reloader
 
 from .sampler import Sampler
 

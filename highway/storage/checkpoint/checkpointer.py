@@ -27,9 +27,9 @@ from highway.storage.log.log import Log
 from highway.storage.recovery.recovery import Recovery
 from highway.storage.segment.segment import Segment
 
-from .carrying import carry_forward
 from .checkpoint import Checkpoint, LogState, encode_log_state
 from .meta import write_snapshot
+from .stopped_logs import carry_forward
 
 _QUIET_CHECKPOINTS = 3  # number of checkpoints for which the tail of a quiet log may stay in memory
 _QUIET_BYTES = 64 * 1024  # a larger tail is drained at every checkpoint
@@ -196,7 +196,7 @@ class Checkpointer:
                 errors[log] = error
 
     async def _carry_stopped_logs(self) -> None:
-        """Keep stopped logs from holding more than about `checkpoint_bytes` of the journal; see `carrying`."""
+        """Keep stopped logs from holding more than about `checkpoint_bytes` of the journal; see `stopped_logs`."""
         if self._distance(self._carried_position) < self._settings.checkpoint_bytes:
             return
         stopped = [log for log in self._logs.values() if log.faults.writing is not None and log.tail.undurable_entry]

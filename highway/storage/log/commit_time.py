@@ -21,7 +21,7 @@ from __future__ import annotations
 from highway.clock import Clock
 from highway.log_lines import rfc3339
 
-from .runs import FAR_MS, FIRST_MS, NEVER_MS, TOLERANCE_MS, Boot, Calendar, Run
+from .broker_runs import FAR_MS, FIRST_MS, NEVER_MS, TOLERANCE_MS, Boot, Calendar, Run
 
 LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored state is later than
 

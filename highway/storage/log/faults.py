@@ -8,7 +8,7 @@ from highway.errors import StorageError
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.filesystem import is_full, is_shortage
 from highway.storage.gaps import CORRUPTION, Gap, close_gaps
-from highway.storage.recovery.poison import SyncError
+from highway.storage.recovery.failed_syncs import SyncError
 from highway.storage.settings import LogSettings
 
 _RANGE = struct.Struct(">QQ")

@@ -9,7 +9,7 @@
 
 A record becomes visible when all records before it are visible and it has reached its own durability: FAST after the
 append, BALANCED when the journal is written, SAFE when the journal is synced. A power cut can take FAST and BALANCED
-records that readers have seen, so these are visible only below a durable ceiling: see `ceiling`.
+records that readers have seen, so these are visible only below a durable ceiling: see `offset_ceiling`.
 
 Its parts do the rest: `tail` has the newest batches, `drainer` moves them to segments, `search` finds what isn't in
 memory, and `expiry` applies a short retention.
@@ -34,10 +34,10 @@ from highway.storage.segment.records import MAX_DELTA_MS, Record, RecordBatch, e
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import BALANCED, SAFE, Durability, LogSettings
 
-from .ceiling import OffsetCeiling
 from .drainer import Drainer
 from .expiry import Expiry
 from .faults import LogFaults, refusal_put
+from .offset_ceiling import OffsetCeiling
 from .reader import Lost
 from .search import BatchDone, Search, Topics
 from .tail import Tail

@@ -19,7 +19,7 @@ from highway.storage.log.log import Log
 from highway.storage.segment.records import Record
 from highway.storage.segment.segment import Segment
 
-from .rewriting import Rewriting, rewrite
+from .segment_rewriter import Rewriting, rewrite
 
 # The most topics in one round, which take about 100 MB of memory. The records of other topics are kept.
 MAX_TOPICS = 500_000

@@ -18,7 +18,7 @@ from highway.storage.settings import KIB, MIB, LogSettings
 
 from .background import Background, Task
 from .compaction import Compactor, is_due
-from .rewriting import Rewriting, Rewritten, rewrite
+from .segment_rewriter import Rewriting, Rewritten, rewrite
 
 RATE = 16 * MIB  # bytes per second that are read at most
 _REST = 3  # so that maintenance takes at most a quarter of a processor

@@ -5,7 +5,7 @@ import logging
 from highway.storage.disk.filesystem import FileSystem, opened
 from highway.storage.segment.segment import SEGMENT_SUFFIX
 
-from .copies import TornSegment
+from .intact_copies import TornSegment
 from .log_recovery import RecoveredLog
 from .quarantine import Quarantine
 

@@ -1,7 +1,7 @@
 """Recovery of the segments of one log.
 
 Up to the durable length of its active segment, a log is as the checkpoint says, and the journal has all later records.
-This module reads no frames; `copies.py` then looks at what the segments have beyond that.
+This module reads no frames; `intact_copies.py` then looks at what the segments have beyond that.
 
 If durable bytes are missing, their records are reported as lost.
 """
@@ -29,7 +29,7 @@ from highway.storage.gaps import (
     join_ranges,
 )
 from highway.storage.journal.format import BlockEntry
-from highway.storage.log.runs import Calendar
+from highway.storage.log.broker_runs import Calendar
 from highway.storage.segment.format import FrameHeader
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, Segment, segment_path

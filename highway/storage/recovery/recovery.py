@@ -7,11 +7,11 @@
 3. Load the newest valid snapshot of the broker's state.
 4. Read the journal from the checkpoint's position on. Records that no segment has go to the tails, and puts go to Meta.
    Offsets were assigned before the records were written, so replaying an entry twice has the same result.
-5. Use intact copies of what is torn, damaged or missing, see copies.py.
+5. Use intact copies of what is torn, damaged or missing, see intact_copies.py.
 6. After an unclean stop, raise the epoch of each log, and continue FAST and BALANCED logs at their reserved ceiling.
    run_mark.py knows whether the offsets below it were all unused.
 
-If the journal has records that are damaged in segments, these are mended (mending.py), and recovery runs again.
+If the journal has records that are damaged in segments, these are mended (segment_repair.py), and recovery runs again.
 Then `Recovery.apply` cuts a torn tail, deletes files that aren't needed any more, and syncs the journal, because
 readers will see its records. If it is interrupted, the next recovery has the same result. Until Storage writes its
 first checkpoint, the old checkpoints are unchanged.
@@ -43,22 +43,22 @@ from highway.storage.journal.format import (
 from highway.storage.journal.journal import JournalStart
 from highway.storage.journal.reader import JournalScan, scan_journal
 from highway.storage.journal.sync_mark import NO_MARK, read_sync_mark
+from highway.storage.log.broker_runs import Calendar
 from highway.storage.log.commit_time import LAST_KEY, last_stored_ms
 from highway.storage.log.faults import is_local
-from highway.storage.log.runs import Calendar
 from highway.storage.segment.records import RECORD_HEAD_BYTES, RecordBatch
 from highway.storage.settings import Durability, LogSettings, find_settings
 
 from .cleanup import clean_up
-from .copies import use_intact_copies
-from .floors import Floors, read_floors, write_floors
+from .failed_syncs import SyncError
+from .intact_copies import use_intact_copies
 from .log_recovery import RecoveredLog, rebuild_state, recover_segments
-from .mending import Mended, mend_segments, report_remaining_losses
-from .poison import SyncError
 from .quarantine import Quarantine
 from .replay import RESERVATION_BOUND, account_for, replay_frame
 from .report import RecoveryReport
 from .run_mark import UNKNOWN_RUN, LastRun
+from .segment_repair import Mended, mend_segments, report_remaining_losses
+from .used_offsets import Floors, read_floors, write_floors
 
 _logger = logging.getLogger(__name__)
 

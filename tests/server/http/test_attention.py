@@ -14,7 +14,7 @@ from highway.broker import Broker
 from highway.errors import StorageError
 from highway.server.http.attention import FAR_BEHIND, attention
 from highway.server.http.sampler import Sampler
-from highway.server.reloading import Reloader, ReloadFailure
+from highway.server.reloader import Reloader, ReloadFailure
 from tests.broker.harness import HARNESSES, BrokerHarness
 from tests.harness import packets
 

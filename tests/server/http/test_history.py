@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import pytest
 
 from highway import Broker
-from highway.exporting import recent
+from highway.exporting import last_values
 from highway.exporting.readings import parse_payload
 from highway.exporting.series import Series, Thinned
 from highway.server.http import history as handlers
@@ -212,7 +212,7 @@ def test_a_backlog_does_not_replace_the_last_value_or_the_answer_says_so(sensors
     publish("backlog", {"ts": now_s, "v": 25}, *({"ts": now_s - 86_400 + n, "v": 10} for n in range(120)))
     answer = ask("values", topic="backlog")
     assert (answer["values"][0]["value"], answer["complete"]) == (25, True)
-    monkeypatch.setattr(recent, "_MAX_READINGS", 110)
+    monkeypatch.setattr(last_values, "_MAX_READINGS", 110)
     answer = ask("values", topic="backlog")
     assert (answer["values"][0]["value"], answer["complete"]) == (10, False)
 

@@ -7,7 +7,7 @@ import pytest
 
 from highway.bridge.connection import ConnectionFailedError
 from highway.bridge.handshake import Peer
-from highway.bridge.pace import Pace
+from highway.bridge.send_rate import Pace
 from highway.mqtt import V5, PubackPacket, ReasonCode
 from tests.bridge.in_process import new_bridge, publish, settled
 from tests.broker.harness import BrokerHarness

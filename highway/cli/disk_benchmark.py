@@ -12,7 +12,7 @@ from pathlib import Path
 
 from highway.storage.disk.filesystem import DISK
 
-from .load import quantile
+from .load_generator import quantile
 
 _FILE_BYTES = 64 << 20  # the size of a journal file
 _WRITE_BYTES = 4096  # a commit of a few dozen readings

@@ -5,7 +5,7 @@
   dropped. If it doesn't, because it is damaged or because missing files are back, the frames are used.
 - A gap closes where its records are intact again, for example in a file from a backup.
 
-`mending.py` handles the opposite case: records that are damaged in a segment and intact in the journal.
+`segment_repair.py` handles the opposite case: records that are damaged in a segment and intact in the journal.
 """
 
 import errno
@@ -16,7 +16,7 @@ from highway.storage.disk.filesystem import FileSystem, opened
 from highway.storage.gaps import CORRUPTION, Gap, subtract
 from highway.storage.journal.format import BlockEntry, next_block
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES, FrameHeader
-from highway.storage.segment.intact import frames_between, intact_frames, ranges_of, segments_with
+from highway.storage.segment.intact_frames import frames_between, intact_frames, ranges_of, segments_with
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, Segment
 
 from .log_recovery import RecoveredLog

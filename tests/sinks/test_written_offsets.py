@@ -10,8 +10,8 @@ from highway.broker.extensions import generations
 from highway.config.sinks import SinkSection
 from highway.sinks import database
 from highway.sinks.database import DatabaseSink
-from highway.sinks.patience import MAX_FACTOR, Patience
 from highway.sinks.sink import TargetError
+from highway.sinks.timeouts import MAX_FACTOR, Patience
 from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
 from tests.broker.harness import BrokerHarness
 

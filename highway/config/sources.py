@@ -23,8 +23,6 @@ from pydantic import ValidationError
 from highway.config.access import read_access
 from highway.config.bridges import check_bridges
 from highway.config.descriptions import check_description
-from highway.config.expansion import expand
-from highway.config.explain import add_model_problems
 from highway.config.likely_mistakes import warn_of_likely_mistakes
 from highway.config.listeners import check_listeners
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
@@ -36,6 +34,8 @@ from highway.config.spelling import respell
 from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import check_topic_entries
 from highway.config.units import parse_address
+from highway.config.validation_errors import add_model_problems
+from highway.config.variables import expand
 from highway.config.yaml_errors import MISSING_SPACE
 from highway.config.yaml_loader import Document, Node, load_yaml, plain_scalar
 from highway.errors import ConfigError

@@ -20,8 +20,8 @@ from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.settings import LogSettings
 
 from .directory_view import look_at
-from .dumping import iterate_records
-from .repairing import open_quietly
+from .offline_repair import open_quietly
+from .stored_records import iterate_records
 
 
 class Compaction(NamedTuple):

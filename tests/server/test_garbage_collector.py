@@ -6,8 +6,14 @@ import weakref
 
 import pytest
 
-from highway.server import collector
-from highway.server.collector import COUNT_INTERVAL_S, OBJECTS_PER_CLIENT, SPARE_OBJECTS, YOUNG_INTERVAL_S, Collector
+from highway.server import garbage_collector
+from highway.server.garbage_collector import (
+    COUNT_INTERVAL_S,
+    OBJECTS_PER_CLIENT,
+    SPARE_OBJECTS,
+    YOUNG_INTERVAL_S,
+    Collector,
+)
 from tests.harness.clock import ManualClock
 from tests.server.manual_loop import Loop
 
@@ -30,7 +36,7 @@ class Process:
         self.resident_bytes = 60 * MIB
         self.loop = Loop(ManualClock())
         monkeypatch.setattr(sys, "getallocatedblocks", lambda: self.objects)
-        monkeypatch.setattr(collector, "resident_bytes", lambda: self.resident_bytes)
+        monkeypatch.setattr(garbage_collector, "resident_bytes", lambda: self.resident_bytes)
         Collector(self.loop, lambda: self.clients).start()
 
     def frees_old_cycles(self, objects, clients=0):

@@ -22,7 +22,7 @@ from highway.storage.gaps import CORRUPTION, subtract
 from highway.storage.journal.format import RecordsEntry, decode_entries
 from highway.storage.journal.reader import JournalScan
 from highway.storage.segment.format import FrameHeader, SegmentHeader
-from highway.storage.segment.intact import intact_frames, intact_ranges
+from highway.storage.segment.intact_frames import intact_frames, intact_ranges
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import Segment, segment_path
 

@@ -5,11 +5,11 @@ from typing import Any
 
 import yaml
 
-from highway.config.expansion import escape
 from highway.config.other_log import keys_from_defaults
 from highway.config.problems import KeyPath
 from highway.config.schema import LogKeys
 from highway.config.settings import Settings
+from highway.config.variables import escape
 from highway.config.yaml_loader import Document
 from highway.log_lines import hide_credentials
 

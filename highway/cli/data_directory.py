@@ -13,8 +13,8 @@ from highway.cli.log_names import is_topic, nothing_found, several_logs
 from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
-from highway.storage.checking.dumping import iterate_batches, iterate_records, offset_at, offset_of_last
 from highway.storage.checking.findings import Finding, Verification
+from highway.storage.checking.stored_records import iterate_batches, iterate_records, offset_at, offset_of_last
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.segment.records import Columns, Record

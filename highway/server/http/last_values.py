@@ -10,9 +10,9 @@ from aiohttp import web
 from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of
 from highway.errors import OffsetError
+from highway.exporting.batched_readings import split
+from highway.exporting.last_values import Recent
 from highway.exporting.readings import Decoder, as_columns, parse_payload
-from highway.exporting.recent import Recent
-from highway.exporting.splitting import split
 from highway.exporting.times import CLOCK_TOLERANCE_MS
 from highway.exporting.values import to_text
 from highway.mqtt.topics import has_wildcard

@@ -12,12 +12,12 @@ from highway.storage.checking.directory_view import look_at
 from highway.storage.checking.findings import Finding, Verification
 from highway.storage.checking.verification import list_files, verify
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
-from highway.storage.disk.copying import Copied, checksum_of, copy_file
+from highway.storage.disk.directory_lock import locked_without_file
+from highway.storage.disk.file_copies import Copied, checksum_of, copy_file
 from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.layout import Layout
-from highway.storage.disk.locking import locked_without_file
-from highway.storage.recovery.floors import Floors, read_floors, write_floors
 from highway.storage.recovery.replay import RESERVATION_BOUND
+from highway.storage.recovery.used_offsets import Floors, read_floors, write_floors
 
 from .backup import require_empty
 from .manifest import BackupFile, Manifest, read_manifest

@@ -9,7 +9,7 @@ import pytest
 
 from highway.errors import DataDirectoryError, DiskFailedError, StorageError
 from highway.storage import Durability, LogSettings
-from highway.storage.recovery.poison import watch_syncs
+from highway.storage.recovery.failed_syncs import watch_syncs
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure, SimulatedFileSystem
 

@@ -6,7 +6,7 @@ from datetime import datetime
 import pytest
 
 from highway.broker.descriptions import Description
-from highway.exporting import splitting
+from highway.exporting import batched_readings
 from highway.exporting.readings import Decoder, as_columns, parse_payload, units_of
 from highway.exporting.rows import parse_columns
 
@@ -17,7 +17,9 @@ SENML = Description(time_field="bt", time_format="s", readings="senml")
 def readings(content, description, *fields, arrival_ms=ARRIVAL_MS):
     """Return the time of each reading, in ms after the arrival, and its values."""
     decoder, found = Decoder(parse_columns(fields), description=description), []
-    for part in splitting.split(as_columns([(0, 0, arrival_ms, b"a", b"", json.dumps(content).encode())]), description):
+    for part in batched_readings.split(
+        as_columns([(0, 0, arrival_ms, b"a", b"", json.dumps(content).encode())]), description
+    ):
         times, values = decoder.decode(part)
         found += zip([time_ms - arrival_ms for time_ms in times], *values, strict=True)
     return found
@@ -40,7 +42,7 @@ def test_each_item_is_a_reading_with_the_fields_beside_the_list(path, content, f
 
 
 def test_a_message_that_would_grow_too_much_stays_whole(monkeypatch):
-    monkeypatch.setattr(splitting, "MAX_SPLIT_BYTES", 10_000)
+    monkeypatch.setattr(batched_readings, "MAX_SPLIT_BYTES", 10_000)
     content = {"note": "x" * 2000, "list": [1] * 10}
     assert readings(content, Description(readings="list"), "list") == [(0, [1] * 10)]
 

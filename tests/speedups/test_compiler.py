@@ -31,7 +31,7 @@ class Checkout:
 
     def build(self, **variables):
         """Return the note for the user."""
-        return self.python("-m", "highway.speedups.building", **variables).stderr
+        return self.python("-m", "highway.speedups.compiler", **variables).stderr
 
     def state(self, **variables):
         return self.python("-c", REPORT, **variables).stdout.strip()
@@ -75,7 +75,7 @@ def test_a_missing_compiler_is_named_and_is_no_error(checkout):
 
 def test_missing_headers_are_named_and_are_no_error(checkout):
     without_headers = "import runpy, sysconfig; sysconfig.get_path = lambda _: '/nowhere'"
-    code = f"{without_headers}; runpy.run_module('highway.speedups.building', run_name='__main__')"
+    code = f"{without_headers}; runpy.run_module('highway.speedups.compiler', run_name='__main__')"
     assert "/nowhere/Python.h is missing" in checkout.python("-c", code, CC="true").stderr
 
 

@@ -29,10 +29,10 @@ from highway.broker import Broker
 from highway.callbacks import result_of
 from highway.config import Settings
 from highway.config.last_run import LAST_GOOD, descriptions_after, record_run, write_if_changed
-from highway.config.loading import Source
 from highway.config.plan import Plan, exposed_listeners, in_force, make_plan
-from highway.config.rendering import to_yaml
 from highway.config.settings import digests_of
+from highway.config.sources import Source
+from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError, HighwayError, ReloadRefusedError, StorageError
 from highway.log_lines import LogHandler, counted
 from highway.metrics import Histogram

@@ -27,7 +27,7 @@ from .engines import close_storage, open_engine
 from .http.node_server import NodeHttpServer
 from .http.server import ADMIN_SOCKET, HttpServer
 from .listeners import Listeners
-from .reloading import Reloader, logs_with_messages
+from .reloader import Reloader, logs_with_messages
 from .retention_check import RetentionCheck
 
 logger = logging.getLogger("highway.server")

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from highway.bridge.connection import Connection, ConnectionFailedError
+from highway.bridge.dead_links import Watchdog
 from highway.bridge.handshake import Handshake
-from highway.bridge.progress import Watchdog
 from highway.bridge.traffic import Traffic
 from highway.config.bridges import BridgeSection
 from highway.mqtt import PINGREQ, V5, ConnectPacket

@@ -26,9 +26,9 @@ from highway.clock import SystemClock
 from highway.errors import CorruptionError, StorageError
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
 from highway.storage.checkpoint.meta import Meta
+from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import DISK, FileSystem, opened, read_salvaged
 from highway.storage.disk.layout import Layout
-from highway.storage.disk.locking import locked
 from highway.storage.disk.small_files import file_size, read_file, replace_file
 from highway.storage.engine import Storage
 from highway.storage.gaps import subtract
@@ -38,7 +38,7 @@ from highway.storage.log.reader import Lost
 from highway.storage.recovery.quarantine import Quarantine
 from highway.storage.recovery.report import LostState, RecoveryReport
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
-from highway.storage.segment.intact import intact_ranges
+from highway.storage.segment.intact_frames import intact_ranges
 from highway.storage.segment.segment import SEGMENT_SUFFIX, Segment
 from highway.storage.settings import StorageSettings
 
