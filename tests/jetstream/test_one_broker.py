@@ -109,6 +109,7 @@ def test_a_running_cluster_is_exported_backed_up_and_restored_on_other_servers(n
     exported = node.run("export", "jsonl", "plant", "--from", "1")
     rows = map(json.loads, exported.out.splitlines())
     assert [(row["offset"], row["payload"]) for row in rows] == [(1, "b"), (2, "c")], exported.err
+    assert node.run("export", "jsonl", "plant/1", "--from", "1").out == exported.out
     assert highway("backup", "create", tmp_path / "backup", "-c", node.config).code == 0
     assert highway("backup", "verify", tmp_path / "backup").code == 0
     server = NatsServer()
