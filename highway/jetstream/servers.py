@@ -26,14 +26,17 @@ _logger = logging.getLogger(__name__)
 
 def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
     """Return what a server says about its storage, or None if it doesn't answer. It blocks the thread."""
+
+    def get(path: str) -> Any:
+        with urllib.request.urlopen(f"{monitor}/{path}", timeout=_ANSWER_S, context=tls) as answer:  # noqa: S310  the operator set it
+            return json.load(answer)
+
     try:
-        with urllib.request.urlopen(f"{monitor}/varz", timeout=_ANSWER_S, context=tls) as answer:  # noqa: S310  the operator set it
-            found = json.load(answer)
-        return {
-            "name": found["server_name"],
-            "config": found["jetstream"]["config"],
-            "stats": found["jetstream"]["stats"],
-        }
+        found = get("varz")
+        stats = found["jetstream"]["stats"]
+        # nats-server 2.15.1 never shows the settings here if this page was first read before JetStream had started.
+        config = found["jetstream"].get("config") or get("jsz")["config"]
+        return {"name": found["server_name"], "config": config, "stats": stats} if config.get("max_storage") else None
     except (OSError, ValueError, KeyError, HTTPException):
         return None
 

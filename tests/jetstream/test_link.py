@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from contextlib import suppress
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from highway.jetstream import connection, link as link_module
 from highway.jetstream.access import NO_FILES
 from highway.jetstream.errors import UnavailableError
 from highway.jetstream.link import Link
-from highway.jetstream.servers import holders_of
+from highway.jetstream.servers import Servers, holders_of
 from highway.log_lines import hide_credentials
 from highway.storage import Durability, LogSettings
 from tests.harness.broker_process import free_port
@@ -222,3 +223,19 @@ def test_no_form_of_a_login_is_shown(login):
     shown = hide_credentials(f"{login}@127.0.0.1:4222")
     assert "secret" not in shown
     assert shown.endswith("@127.0.0.1:4222")
+
+
+def test_a_server_whose_first_page_lacks_its_settings_is_known_to_sync(server, monkeypatch):
+    """That happens if a node asks it while it starts, as after a power cut."""
+    load = json.load
+
+    def without_settings(answer):
+        found = load(answer)
+        found.get("jetstream", {}).pop("config", None)
+        return found
+
+    monkeypatch.setattr(json, "load", without_settings)
+    monitored = Servers([server.monitor], None)
+    asyncio.run(monitored.ask())
+    monitored.check_sync([])
+    assert monitored.up == {server.monitor: 1}
