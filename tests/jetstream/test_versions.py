@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from zstandard import compress
 
 from highway.errors import NodeExpelledError, StorageError
 from highway.jetstream import calls
@@ -52,7 +53,7 @@ def test_the_ping_of_an_earlier_release_gets_the_answer_that_ends_its_start(node
     assert node.complete(node.storage.link.ask(f"hw.node.{node.storage.node}", b"", 15)) == b""
 
 
-@pytest.mark.parametrize("answer", [b"", calls._encode({"error": "unknown"}), calls._encode({"result": FORMAT + 1})])
+@pytest.mark.parametrize("answer", [b"", compress(b'{"error": "unknown"}'), compress(b'{"result": %d}' % (FORMAT + 1))])
 def test_a_node_that_answers_with_another_format_is_an_error(node, answer, monkeypatch):
     monkeypatch.setattr(calls, "PING_S", 15)
 
