@@ -81,6 +81,7 @@ class Clients:
         self._searches: dict[bytes, _Search] = {}
         self.asking: dict[str, list[_Search]] = {}  # by the node that has yet to answer
         self._bound: set[bytes] = set()  # the clients that may have sent one of the appends that are refused
+        self._held: dict[str, tuple[int, float]] = {}  # by log: see `hold`; the time is monotonic
         calls.handlers |= {"clients": self._answer, "settled": self._has_settled}
 
     # Getting a client.
@@ -263,6 +264,17 @@ class Clients:
     def _can_store(self) -> bool:
         return self._streams.state.fault is None
 
+    def hold(self, log: str, end: int, seconds: float) -> None:
+        """Keep the sessions here for some time that may have to read a log below an offset."""
+        self._held[log] = end, time.monotonic() + seconds
+
+    def _is_held(self, member: ClusterMember, client_id: str) -> bool:
+        now = time.monotonic()
+        self._held = {log: held for log, held in self._held.items() if held[1] > now}
+        if not self._held or client_id.encode() in self.offered:
+            return False
+        return member.may_read_below(client_id, {log: end for log, (end, _) in self._held.items()})
+
     def note_refusal(self) -> None:
         """Note that the servers begin to refuse appends. These are stored later, so their senders must stay here."""
         if self.member is not None:
@@ -297,7 +309,7 @@ class Clients:
             return _AGAIN
         if client not in self._keys and not self.has(wish.client_id):
             return _NONE
-        if member is None:
+        if member is None or self._is_held(member, wish.client_id):
             return _AGAIN
         if client in self._keys and not can_move:
             return _FULL

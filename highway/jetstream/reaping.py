@@ -3,7 +3,8 @@
 The servers would delete unannounced, and with that the commands of sleeping sensors. So the streams have no such limits.
 The leading node has each node call `before_retention` for its own sessions, and then deletes the messages.
 
-All nodes are asked twice, because a session may go from one that hasn't looked yet to one that has.
+No session may go from a node that hasn't looked yet to one that has. So all nodes are told first, and each then holds the
+sessions that may need the messages until it has looked.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ PATIENCE_S = 45.0  # with a node that doesn't answer; another one has taken over
 _CHECK_S = 1.0
 _ANSWER_S = 1.0  # a node that needs longer says so, and is asked again
 _RETRY_S = 0.5
+_HOLD_S = 10.0  # after the last request; the node that sent it may be gone
 
 _logger = logging.getLogger(__name__)
 
@@ -46,7 +48,7 @@ class Reaper:
         self._preparing: dict[str, tuple[list[Any], asyncio.Event]] = {}  # by log: the last request, and its end
 
     def start(self) -> None:
-        self._cluster.handlers["retention"] = self._answer
+        self._cluster.handlers |= {"hold": self._hold, "retention": self._answer}
         self._node.start(self._check_regularly())
 
     async def _check_regularly(self) -> None:
@@ -71,8 +73,6 @@ class Reaper:
             if end.offset > log.log_start_offset:
                 request = [log.name, end.offset, reason]
                 is_complete = await self._announce(request)
-                if is_complete and self._cluster.others():
-                    is_complete = await self._announce(request)
                 await self._cluster.refresh()
                 if is_complete and (announced := self._cluster.handlers.get("announced")) is not None:
                     await announced((log.name, end.offset))
@@ -87,9 +87,12 @@ class Reaper:
     async def _announce(self, request: list[Any]) -> bool:
         """Wait until all nodes are prepared for a deletion; return False if some don't answer."""
         cluster, answered_at = self._cluster, time.monotonic()
-        token, others = secrets.token_hex(8), cluster.others()
+        token, others = "", cluster.others()
         while True:
             try:
+                if not token:
+                    await cluster.ask_each("hold", request[:2])
+                    token = secrets.token_hex(8)
                 answers = await cluster.ask_each("retention", [*request, token])
                 answered_at = time.monotonic()
             except StorageError as error:
@@ -103,9 +106,13 @@ class Reaper:
                     return False
                 await asyncio.sleep(_RETRY_S)
             if cluster.others() != others:  # the nodes that have answered may have further sessions now
-                token, others = secrets.token_hex(8), cluster.others()
+                token, others = "", cluster.others()
             elif all(answers):
                 return True
+
+    async def _hold(self, request: tuple[str, int]) -> None:
+        name, end = request
+        self._cluster.clients.hold(name, end, _HOLD_S)
 
     async def _answer(self, request: list[Any]) -> bool:
         """Return whether this node is prepared for a deletion."""
@@ -115,6 +122,8 @@ class Reaper:
         if ended is None or (ended.is_set() and last != request):
             last, ended = self._preparing[name] = request, asyncio.Event()
             self._node.start(self._prepare(name, end, reason, ended))
+        if not ended.is_set():
+            self._cluster.clients.hold(name, end, _HOLD_S)
         with suppress(TimeoutError):
             async with asyncio.timeout(_ANSWER_S):
                 await ended.wait()
@@ -128,4 +137,5 @@ class Reaper:
             with suppress(StorageError):  # only deleting frees a full store, and the puts follow then
                 await self._settle()
         finally:
+            self._cluster.clients.hold(name, 0, 0)
             ended.set()

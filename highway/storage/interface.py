@@ -232,6 +232,9 @@ class ClusterMember(Protocol):
         Return changes of its keys that need not be stored, but save the other node work.
         """
 
+    def may_read_below(self, client_id: str, ends: Mapping[str, int]) -> bool:
+        """Return whether the session of a client may still need a message below the offsets of some logs."""
+
     def is_connected(self, client_id: str) -> bool:
         """Return whether a client is connected to this node."""
 

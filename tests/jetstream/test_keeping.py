@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -100,6 +101,24 @@ def test_commands_outlast_floods_and_reach_another_node(limited, asleep_at, topi
     assert wake(limited[1 - asleep_at]) == ([b"1", b"2"], topic_filter.startswith("$share"))
 
 
+def test_a_session_with_an_old_command_moves_only_after_its_node_has_kept_that(limited):
+    node, other = limited
+    sleep(other)
+    sleep(other, "idle", "idle/#")
+    command(node, b"1")
+    end, keep, waiting = flood(node), other.storage.before_retention, []
+    other.storage.before_retention = lambda *arguments: waiting.append(arguments)
+    node.storage.reap()
+    run_until(limited, lambda: waiting)
+    door, idle = (node.unsettled(packets.connect(name, clean=False)) for name in ("door", "idle"))
+    run_until(limited, lambda: idle.link.written)
+    assert "door" in other.broker.sessions
+    other.storage.before_retention = keep
+    keep(*waiting[0])
+    reap(limited, end)
+    run_until(limited, lambda: b"door/lock" in door.link.written)
+
+
 def test_a_copy_for_sessions_of_two_nodes_stays_until_both_have_it(limited):
     node, other = limited
     sleep(node, "a", "door/#")
@@ -121,9 +140,8 @@ def test_retention_waits_until_the_sessions_of_a_killed_node_are_taken_over(limi
     command(node, b"1")
     end = flood(node)
     node.storage.reap()
-    run_until(
-        [node], lambda: "all" in node.storage._reaper._preparing and node.storage._reaper._preparing["all"][1].is_set()
-    )
+    ask_each = node.storage.cluster.ask_each = AsyncMock(wraps=node.storage.cluster.ask_each)
+    run_until([node], lambda: ask_each.await_count > 3)
     assert node.storage.logs["all"].log_start_offset == 0
     node.engine.complete(node.storage._nodes.expel(other.storage.node, "it is killed"))
     reap([node], end)

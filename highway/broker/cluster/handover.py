@@ -5,7 +5,7 @@ The engine knows which node has a client, and moves its keys: see `Cluster.get_c
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -154,6 +154,24 @@ class Handover:
         except ProtocolError as refusal:
             return refusal.detail
         return ""
+
+    def may_read_below(self, client_id: str, ends: Mapping[str, int]) -> bool:
+        """See `storage.interface.ClusterMember`."""
+        session = self._registry.get(client_id)
+        if session is None:
+            return True  # it isn't loaded yet
+        if session.connection is None:
+            self._skip_to_missed(session)
+        feeds = self._registry.router.logs.feeds
+        for log, end in ends.items():
+            for reader in session.subscriptions.readers if log in feeds else ():
+                if any(reader.position_of(one, feeds[log]) < end for one in reader.reading(feeds[log])):
+                    return True
+        return any(
+            isinstance(where, int) and where < ends.get(cursor.feed.log.name, 0)
+            for _, (cursor, where, _) in session.inflight
+            if cursor is not None
+        )
 
     def release(self, wish: Wish) -> Puts:
         """See `storage.interface.ClusterMember`."""

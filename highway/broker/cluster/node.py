@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple, cast
 
@@ -122,6 +122,9 @@ class ClusterPeers(Peers):
 
     def release(self, wish: Wish) -> Puts:
         return self._handover.release(wish)
+
+    def may_read_below(self, client_id: str, ends: Mapping[str, int]) -> bool:
+        return self._handover.may_read_below(client_id, ends)
 
     def is_connected(self, client_id: str) -> bool:
         return client_id in self._registry.clients
