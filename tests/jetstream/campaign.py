@@ -3,7 +3,8 @@
 Publishers with QoS 1 and 2 write at both nodes, while retention deletes by size in one log and by age in another.
 In each round, half of the clients move their sessions to the other node. After each fault, the log and two subscribers
 must have every message in order, and those with QoS 2 once; so must two members of a group together, in any order. All
-nodes must have the same offsets and retained messages. A fault such as `pause-node:180` says how many seconds it lasts.
+nodes must have the same offsets and retained messages. A crowd of sleeping sensors is spread anew whenever a node comes or
+goes; some of them wake after each round, and must have their session and their command. A fault such as `pause-node:180` says how many seconds it lasts.
 """
 
 from __future__ import annotations
@@ -14,18 +15,22 @@ import signal
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 
+from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.fork_server import ForkServer
 from tests.harness.http import request
+from tests.harness.raw_client import RawClient
 from tests.jetstream.cluster import Cluster
 from tests.jetstream.roaming import RoamingPublisher, RoamingSubscriber
 
 TOPICS = [
     {"topic": "safe/#", "log": "safe", "durability": "SAFE", "retention_bytes": "1MiB", "segment_bytes": "1MiB"},
+    {"topic": "sleepers/#", "log": "sleepers", "durability": "SAFE"},
     {"topic": "brief/#", "log": "brief", "durability": "SAFE", "retention": "15s"},
 ]
 # Servers that have stopped in the normal way have a Raft snapshot. The pause outlasts their window for duplicates.
@@ -44,6 +49,7 @@ FAULTS = (
 )
 MESSAGES = 100  # of each publisher in a round; the log must hold those of two rounds
 RECOVERY_S = 120
+SLEEPERS, WAKING = 400, 8  # enough that a node with all of them gives some away
 SETTLED_ROUNDS = 12  # by then the log is full
 
 
@@ -52,7 +58,9 @@ class Campaign:
 
     def __init__(self, directory, seed):
         self.random = random.Random(seed)
-        self.cluster = Cluster(directory, with_proxies=True, topics=TOPICS)
+        self.cluster = Cluster(
+            directory, with_proxies=True, topics=TOPICS, limits={"connect_rate_per_address": "60000/m"}
+        )
         ports = [node.port for node in self.cluster.nodes]
         orders = list(enumerate([ports, ports[::-1]]))
         self.safe = [RoamingPublisher(f"safe/{qos}-{index}", qos, order) for qos in (1, 2) for index, order in orders]
@@ -68,6 +76,9 @@ class Campaign:
             for subscriber in (*self.subscribers, *self.members):
                 with self.cluster.nodes[0].client(subscriber.name, clean=False) as client:
                     client.subscribe((subscriber.topic_filter, 2))
+            for number in range(SLEEPERS):
+                with self.cluster.nodes[0].client(f"sleeper-{number}", clean=False) as client:
+                    client.subscribe((f"sleepers/{number}/set", 1))
             try:
                 for client in self.clients:
                     client.start()
@@ -75,6 +86,7 @@ class Campaign:
                     began = time.monotonic()
                     self._round(fault)
                     start = self._check()
+                    self._wake_some(number)
                     figures = f"{time.monotonic() - began:.1f} s, {len(self.stored)} stored, {start} deleted"
                     self._check_conditions(number, fault, start)
                     moves = sum(client.moves for client in self.clients)
@@ -150,6 +162,28 @@ class Campaign:
             self._check_group(publisher)
         assert not [fault for client in self.clients for fault in client.faults]
         return min(records)
+
+    def _wake_some(self, round_number):
+        """Send commands to sensors that have slept since the start, and let them wake at any node."""
+        for number in range(round_number * WAKING % SLEEPERS, SLEEPERS)[:WAKING]:
+            wait_until(partial(self._wake, number, round_number), timeout=RECOVERY_S, every=0.5, what="a wake")
+
+    def _wake(self, number, round_number):
+        one, other = self.random.choices(self.cluster.nodes, k=2)
+        payload = b"%d" % round_number
+        with suppress(OSError), RawClient(one.port) as control, RawClient(other.port) as sensor:
+            control.send(packets.connect("") + packets.publish(f"sleepers/{number}/set", payload, qos=1, packet_id=1))
+            if [(control.read_packet() or (0,))[0] for _ in range(2)] != [0x20, 0x40]:
+                return False
+            sensor.send(packets.connect(f"sleeper-{number}", clean=False))
+            answer = sensor.read_packet()
+            if answer is None or answer[1][1]:
+                return False
+            assert answer[1][0], f"the session of sleeper {number} was forgotten"
+            while sensor.message().payload != payload:
+                pass
+            return True
+        return False
 
     def _check_group(self, publisher):
         def received():
