@@ -42,8 +42,13 @@ class DelayedFeed(Feed):
 
     @property
     def accepted(self) -> int:
-        """Return the visible end: a new subscription also gets the messages that are still delayed."""
-        return self.visible
+        """Return the visible end, because a new subscription also gets the messages that are still delayed."""
+        return super().accepted if self._is_past_delays else self.visible
+
+    @property
+    def _is_past_delays(self) -> bool:
+        """Whether the delay was removed, and all messages that had one are visible."""
+        return not self.delay_ms and self.is_known and all(span.end <= self.visible for span in self._earlier)
 
     def add_invisible(self, batch: Batch) -> None:
         """Add a batch only if it sets retained messages: all messages are read from the log when they are due."""
@@ -53,7 +58,10 @@ class DelayedFeed(Feed):
     def advance(self) -> None:
         """Ask the log for the visible end, unless a request or a timer for it is pending."""
         self.has_advanced = True
-        if not self._asked and not self._timer_set:
+        if not self._asked and self._is_past_delays:
+            self._asked = True
+            self._show_due(self.log.high_watermark)
+        elif not self._asked and not self._timer_set:
             self._asked = True
             self._find_due(self.visible)
 
@@ -138,6 +146,9 @@ class DelayedFeed(Feed):
 
     def _ask_later(self) -> None:
         self._asked = False
+        if self._is_past_delays and self.visible < self.log.high_watermark:
+            self.advance()
+            return
         has_undue = self.visible < self.log.high_watermark or bool(self.invisible)
         if (has_undue or not self.is_known) and not self._timer_set:
             self._timer_set = True

@@ -101,7 +101,7 @@ def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
     for former in reader.logs.formers_of(message.topic_name):
         feed = former.feed
         # Its offset is unknown after a restart. But a value of the former log itself is at least as old as the delay.
-        may_be_newer = feed.is_delayed and feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
+        may_be_newer = not 0 <= message.offset < former.end and feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
         if may_be_newer and _wait_for(reader, former, message.topic_name):
             return former
     return None
