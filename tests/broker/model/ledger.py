@@ -19,7 +19,7 @@ class Ledger:
         self.subscribers = {}
         self.group = Claims("the group")
         self.accesses = [Access()]  # the present rules, and for a moment also those before
-        self.schedule = Schedule(harness.clock, harness.settings.entries)
+        self.schedule = Schedule(harness.clock, harness.settings.entries, self.is_stored)
         self.notes = []  # for each step, what was published and sent
         self.may_have_rebooted = not mount_identity(harness.directory)  # some systems can never tell
         self._has_withdrawn = False
@@ -309,7 +309,6 @@ class Ledger:
             message.is_lost &= message in self._stored_at_stop
             is_promised = message.is_acknowledged and message.log not in fleet.FAST_LOGS
             assert not (message.is_lost and is_promised), f"not durable: {message}"
-        self.schedule.crashed()
         earlier = [claims for one in self.subscribers.values() for claims in one.earlier_claims.values()]
         for claims in (*(claims.values() for claims in self.every_claims()), *earlier):
             for claim in claims:

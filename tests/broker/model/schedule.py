@@ -1,4 +1,4 @@
-"""When a message is due: after the delay that its log had when it was stored, and after older ones of its log and topic."""
+"""When a message is due: after the delay that its log had when it was stored, and after older ones that are still there."""
 
 from collections import defaultdict
 
@@ -8,11 +8,12 @@ LOOK_MS = 1100  # the broker looks for due messages at least once a second
 
 
 class Schedule:
-    def __init__(self, clock, entries):
+    def __init__(self, clock, entries, is_stored):
+        self._is_stored = is_stored
         self._clock = clock
         self._entries = entries
         self._delays = {}  # those that a log may have now, by the log of the entry
-        self._log_from = defaultdict(int)  # by log: `due_from` of its last message
+        self._delayed = defaultdict(list)  # by log: the messages that surely have a delay
         self._log_by = defaultdict(int)  # by log: when its own delay has passed for all its messages
         self._topic_by = defaultdict(int)  # by topic: `due_by` of its last message
         self._moved = {}  # by filter: when all is due that its former logs hold
@@ -26,12 +27,6 @@ class Schedule:
         self._ever_delayed |= {entry.log for entry in self._entries if entry.delay_ms}
         self._fixed = {entry.log for entry in self._entries if not entry.per_topic}
         self._delays.update({entry.log: {entry.delay_ms} for entry in self._entries})
-
-    def crashed(self):
-        """Let no message wait for one that is lost."""
-        self._log_from.clear()
-        for message in [one for one in self._rested if not one.is_lost]:
-            self._log_from[message.log] = message.due_from
 
     def change_entries(self, entries):
         before, self._entries = self._entries, entries
@@ -56,11 +51,11 @@ class Schedule:
             self._moved.setdefault(first.topic_filter.decode(), 0)
             self._met_move |= {first.log, head}
         if min(delays):
-            self._log_from[log] = max(self._log_from[log], sent_ms + min(delays))
+            message.due_from = sent_ms + min(delays)
+            self._delayed[log].append(message)
         if max(delays):
             self._log_by[log] = max(self._log_by[log], self._clock.now_ms() + max(delays))
         moves = [time for topic_filter, time in self._moved.items() if fleet.matches(topic_filter, topic)]
-        message.due_from = self._log_from[log]
         message.due_by = self._topic_by[topic] = max([self._log_by[log], self._topic_by[topic], *moves])
         is_delayed = message.due_by >= sent_ms or any(one.due_by <= message.due_by for one in self._rested)
         if is_delayed:
@@ -81,7 +76,9 @@ class Schedule:
         return message.may_wait or message.log.partition("/")[0] in self._ever_delayed | self._met_move
 
     def is_early(self, message):
-        return self._clock.now_ms() < message.due_from
+        now = self._clock.now_ms()
+        older = (one for one in self._delayed[message.log] if now < one.due_from and one.number < message.number)
+        return now < message.due_from or any(map(self._is_stored, older))
 
     def is_due(self, message):
         return message not in self._rested

@@ -437,3 +437,68 @@ def test_a_stored_message_does_not_wait_for_a_delayed_log_to_which_its_topic_ret
         ("move", "reload"),
         ("balance",),
     )
+
+
+def test_a_retained_message_does_not_wait_for_newer_ones_in_a_delayed_former_log():
+    repeat(
+        {},
+        ("publish", ["late/0", "reply/0", "jobs/for/0", "$aws/0/cmd", "all", "fleet/2/cmd"], 1, 1, True),
+        ("move", "reload", ("fleet/2/cmd", "late")),
+        ("begin", "archive", 5),
+        ("subscribe", "archive", "fleet/#", 1, None),
+        ("publish", ["fleet/0/cmd", "fleet/1/cmd", "fleet/2/cmd"], 1, 6),
+        ("move", "reload", ("fleet/1/#", "other"), ("late/own/+", None)),
+        ("drain", "viewer", "archive"),
+    )
+
+
+def test_a_subscription_gets_nothing_from_before_once_the_last_delay_has_passed():
+    repeat(
+        {},
+        ("begin", "pump", 5),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 1, 1, True),
+        ("settle",),
+        ("delay", "crash", "late", 0),
+        ("balance",),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 2, 1, False),
+        ("send_subscribe", "pump", "+/1", 1, None),
+        ("advance", 3),
+        ("advance", 2),
+    )
+
+
+def test_a_message_does_not_wait_for_the_delay_of_deleted_ones():
+    repeat(
+        {"flush_records": 1, "segment_bytes": 400},
+        ("begin", "monitor", 5),
+        ("subscribe", "monitor", "late/own/+", 1),
+        ("publish", ["late/own/0"], 2, 1, True),
+        ("run", "commit"),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 1, 1, True),
+        ("delay", "restart", "slow", 20),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 1, 1, True),
+        ("run", "run_jobs", "commit", "run_jobs", "run_jobs", "run_jobs"),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 1, 1, True),
+        ("delay", "restart", "slow", 0),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 1, 1, True),
+        ("restart",),
+        ("trim", "late/own/0"),
+        ("settle",),
+        ("move", "crash", ("jobs/pay", "late")),
+        ("balance",),
+    )
+
+
+def test_a_message_comes_at_once_when_the_last_delay_has_passed():
+    repeat(
+        {},
+        ("begin", "lamp", 4),
+        ("subscribe", "lamp", "late/#", 1),
+        ("publish", ["late/1"]),
+        ("delay", "restart", "late", 0),
+        ("balance",),
+        ("publish", ["late/1"], 1, 1, True),
+        ("run", "commit"),
+        ("publish", ["late/1"], 2, 1, True),
+        ("drain",),
+    )
