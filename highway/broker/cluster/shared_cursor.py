@@ -129,7 +129,7 @@ class SharedCursor(GroupCursor):
         """Give up to `budget` claimed messages to members, and claim more; return the number of examined messages."""
         claims = self._claims()
         self._room = 0
-        if claims is not None and not self._is_storing:
+        if not self._is_storing:
             self._follow(claims)
         if self._may_take:
             self._pass_writers()
@@ -144,7 +144,6 @@ class SharedCursor(GroupCursor):
                 free = [offset for offset in free if offset not in self._declined]
             self._wanted = free[: max(0, self._room)]
         given = super().advance(budget)
-        self._watch()
         if self._wanted or self._freed or self._must_store or self._writes() != self._is_writer:
             self.store()
         elif given and not self.live:
@@ -167,8 +166,11 @@ class SharedCursor(GroupCursor):
     def _runs(self, start: int, end: int) -> Iterator[tuple[int, int, str]]:
         return cast("SharedLog", self.feed.log).writers(start, end)
 
-    def _follow(self, claims: Claims) -> None:
-        """Continue after what other nodes have stored."""
+    def _follow(self, claims: Claims | None) -> None:
+        """Continue after what other nodes have stored. If they have ended the group, it begins again without writers."""
+        if claims is None:
+            self._writers = {}
+            return
         is_gone, before = self.reader.core.storage.is_gone, self._writers
         self._writers = {node_of(holder): holder for holder in claims.writers if not is_gone(node_of(holder))}
         if claims.next > self.next_offset or before.keys() != self._writers.keys():
@@ -224,7 +226,7 @@ class SharedCursor(GroupCursor):
         waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
         return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
 
-    def _watch(self) -> None:
+    def watch(self) -> None:
         """Check after some time whether the messages that wait now are still waiting."""
         if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible:
             self._is_watched = True
@@ -239,7 +241,7 @@ class SharedCursor(GroupCursor):
         if is_waiting:
             self.store()
         else:
-            self._watch()
+            self.watch()
 
     # Claims.
 
@@ -338,8 +340,7 @@ class SharedCursor(GroupCursor):
             self._continue_at(claims.next)
             group.core.storage.when_current(self._begin_again)
             return
-        if stored is not None:
-            self._follow(claims)
+        self._follow(stored)
         if self._is_writer and self._taken < claims.next:  # this node doesn't know all of its batches there yet
             self._is_storing = True
             group.core.storage.when_current(self._store_again)
@@ -423,8 +424,7 @@ class SharedCursor(GroupCursor):
             key = settled_key(core.storage.node, self._key)
             if not self._held and core.storage.meta.get(key) is not None:
                 core.store([(key, None)])
-        if claims is not None:
-            self._follow(claims)
+        self._follow(claims)
         self.wake()
         if self.reader.is_online:
             self.reader.dirty = True  # acknowledgements may have come meanwhile

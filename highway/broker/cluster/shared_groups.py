@@ -60,6 +60,12 @@ class SharedGroup(Group):
             return cursor.claim(record[0])
         return cursor.may_give(record) and super().give(cursor, record)
 
+    def deliver_pending(self) -> bool:
+        has_more = super().deliver_pending()
+        for cursor in self._due:  # only the first one has a turn while the members have no room
+            cast("SharedCursor", cursor).watch()
+        return has_more
+
     def room(self) -> int:
         """Return how many messages the members can take now."""
         ready = [member for member in self._online if member.can_take() and not _lacks_right(member)]

@@ -1,0 +1,44 @@
+"""A node that takes its own messages for a group leaves none behind, also if its members go or get stuck."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.harness import packets
+from tests.jetstream.test_broker import join, publish_numbers, work
+from tests.jetstream.test_new_topics import add_log
+from tests.jetstream.test_owners import claims_at
+
+
+@pytest.mark.parametrize("is_same_node", [True, False])
+def test_a_group_goes_on_if_a_member_joins_while_the_last_one_leaves(pair, is_same_node, monkeypatch):
+    node, other = pair
+    joining = node if is_same_node else other
+    leaving, member, changes = join(node, "a"), joining.connect("b"), []
+    joining.follow()
+    with monkeypatch.context() as patch:
+        for one in pair:  # both changes are on their way at the same time
+            owners = one.storage.cluster.claims
+            patch.setattr(owners, "change", lambda *a, o=owners: changes.append((o, *a, o.revision(a[0]))))
+        leaving.drop()
+        member.send(packets.subscribe(1, ("$share/workers/plant/#", 1)))
+    for one, (owners, key, value, done, revision) in zip((node, joining), changes, strict=True):
+        done(one.engine.complete(owners.put(key, value, revision)))
+        one.settle()
+    publish_numbers(node, 3)
+    assert work(pair, member) == [[0, 1, 2]]
+    assert all(set(claims.writers) <= claims.held.keys() for claims in claims_at(joining))
+
+
+def test_a_stuck_member_holds_up_no_log_while_the_group_is_behind_in_another(pair):
+    node, other = pair
+    for one in pair:
+        add_log(one)
+    stuck, member = node.connect5("a", receive_maximum=1), other.connect5("b", receive_maximum=1)
+    for one in (stuck, member):
+        one.subscribe(("$share/workers/#", 1))
+    publish_numbers(node, 50)
+    node.run_timers()
+    node.connect("p").send(packets.publish("new/1", b"99", qos=1, packet_id=1))
+    node.run_timers()
+    assert sorted(*work([other], member)) == [*range(1, 50), 99]
