@@ -215,8 +215,12 @@ async def _changes_after(
 
 async def _messages(link: Link, stream: str, subject: str, sequences: range) -> AsyncIterator[Stored]:
     start = sequences.start
-    while start < sequences.stop and (messages := await link.read(stream, seq=start, next_by_subj=subject)):
-        start = messages[-1].sequence + 1
-        for message in messages:
-            if message.sequence < sequences.stop:
-                yield message
+    try:
+        while start < sequences.stop and (messages := await link.read(stream, seq=start, next_by_subj=subject)):
+            start = messages[-1].sequence + 1
+            for message in messages:
+                if message.sequence < sequences.stop:
+                    yield message
+    except MissingStreamError:  # a server may also say so if it is behind
+        if stream in await link.stream_names(subject):
+            raise

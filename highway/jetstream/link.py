@@ -117,6 +117,16 @@ class Link:
             self.changed_streams.add(stream)
         return found
 
+    async def stream_names(self, subject: str) -> list[str]:
+        """Return the streams that have a matching subject, as the leader of the servers knows them."""
+        found: list[str] = []
+        total = 1
+        while len(found) < total:
+            answer = await self.request("STREAM.NAMES", {"subject": subject, "offset": len(found)})
+            total = answer["total"] if answer.get("streams") else 0
+            found += answer.get("streams") or ()
+        return found
+
     async def stored_format(self) -> int:
         """Return the format of the streams, or this version's if there are none. A later one is an error."""
         try:

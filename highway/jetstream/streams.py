@@ -29,12 +29,7 @@ class Streams(dict[str, EntryStream]):
 
     async def stored_logs(self) -> list[str]:
         """Return the names of the logs that have a stream on the servers."""
-        found: list[str] = []
-        total = 1
-        while len(found) < total:
-            answer = await self._node.link.request("STREAM.NAMES", {"subject": "hw.append.*", "offset": len(found)})
-            total = answer["total"] if answer.get("streams") else 0
-            found += answer.get("streams") or ()
+        found = await self._node.link.stream_names("hw.append.*")
         return [name.removeprefix(_LOG) for name in found if name.startswith(_LOG)]
 
     def add_all(self, logs: Iterable[str], configured: Mapping[str, LogSettings], positions: Mapping[str, Any]) -> None:
@@ -79,9 +74,17 @@ class Streams(dict[str, EntryStream]):
         """Follow the streams as far as another node has. Raises StorageError."""
         for name, sequence in sequences.items():
             if name not in self:
-                raise UnavailableError(f"this node doesn't know stream HW_{name} yet")
-            if self[name].position.sequence < sequence:
+                await self._find(name)
+            if name in self and self[name].position.sequence < sequence:
                 await self[name].read_to(sequence)
+
+    async def _find(self, name: str) -> None:
+        """Return if a stream of another node is deleted, or known here by now. Otherwise raise StorageError."""
+        if await self._node.link.stream_names(f"hw.append.{name}"):
+            await self._node.read_streams()  # this fails until the topic entries are applied
+            if name not in self:  # its entry was removed before this node saw it; only a start reads such logs
+                self._node.expelled(f"another node has the stream HW_{name}, which no topic entry names")
+                raise UnavailableError(f"this node doesn't know stream HW_{name}")
 
     async def refresh(self) -> None:
         """Read what all nodes have appended. Raises StorageError."""

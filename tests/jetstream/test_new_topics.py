@@ -15,6 +15,7 @@ from highway.errors import NodeExpelledError, StorageError
 from highway.server.lifecycle import serving
 from highway.storage import LogSettings
 from tests.harness import packets
+from tests.jetstream.test_broker import take_over
 from tests.jetstream.test_nodes import storage_of
 from tests.jetstream.test_owners import run_until
 
@@ -77,6 +78,43 @@ def test_a_node_is_not_taken_over_before_its_new_log_is_fenced(pair):
         node.settle()
     other.follow()
     assert other.engine.contents("new") == {}
+
+
+def use_log_briefly(node, other):
+    """Add a log and remove its entry again, before the other node has looked."""
+    node.connect("s", clean=False).drop()
+    add_log(node)
+    node.connect("p").send(packets.publish("new/1", b"0", qos=1, packet_id=1))
+    remove_log(node)
+    other.engine.complete(other.storage.cluster.settings())
+
+
+def test_a_node_joins_again_if_another_one_has_a_log_that_no_entry_names(pair):
+    node, other = pair
+    use_log_briefly(node, other)
+    other.unsettled(packets.connect("c"))
+    run_until(pair, lambda: isinstance(other.storage.fault, NodeExpelledError))
+    other.kill()
+    client = other.unsettled(packets.connect("s", clean=False))
+    run_until(pair, lambda: client.link.written)
+    assert client.take() == [(0x20, b"\1\0")]
+    assert other.engine.contents("new") == {0: b"0"}
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_sessions_move_although_only_one_node_knows_a_log_whose_stream_is_deleted(pair, dies):
+    node, other = pair
+    other.connect("t", clean=False).drop()
+    use_log_briefly(node, other)
+    node.engine.open_raw(lambda link: link.request("STREAM.DELETE.HW_log-new"))
+    if dies:
+        other.engine.kill()
+        take_over(node, other)
+        assert "t" in node.broker.sessions
+    else:
+        client = other.unsettled(packets.connect("s", clean=False))
+        run_until(pair, lambda: client.link.written)
+        assert client.take() == [(0x20, b"\1\0")]
 
 
 def test_a_reload_stores_its_entries_before_a_new_log_can_get_messages(server, tmp_path):
