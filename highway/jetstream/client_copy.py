@@ -162,7 +162,10 @@ async def read_clients(
             clients.put(puts)
             for client in departed:
                 clients.forget(client)
-        found |= {client: keys for client, keys in clients.items() if unfinished_key(client) not in keys}
+        for client, keys in clients.items():
+            if unfinished_key(client) not in keys:
+                # While the nodes run, a log may have keys of a client whose arrival comes after `last`.
+                found[client] = found.get(client, {}) | keys
     return found
 
 

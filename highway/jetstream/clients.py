@@ -29,7 +29,7 @@ from highway.storage.interface import Arrival, ClusterMember, Wish
 from .calls import Calls
 from .client_copy import unfinished_key
 from .client_keys import client_of
-from .errors import NoResponderError, RefusedError
+from .errors import NoResponderError, RefusedError, UnavailableError
 from .format import in_chunks
 from .node import Node
 from .nodes import Nodes
@@ -40,6 +40,7 @@ ABSENT_S = 2.0  # the same for a node whose connection was closed; mostly its pr
 SETTLE_S = 1.0  # a node that needs longer to store says AGAIN, so that it isn't taken for dead
 _RETRY_S = 0.2
 _AT_ONCE = 200  # closing so many connections must not block the other node for long
+_ANSWER_BYTES = 512 * 1024  # nor must large sessions, which also take long to load; the others get AGAIN
 
 # The answers. Two are lists: [_KEYS, the values by key] and [_REFUSED, why].
 _NONE, _AGAIN, _FULL, _KEYS, _REFUSED = range(5)
@@ -72,6 +73,7 @@ class Clients:
         """`settings_mark` returns a number that differs between nodes with different topic entries."""
         self.member: ClusterMember | None = None
         self.offered: dict[bytes, tuple[str, float]] = {}  # to which node, and when
+        self.is_leaving = False  # then it stores no clients: the oldest node may read its appends before they are there
         self._node = node
         self._keys = node.meta.clients
         self._streams = streams
@@ -138,33 +140,40 @@ class Clients:
             return [(search, _FULL) for search in searches]
         except StorageError:  # the servers don't work, which isn't the fault of that node
             pass
+        if self.is_leaving:  # that node takes back what it has offered
+            return [(search, _FULL) for search in searches]
         if self._nodes.is_gone(node):  # the clients that it has offered go to the oldest node
             answers.clear()
         return [(search, answers.get(search, _AGAIN)) for search in searches]
 
     async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
-        """Repeat a request until it succeeds, or until its node is gone. Raises StorageError if that can't be fenced."""
-        deadline = time.monotonic() + HAND_OVER_S
+        """Repeat a request until it succeeds, or until its node is gone. Raises StorageError if that can't be fenced.
+
+        An attempt counts with its time limit at most. If it takes longer, this node or the servers were slow.
+        """
+        left_s = HAND_OVER_S
         while not self._nodes.is_gone(node):
-            left_s = deadline - time.monotonic()
             if left_s <= 0:
                 await self._nodes.expel(node, "it doesn't hand over a client")
                 return
+            begun, seconds = time.monotonic(), min(left_s, HAND_OVER_S / 2)
             with suppress(StorageError):
                 try:
-                    await request(min(left_s, HAND_OVER_S / 2))
+                    await request(seconds)
                 except NoResponderError:
-                    deadline = min(deadline, time.monotonic() + ABSENT_S)
+                    left_s, seconds = min(left_s, ABSENT_S), _RETRY_S
                 else:
                     return
             await asyncio.sleep(_RETRY_S)
             await self._node.read_streams()
             await self._nodes.refresh()
+            left_s -= min(time.monotonic() - begun, seconds + _RETRY_S)
 
     async def _request(self, node: str, searches: Sequence[_Search], seconds: float) -> Sequence[Any]:
         """Return the answers of a node, once this one knows all that it knew; none if that fails."""
         view = min(search.view for search in searches)
-        request = [self._node.node, view, self._can_store, [search.wish for search in searches]]
+        can_take = self._can_store and self._nodes.refusal is None and not self.is_leaving
+        request = [self._node.node, view, can_take, [search.wish for search in searches]]
         answers, number, sequences, mark = await self._calls.call(node, "clients", request, seconds)
         self._node.number = max(self._node.number, number)
         try:
@@ -218,7 +227,12 @@ class Clients:
         search.done(arrival)
 
     def store(self, clients: Mapping[bytes, Mapping[bytes, bytes]]) -> None:
-        """Store clients of another node as those of this one. Each arrives with all of its keys, or not at all."""
+        """Store clients of another node as those of this one. Each arrives with all of its keys, or not at all.
+
+        Raises StorageError if this node is leaving.
+        """
+        if clients and self.is_leaving:
+            raise UnavailableError("this node is stopping")
         state, limit = self._streams.state, self._node.link.max_message_bytes // 2
         for client, keys in clients.items():
             self.offered.pop(client, None)
@@ -292,10 +306,16 @@ class Clients:
         wishes, bound = [Wish(*row) for row in rows], self._bound_clients()
         can_move = can_take and self._can_store
         missing = _NONE if view and view == self._nodes.view() else _AGAIN
-        answers = [
-            _FULL if wish.client_id.encode() in bound else self._give_up(asker, wish, can_move=can_move) or missing
-            for wish in wishes
-        ]
+        answers: list[Any] = []
+        size = 0
+        for wish in wishes:
+            if (client := wish.client_id.encode()) in bound:
+                answers.append(_FULL)
+            elif size > _ANSWER_BYTES and client in self._keys:
+                answers.append(_AGAIN)
+            else:
+                answers.append(self._give_up(asker, wish, can_move=can_move) or missing)
+                size += sum(map(len, self._keys.get(client, {}).values()))
         if not await self._settle():
             answers = [_AGAIN] * len(wishes)
         elif bound := self._bound_clients():

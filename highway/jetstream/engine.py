@@ -367,7 +367,8 @@ class JetStream(Node):
         await self._checkpoints.copy_shared()
 
     async def _copy_clients(self) -> None:
-        if self._checkpoints.clients.exists:  # the first copy is made when the node has joined
+        # The first copy is made when the node has joined. After it has left, another one has its clients.
+        if self._checkpoints.clients.exists and not self.is_closed:
             await self._checkpoints.clients.update()
 
     # Storing.
@@ -521,6 +522,7 @@ class JetStream(Node):
 
     async def close(self) -> None:
         """Store everything, copy the state, and close the connection."""
+        self._clients.is_leaving = True
         await asyncio.sleep(0)  # groups store their claims in the turn after their members have left
         if not self.is_closed:
             try:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import random
+import time
 from contextlib import suppress
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from highway.broker.access.authentication import Identity
 from highway.errors import StorageError
 from highway.jetstream import JetStream
 from highway.jetstream.client_copy import nodes_with_copy
+from highway.jetstream.errors import UnavailableError
 from highway.jetstream.link import Link
+from highway.jetstream.stream import EntryStream
 from highway.storage.interface import Wish
 from tests.harness import packets
 from tests.jetstream.test_broker import Node, take_over
@@ -159,6 +164,109 @@ def test_a_node_that_joins_gets_its_share_of_the_offline_sessions(server, monkey
     assert not online.link.closed
     for one in pair:
         one.engine.end()
+
+
+def test_a_node_that_was_paused_while_it_asked_does_not_expel_the_one_that_answers(pair, monkeypatch):
+    node, other = pair
+    sleep_at(node, "c")
+    calls, clock = other.storage.cluster._calls, Mock(wraps=time)
+    monkeypatch.setattr("highway.jetstream.clients.time", clock)
+
+    async def paused(*_):
+        del calls.call
+        clock.monotonic = lambda: time.monotonic() + 100
+        raise UnavailableError("the time has run out before the answer is read")
+
+    calls.call = paused
+    assert other.connect5("c", **SESSION).connack.session_present
+    assert other.storage.cluster.others() == [node.storage.node]
+
+
+def test_a_node_that_has_left_takes_no_session_with_an_answer_that_comes_late(pair, monkeypatch):
+    node, other = pair
+    sleep_at(node, "c")
+    calls, answered, is_let_through, may_end = other.storage.cluster._calls, [], asyncio.Event(), asyncio.Event()
+
+    async def late(*arguments):
+        del calls.call
+        answered.append(await calls.call(*arguments))
+        await is_let_through.wait()
+        return answered[0]
+
+    calls.call, other.storage.copy_state = late, may_end.wait  # it copies the state after it has left
+    monkeypatch.setattr(other.storage._nodes, "_read_members", AsyncMock())  # it does that once a second
+    other.unsettled(packets.connect("c", clean=False))
+    run_until(pair, lambda: answered)
+    other.broker.close()
+    closing = other.engine.loop.create_task(other.storage.close())
+    run_until(pair, lambda: not node.storage.cluster.others())
+    node.follow()
+    is_let_through.set()
+    run_until([other], lambda: not other.storage.cluster.clients.asking and not other.storage.backlog_bytes)
+    may_end.set()
+    run_until([other], closing.done)
+    node.follow()
+    assert node.connect5("c", **SESSION).connack.session_present
+
+
+def test_a_backup_has_a_session_that_moves_and_publishes_while_the_logs_are_read(pair, server, monkeypatch):
+    node, other = pair
+    sleep_at(node, "c")
+    refresh, is_reached, has_moved = EntryStream.refresh, asyncio.Event(), asyncio.Event()
+
+    async def refresh_late(stream):
+        if not stream._node.replicas and stream.stream == "log-all":
+            is_reached.set()
+            await has_moved.wait()
+        await refresh(stream)
+
+    async def in_order(_):
+        return dict.fromkeys(one.storage.node for one in pair).keys()
+
+    monkeypatch.setattr(EntryStream, "refresh", refresh_late)
+    monkeypatch.setattr("highway.jetstream.engine.nodes_with_copy", in_order)
+    reading = node.engine.loop.create_task(JetStream.open_unused([server.url], node.clock, may_run=True))
+    run_until(pair, is_reached.is_set)
+    other.connect("c", clean=False).send(packets.publish("plant/1", b"0", qos=2, packet_id=1))
+    has_moved.set()
+    run_until(pair, reading.done)
+    node.engine.complete(reading.result().abort())
+    assert reading.result().meta.clients[b"c"].keys() == keys_at(other, "c").keys()
+
+
+@pytest.mark.parametrize(("user", "wills"), [("anna", {}), ("ben", {0: b"c"})])
+def test_a_delayed_will_is_published_if_another_user_gets_the_client_id_at_another_node(pair, user, wills):
+    node, other = pair
+    for one in pair:
+        one.broker.sessions.authenticator.authenticate = lambda login, done: done(Identity(*[login.username] * 2))
+    options = {"will": ("gone", b"c", 0, False), "will_properties": {"will_delay_interval": 60}}
+    node.connect5("c", username="anna", **options).drop()
+    assert not other.connect5("c", username=user).link.closed
+    other.run_timers()
+    assert other.engine.contents("all") == wills
+
+
+def test_one_answer_has_few_large_sessions(pair, monkeypatch):
+    """Otherwise both nodes would be busy with them for so long that they are taken for dead."""
+    node, other = pair
+    monkeypatch.setattr("highway.jetstream.clients._ANSWER_BYTES", 1000)
+    for name in "abc":
+        node.connect5(name, **SESSION).subscribe(*((f"plant/{number}", 1) for number in range(20)))
+    store = other.storage.cluster.clients.store = Mock(wraps=other.storage.cluster.clients.store)
+    clients = [other.unsettled(packets.connect(name, clean=False)) for name in "abc"]
+    run_until(pair, lambda: all(client.link.written for client in clients))
+    assert [len(call.args[0]) for call in store.mock_calls if call.args[0]] == [1, 1, 1]
+
+
+def test_an_internal_error_in_one_login_does_not_block_the_others_of_its_turn(pair, caplog):
+    node, other = pair
+    for name in "ab":
+        sleep_at(node, name)
+    other.broker.core.peers._handover.take(Wish("a"), Mock(side_effect=ValueError))
+    client = other.unsettled(packets.connect("b", clean=False))
+    other.settle()
+    assert client.take() == [(0x20, b"\1\0")]
+    caplog.clear()
 
 
 def test_the_steps_that_version_0_2_0_exported_move_a_client(pair):

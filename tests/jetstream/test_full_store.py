@@ -7,7 +7,7 @@ import pytest
 from highway.jetstream.errors import error_of
 from highway.jetstream.link import Link
 from tests.harness import packets
-from tests.jetstream.test_broker import publish
+from tests.jetstream.test_broker import Node, publish
 from tests.jetstream.test_owners import run_until
 
 UNAVAILABLE = [(0x20, b"\x00\x03")]
@@ -96,6 +96,16 @@ def test_a_node_starts_while_the_store_is_full_and_serves_when_there_is_space(no
     node.complete(node.storage._nodes.expel(*node.storage.cluster.others(), "its lease has expired"))
     node.run_until(node.storage.cluster.nodes.view)
     assert node.storage.meta.get(b"s/c") == b"session"
+
+
+def test_a_node_that_cannot_join_takes_no_session(pair, server, refused):
+    """The others wouldn't ask it, and so would take the session back."""
+    pair[0].connect("c", clean=False).drop()
+    refused.append("")
+    late = Node(server)
+    answer = connect([*pair, late], late, clean=False).take()
+    late.engine.end()
+    assert answer == UNAVAILABLE
 
 
 def test_a_refused_put_does_not_outlive_its_deletion(pair, refused):

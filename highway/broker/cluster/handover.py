@@ -6,7 +6,6 @@ The engine knows which node has a client, and moves its keys: see `Cluster.get_c
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 
 from highway.broker.connections import ownership
@@ -38,10 +37,15 @@ def _no_lease() -> ProtocolError:
 
 def _run(steps: Steps[None], result: object = None) -> None:
     """Run steps that each wait for a callback."""
-    with suppress(StopIteration):
+    try:
         call = steps.send(result)
-        assert call is not None
-        call(partial(_run, steps))
+    except StopIteration:
+        return
+    except Exception:  # the caller has the other logins of its turn to continue
+        logger.exception("internal error in a login")
+        return
+    assert call is not None
+    call(partial(_run, steps))
 
 
 class Handover:
@@ -108,8 +112,6 @@ class Handover:
         else:
             del self._logins[client_id]
         done(refusal)
-        if has_arrived and client_id not in self._registry.clients:
-            self._schedule_will(client_id)
 
     def _try_to_take(self, wish: Wish, is_wanted: Callable[[], bool]) -> Steps[bool]:
         if not self._cluster.has_lease:
@@ -121,10 +123,11 @@ class Handover:
             raise ProtocolError(str(arrival.error), ReasonCode.SERVER_UNAVAILABLE)
         if arrival.is_here:
             self._load(wish.client_id)
+            self._schedule_will(wish.client_id)
         return arrival.is_here
 
     def _schedule_will(self, client_id: str) -> None:
-        """Continue the will of a client that has arrived without a connection."""
+        """Continue the will of a client that has arrived. If a login follows, it decides as on a single broker."""
         wills, grace_s = self._registry.wills, self._core.settings.will_grace_ms / 1000
         wills.resumed(client_id)
         wills.connection_lost(client_id, self._registry.get(client_id), grace_s)
