@@ -285,7 +285,7 @@ class Clients:
     def _is_held(self, member: ClusterMember, client_id: str) -> bool:
         now = time.monotonic()
         self._held = {log: held for log, held in self._held.items() if held[1] > now}
-        if not self._held or client_id.encode() in self.offered:
+        if not self._held:
             return False
         return member.may_read_below(client_id, {log: end for log, (end, _) in self._held.items()})
 

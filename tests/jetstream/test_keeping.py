@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from highway.broker import keeping
 from highway.jetstream import reaping
-from highway.storage import LogSettings
+from highway.storage import LogSettings, Wish
 from tests.harness import packets
 from tests.jetstream.test_owners import run_until
 
@@ -115,6 +115,38 @@ def test_a_session_with_an_old_command_moves_only_after_its_node_has_kept_that(l
     assert "door" in other.broker.sessions
     other.storage.before_retention = keep
     keep(*waiting[0])
+    reap(limited, end)
+    run_until(limited, lambda: b"door/lock" in door.link.written)
+
+
+def test_two_sessions_with_old_commands_change_places_while_retention_begins(limited):
+    node, other = limited
+    sleep(node, "a")
+    sleep(other, "b")
+    command(node, b"1")
+    end = flood(node)
+    for one in limited:
+        one.follow()
+        one.storage.cluster.clients.hold("all", end, 1000)
+    clients = [one.unsettled(packets.connect(name, clean=False)) for one, name in ((other, "a"), (node, "b"))]
+    reap(limited, end)
+    run_until(limited, lambda: all(b"door/lock" in client.link.written for client in clients))
+
+
+def test_a_session_whose_answer_was_lost_does_not_move_to_a_node_that_has_kept_its_commands(limited, monkeypatch):
+    node, other = limited
+    sleep(other)
+    command(node, b"1")
+    end = flood(node)
+    other.storage.cluster.clients._give_up(node.storage.node, Wish("door"), can_move=True)
+    node.storage.reap()
+    run_until(limited, lambda: any(ended.is_set() for _, ended in node.storage._reaper._preparing.values()))
+    attempt = node.storage.cluster.get_client = Mock(wraps=node.storage.cluster.get_client)
+    door = node.unsettled(packets.connect("door", clean=False))
+    run_until(limited, lambda: door.link.written or attempt.call_count > 1)
+    assert not door.link.written
+    monkeypatch.setattr("highway.broker.cluster.handover.ARRIVED_S", 0)
+    other.broker.core.peers._handover.take_back_overdue()
     reap(limited, end)
     run_until(limited, lambda: b"door/lock" in door.link.written)
 

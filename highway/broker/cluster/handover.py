@@ -56,6 +56,7 @@ class Handover:
         self._registry = registry
         self._core = registry.core
         self._logins: dict[str, deque[Steps[None]]] = {}  # by client id; the first one runs
+        self.requests: set[object] = set()  # one for each answer that may still bring a session
 
     # Coming.
 
@@ -116,7 +117,9 @@ class Handover:
     def _try_to_take(self, wish: Wish, is_wanted: Callable[[], bool]) -> Steps[bool]:
         if not self._cluster.has_lease:
             raise _no_lease()
+        self.requests.add(request := object())
         arrival: Arrival = yield partial(self._cluster.get_client, wish, is_wanted=is_wanted)
+        self.requests.remove(request)
         if arrival.refusal:
             raise ownership.refusal(arrival.refusal)
         if arrival.error is not None:
@@ -131,10 +134,6 @@ class Handover:
         wills, grace_s = self._registry.wills, self._core.settings.will_grace_ms / 1000
         wills.resumed(client_id)
         wills.connection_lost(client_id, self._registry.get(client_id), grace_s)
-
-    def logins(self) -> list[deque[Steps[None]]]:
-        """Return the logins that run now, by client. Each queue becomes empty when they have ended."""
-        return list(self._logins.values())
 
     def take_back_overdue(self) -> None:
         """Take back the clients that no other node has continued, because one must end their sessions and wills in time.
@@ -162,7 +161,7 @@ class Handover:
         """See `storage.interface.ClusterMember`."""
         session = self._registry.get(client_id)
         if session is None:
-            return True  # it isn't loaded yet
+            return True  # it isn't loaded yet, or is offered to another node
         if session.connection is None:
             self._skip_to_missed(session)
         feeds = self._registry.router.logs.feeds

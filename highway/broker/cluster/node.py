@@ -134,12 +134,14 @@ class ClusterPeers(Peers):
 
     def _when_loaded(self, done: Callable[[], None]) -> None:
         """Call `done`, later, when the sessions have arrived that are on their way to this node now, or from it."""
-        cluster, logins = self._cluster, self._handover.logins()
+        # Not until the logins have ended: these may wait for sessions that other nodes hold until their own call.
+        cluster, requests = self._cluster, set(self._handover.requests)
         released = set(cluster.released_clients())
 
         def check() -> None:
             released.intersection_update(cluster.released_clients())
-            if self._loading or any(logins) or released or cluster.is_taking_over:
+            requests.intersection_update(self._handover.requests)
+            if self._loading or requests or released or cluster.is_taking_over:
                 self._core.scheduler.call_later(_LOADED_S, check)
             else:
                 done()
