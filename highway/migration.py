@@ -19,7 +19,7 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
-from highway.broker.sessions.stored import describe
+from highway.broker.sessions.stored_format import describe
 from highway.callbacks import batch_at, result_of
 from highway.clock import SystemClock
 from highway.errors import StorageError, TargetNotEmptyError

@@ -14,7 +14,7 @@ from typing import Any
 from highway.broker import Broker
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.extensions.ages import CLOCK
-from highway.broker.extensions.bridging import VERSION, number_in
+from highway.broker.extensions.bridge_properties import VERSION, number_in
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address

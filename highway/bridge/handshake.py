@@ -5,7 +5,7 @@ import logging
 from dataclasses import dataclass, replace
 
 from highway.broker.extensions.ages import CLOCK
-from highway.broker.extensions.bridging import VERSION, number_in
+from highway.broker.extensions.bridge_properties import VERSION, number_in
 from highway.config.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, ConnackPacket, ConnectPacket, PropertyId, ReasonCode
 
@@ -24,7 +24,7 @@ class Peer:
 
     has_session: bool = False
     highway: str = ""  # the name of another Highway
-    is_current: bool = False  # it is a Highway with this version of `highway.broker.extensions.bridging`
+    is_current: bool = False  # it is a Highway with this version of `highway.broker.extensions.bridge_properties`
     keep_alive_s: int | None = None  # 5.0 [MQTT-3.2.2-21]
     receive_maximum: int = 65_535  # 5.0 [MQTT-3.3.4-7]
     max_packet_bytes: int = MAX_PACKET_BYTES  # 5.0 [MQTT-3.2.2-15]

@@ -1,7 +1,7 @@
 """Publish messages of the other broker here, and acknowledge them once they are synced.
 
 The other broker resends what was not acknowledged. Another Highway also sends the origin of each message, see
-`highway.broker.extensions.bridging`. Within a generation, the sequences of a topic never repeat, so each message is stored
+`highway.broker.extensions.bridge_properties`. Within a generation, the sequences of a topic never repeat, so each message is stored
 once. A message that this broker refuses is acknowledged when its copy in `set_aside` is synced.
 
 Owner: the event loop.
@@ -17,7 +17,15 @@ from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.extensions.ages import AGE
-from highway.broker.extensions.bridging import NO_TRAIL, ORIGIN, RESTORING, Trail, identity, number_in, split_trail
+from highway.broker.extensions.bridge_properties import (
+    NO_TRAIL,
+    ORIGIN,
+    RESTORING,
+    Trail,
+    identity,
+    number_in,
+    split_trail,
+)
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.losses import counts_as_lost
 from highway.broker.publishing.requests import NO_REQUESTS

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, Protocol
 
 from highway.broker import Broker
 from highway.broker.access.authentication import Identity
-from highway.broker.connections.receiving import receive
-from highway.broker.extensions.bridging import VERSION
+from highway.broker.connections.incoming_packets import receive
+from highway.broker.extensions.bridge_properties import VERSION
 from highway.broker.message import mark_publisher
 from highway.errors import ProtocolError
 from highway.mqtt import V5, ConnectPacket, PubackPacket, ReasonCode, check_stored_properties, encode_publish

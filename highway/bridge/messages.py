@@ -1,4 +1,4 @@
-"""Turn stored messages into packets for the other broker. `highway.broker.extensions.bridging` describes what is added."""
+"""Turn stored messages into packets for the other broker. `highway.broker.extensions.bridge_properties` describes what is added."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
@@ -8,7 +8,14 @@ from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
 from highway.broker.core import Core
-from highway.broker.extensions.bridging import FLAG_COPIED_TRAIL, NO_TRAIL, RESTORING, Trail, identity, split_trail
+from highway.broker.extensions.bridge_properties import (
+    FLAG_COPIED_TRAIL,
+    NO_TRAIL,
+    RESTORING,
+    Trail,
+    identity,
+    split_trail,
+)
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
 from highway.broker.extensions.generations import Generations
 from highway.broker.message import Message, remaining, split_publisher

@@ -16,7 +16,7 @@ from functools import cache
 from typing import NamedTuple
 
 from highway.broker.access.token_bucket import TokenBucket
-from highway.broker.extensions.bridging import RESTORING
+from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
 from highway.broker.message import expires
 from highway.broker.publishing.requests import WINDOW

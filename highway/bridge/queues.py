@@ -9,9 +9,9 @@ from itertools import takewhile
 from struct import Struct
 
 from highway.broker import Broker
-from highway.broker.extensions.bridging import RESTORING
+from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.message import FLAG_PUBLISHER, Message, expires, mark_publisher
-from highway.broker.publishing import certificates
+from highway.broker.publishing import sparkplug_births
 from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
@@ -39,7 +39,7 @@ class OwnValues:
         self._track = positions.add_queue(self.source)
         # Certificates outlast a restart, and may not have been sent before it. The broker publishes the others again.
         retained = broker.core.retained
-        names = retained.find(certificates.PREFIX + b"#")
+        names = retained.find(sparkplug_births.PREFIX + b"#")
         self._missed = {name: retained[name] for name in names if rule_for(rules, name) is not None}
         self._certificates = len(self._missed)  # a large plant has more than the limit allows
 

@@ -17,7 +17,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from highway.broker import Broker
-from highway.broker.extensions.bridging import RESTORING, identity
+from highway.broker.extensions.bridge_properties import RESTORING, identity
 from highway.broker.message import remaining
 from highway.config.bridges import TopicRule, rule_for
 from highway.errors import ProtocolError

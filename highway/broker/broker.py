@@ -11,25 +11,25 @@ from highway.storage import Durability, Engine
 
 from .access.authentication import Authenticator, Identity
 from .cluster.node import parts_for
-from .connections.receiving import handle_last_packets
+from .connections.incoming_packets import handle_last_packets
 from .connections.registry import Client, Registry
 from .core import Core, Puts, serve
 from .delivery.groups.group import Group
-from .delivery.live import deliver_live
-from .delivery.pending import deliver_pending
+from .delivery.live_messages import deliver_live
+from .delivery.pending_messages import deliver_pending
 from .logs.cursor import cursors_among
 from .logs.feed import Deliver, messages_between
 from .logs.removed_logs import RemovedLogs
-from .logs.routing import Router
+from .logs.router import Router
 from .logs.topic_logs import Logs
-from .operations.reconfiguring import change_entries, remove_empty_logs
+from .operations.topic_entry_reload import change_entries, remove_empty_logs
 from .publishing.dispatcher import Dispatcher
 from .publishing.wills import Wills
-from .scheduling import TURN_S, Scheduler
 from .sessions.link import Link
-from .sessions.stored import cautious_puts, warning
+from .sessions.stored_format import cautious_puts, warning
 from .settings import BrokerSettings
 from .sys_topics import sys_messages
+from .turns import TURN_S, Scheduler
 
 logger = logging.getLogger("highway.broker")
 

@@ -11,19 +11,19 @@ from highway.errors import StorageError
 from highway.storage import Durability, Engine, Times
 
 from .access.token_bucket import TokenBuckets
+from .arrival_order import Order
 from .client_caches import ClientCaches
 from .descriptions import Description
 from .devices import Devices, Refusal
 from .extensions.generations import Generations
-from .holdings import Holdings
+from .memory_budget import Holdings
 from .message import Message
-from .order import Order
 from .peers import Peers
-from .scheduling import MAX_TURNS, TURN_S, Deliveries, Lookups, Reads, Scheduler, Served
+from .session_syncs import Puts as Puts, Syncs  # noqa: PLC0414  all parts import it from here
 from .settings import BrokerSettings
-from .syncing import Puts as Puts, Syncs  # noqa: PLC0414  all parts import it from here
 from .sys_topics import Counters
 from .topic_tables import TopicMap
+from .turns import MAX_TURNS, TURN_S, Deliveries, Lookups, Reads, Scheduler, Served
 
 T = TypeVar("T")
 

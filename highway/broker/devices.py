@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from highway.storage import FLAG_RETAIN
 
-from .extensions.bridging import original_time_ms
+from .extensions.bridge_properties import original_time_ms
 
 # Clients choose the names, so the tables have limits. A topic takes about 300 bytes.
 MAX_TOPICS = 200_000

@@ -6,7 +6,7 @@ from highway.storage import Log
 
 from .access.authentication import Login
 from .extensions.generations import Generations
-from .scheduling import Steps
+from .turns import Steps
 
 
 class Peers:
@@ -28,7 +28,7 @@ class Peers:
     def take_client(self, login: Login, claim: Sequence[object]) -> Steps[None]:  # noqa: ARG002
         """Wait until no other node serves a client, and the registry has its session if there is one.
 
-        `claim` is its `ownership.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
+        `claim` is its `client_id_owners.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
         """
         yield from ()
 

@@ -79,7 +79,7 @@ def _stale(finding: Finding) -> list[str]:
     """Return the sessions, retained messages and so on that may have changed in the damaged range."""
     if not finding.stale_keys:
         return []
-    from highway.broker.sessions.stored import describe  # noqa: PLC0415  only needed for such damage
+    from highway.broker.sessions.stored_format import describe  # noqa: PLC0415  only needed for such damage
 
     return sorted({describe(key) for key in finding.stale_keys})
 

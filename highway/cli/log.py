@@ -145,7 +145,7 @@ def repair(data_dir: Path, *, apply_it: bool, write_off_unreadable: bool) -> int
         todo, left = to_repair(found), found.unreadable
         _print_repair(todo, left, "nothing was changed; --apply repairs" if todo else _INTACT, applied=False)
         return Exit.DAMAGED if any(item.damaged for item in (*todo, *left)) else Exit.SUCCESS
-    from highway.broker.sessions.stored import cautious_puts  # noqa: PLC0415  slow to import, and only needed here
+    from highway.broker.sessions.stored_format import cautious_puts  # noqa: PLC0415  slow to import, and only needed here
 
     with progress("verified", 2 * directory_bytes(data_dir)) as advance:
         result = offline_repair.repair(

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeAlias
 from pydantic_core import from_json
 
 from highway.broker.descriptions import UNDESCRIBED, Description
-from highway.broker.extensions.bridging import original_time_ms
+from highway.broker.extensions.bridge_properties import original_time_ms
 from highway.storage import Columns, Record
 
 from . import senml

@@ -10,7 +10,7 @@ from itertools import compress
 from typing import NamedTuple
 
 from highway.broker.descriptions import Description
-from highway.broker.extensions.bridging import ORIGINAL_TIME
+from highway.broker.extensions.bridge_properties import ORIGINAL_TIME
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.topic_tables import Remembered
 from highway.mqtt.topics import has_wildcard, matches

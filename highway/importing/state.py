@@ -1,4 +1,4 @@
-"""Stores the content of a database in a new data directory, in the form that `broker.sessions.stored` describes."""
+"""Stores the content of a database in a new data directory, in the form that `broker.sessions.stored_format` describes."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from highway.broker.access.authorisation import is_all_reserved, is_reserved
 from highway.broker.message import Message, expires
 from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, encode_entry
-from highway.broker.sessions.stored import (
+from highway.broker.sessions.stored_format import (
     as_json,
     encode_offsets,
     packet_key,

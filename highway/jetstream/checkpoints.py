@@ -1,6 +1,6 @@
 """Checkpoints: every few seconds a node copies the state, so that nobody has to read the streams from their beginning.
 
-The state that all nodes share is copied by the first node that tries (`keys.py`). The keys of clients are copied by the
+The state that all nodes share is copied by the first node that tries (`state_copy.py`). The keys of clients are copied by the
 node that has them (`client_copy.py`). Afterwards, the changes that the copies have can be deleted.
 """
 
@@ -14,8 +14,8 @@ from typing import Any
 from highway.errors import StorageError
 
 from .client_copy import ClientCopy
-from .keys import StateCopy
 from .node import Node
+from .state_copy import StateCopy
 from .streams import STATE, Streams
 
 _FOLLOWED_S = 3600  # a node that was cut off from the servers for a shorter time misses no change of the state

@@ -1,6 +1,6 @@
 """The keys of clients: their sessions and wills. Only the node that has a client has its keys in memory.
 
-`highway/broker/sessions/stored.py` describes the keys. Shared subscriptions are no keys of their client, because each
+`highway/broker/sessions/stored_format.py` describes the keys. Shared subscriptions are no keys of their client, because each
 node needs to know whether a group has members.
 """
 

@@ -29,13 +29,13 @@ from highway.storage import (
 from highway.storage.gaps import RETENTION, UNCLEAN_STOP, add_gap, pass_gaps, subtract
 from highway.storage.segment.records import JoinedBatch, encode_columns
 
-from .counting import position_before
 from .errors import UnavailableError
 from .format import Entry, Position, Put, Stored, batches, decode_entry
 from .index import TopicIndex, weight_of
 from .link import READ_MESSAGES, time_ms
 from .node import Node, called_back
 from .sizes import Sizes
+from .start_offsets import position_before
 from .stream import NS_PER_MS, EntryStream
 from .tail import Tail
 from .writers import Writers

@@ -17,7 +17,7 @@ from highway.errors import StorageError
 
 from .bucket import Bucket, hashed
 from .errors import ConflictError, MissingStreamError, RefusedError
-from .following import REPUBLISHED_S
+from .follower import REPUBLISHED_S
 from .format import Stored
 from .node import Node
 

@@ -19,8 +19,9 @@ from highway.errors import DiskFullError, NodeExpelledError, RecordTooLargeError
 from highway.storage import PLACED, RecordBatch
 
 from .client_keys import split
+from .earlier_format import came_too_late
 from .errors import NO_SPACE, ConflictError, MissingStreamError, RefusedError, UnavailableError
-from .following import REPUBLISHED_S, FollowedStream
+from .follower import REPUBLISHED_S, FollowedStream
 from .format import (
     HEAD_BYTES,
     MAX_RECORDS,
@@ -38,7 +39,6 @@ from .format import (
 )
 from .node import Node
 from .retained import RetainedChanges
-from .upgrading import came_too_late
 
 NS_PER_MS = 1_000_000
 _MAX_JOINED_BYTES = 256 * 1024  # appends become one message up to this size

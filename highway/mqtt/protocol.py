@@ -6,13 +6,13 @@
 
 from highway.errors import MqttError, ProtocolError
 from highway.mqtt.acks import DisconnectPacket, PubackPacket, PubcompPacket, PubrecPacket, PubrelPacket, read_ack_run
+from highway.mqtt.common_packets import USUAL_DECODERS
 from highway.mqtt.connect import ConnackPacket, ConnectPacket, read_protocol_name
 from highway.mqtt.first_byte import allowed_types, first_byte_error
 from highway.mqtt.packets import DECODERS, Packet
-from highway.mqtt.plain import SHORTEST_BYTES
+from highway.mqtt.plain_messages import SHORTEST_BYTES
 from highway.mqtt.publish import PublishColumns, PublishDecoder
 from highway.mqtt.reason_codes import CONNECT_RETURN_CODES, REASON_CODES, V5, PacketType, ReasonCode
-from highway.mqtt.usual import USUAL_DECODERS
 from highway.mqtt.wire import MAX_REMAINING_LENGTH, FieldReader, NeedMoreData
 
 # The largest CONNECT. One with a long password (a JWT) and a will of some kilobytes fits, and a thousand unknown

@@ -1,13 +1,13 @@
 """Decode PUBLISH packets (section 3.3).
 
-`PublishDecoder.read_plain` decodes many plain messages in one call; plain.py defines them. `PublishDecoder.read` checks
+`PublishDecoder.read_plain` decodes many plain messages in one call; plain_messages.py defines them. `PublishDecoder.read` checks
 any other PUBLISH in full, and returns it as a `PublishPacket`.
 """
 
 from typing import Any
 
 from highway.errors import MqttError, ProtocolError
-from highway.mqtt.plain import MAX_REMAINING, Rules, read_plain, read_single
+from highway.mqtt.plain_messages import MAX_REMAINING, Rules, read_plain, read_single
 from highway.mqtt.properties import Properties, check_message_properties, decode_properties
 from highway.mqtt.reason_codes import V5, PacketType, ReasonCode
 from highway.mqtt.topics import validate_topic_name

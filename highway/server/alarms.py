@@ -11,7 +11,7 @@ from itertools import islice
 from highway.broker import Broker
 from highway.broker.devices import Device
 from highway.broker.operations.alarms import Alarms, Change
-from highway.broker.operations.listening import Listening
+from highway.broker.operations.broker_uptime import Listening
 from highway.callbacks import result_of
 from highway.storage import Durability
 

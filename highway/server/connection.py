@@ -16,10 +16,10 @@ from typing import Any, cast
 
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
+from highway.broker.connections.incoming_packets import receive
 from highway.broker.connections.plain_messages import take_plain
-from highway.broker.connections.receiving import receive
 from highway.broker.connections.registry import Client
-from highway.broker.scheduling import Deliveries
+from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign_of_life
-from highway.broker.extensions.bridging import original_time_ms
+from highway.broker.extensions.bridge_properties import original_time_ms
 from highway.broker.message import has_no_publisher
 from highway.broker.operations.alarms import Change, State
 from highway.broker.topic_tables import Remembered, TopicMap

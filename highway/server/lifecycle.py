@@ -20,7 +20,7 @@ from highway.storage import Engine
 
 from .access.authenticator import load_authenticator
 from .bridges import Bridges
-from .cluster.claiming import ClaimedBridges
+from .cluster.bridge_claims import ClaimedBridges
 from .cluster.shared_topics import SharedTopics
 from .connection import Connections
 from .engines import close_storage, open_engine

@@ -16,7 +16,7 @@ from typing import Any
 
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core
-from highway.broker.holdings import LIMIT
+from highway.broker.memory_budget import LIMIT
 from highway.config.units import format_address
 from highway.log_lines import about
 from highway.process import open_file_limit

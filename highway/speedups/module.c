@@ -4,15 +4,15 @@
 #define FUNCTION(name) {#name, name, METH_VARARGS, NULL}
 
 static PyMethodDef functions[] = {
-    /* plain.c */
+    /* plain_messages.c */
     FUNCTION(read_plain),
     FUNCTION(read_single),
     /* acks.c */
     FUNCTION(read_ack_run),
-    /* usual.c */
+    /* common_packets.c */
     FUNCTION(split_connect),
     FUNCTION(split_subscribe),
-    /* encoding.c */
+    /* publish_encoder.c */
     FUNCTION(publish_bytes),
     FUNCTION(join_publishes),
     /* records.c */

@@ -1,4 +1,4 @@
-"""Values that begin with a version, as version 0.1.0 stored them in a cluster. `jetstream.upgrading` reads them."""
+"""Values that begin with a version, as version 0.1.0 stored them in a cluster. `jetstream.earlier_format` reads them."""
 
 from .interface import KeyValues
 

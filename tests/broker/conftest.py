@@ -11,7 +11,7 @@ import pytest
 from highway.broker.core import Puts
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.sessions.inflight import NOTHING_IN_FLIGHT
-from highway.broker.sessions.merging import NOT_BEHIND
+from highway.broker.sessions.log_order import NOT_BEHIND
 from highway.broker.sessions.notices import NO_NOTICES
 from highway.config.schema import LimitsSection
 from highway.errors import DiskFullError

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from highway.broker import Broker, BrokerSettings, TopicEntry
+from highway.broker.connections.incoming_packets import handle_received, receive
 from highway.broker.connections.plain_messages import take_plain
-from highway.broker.connections.receiving import handle_received, receive
 from highway.storage import Durability, LogSettings, Storage, StorageSettings
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator

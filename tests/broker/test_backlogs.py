@@ -2,8 +2,8 @@
 
 import pytest
 
-from highway.broker.connections.receiving import receive
-from highway.broker.logs import feed, refilling, routing, searching
+from highway.broker.connections.incoming_packets import receive
+from highway.broker.logs import backlog_refills, feed, next_messages, router
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_resuming import EARLIEST, numbers, publish, subscribe_and_sleep, wake, with_each_stop
@@ -19,12 +19,12 @@ def burst(values, **options):
 
 
 def test_a_shared_pass_repeats_nothing_of_a_batch_that_a_live_reader_took_in_part(tmp_path, monkeypatch):
-    monkeypatch.setattr(refilling, "LONE_SEARCHES", 0)
+    monkeypatch.setattr(backlog_refills, "LONE_SEARCHES", 0)
     harness = BrokerHarness(tmp_path)
     slow = wake(harness, "slow", receive_maximum=3)
     slow.subscribe(("dev/#", 2))
     harness.connect("office").send(burst(range(6)))
-    publish(harness, "noise", *range(searching.MANY_RECORDS))
+    publish(harness, "noise", *range(next_messages.MANY_RECORDS))
     late = wake(harness, "late")
     late.subscribe(("dev/#", 2), user_property=[EARLIEST])
     assert numbers(late.drain()) == numbers(slow.drain()) == [*range(6)]
@@ -36,7 +36,7 @@ def test_a_shared_pass_repeats_nothing_of_a_batch_that_a_live_reader_took_in_par
 @pytest.fixture
 def slow_routing(monkeypatch):
     """Let each turn of the event loop find the audience of one topic."""
-    monkeypatch.setattr(routing, "AUDIENCES_S", 0)
+    monkeypatch.setattr(router, "AUDIENCES_S", 0)
 
 
 def subscribe_all(harness):
@@ -90,7 +90,7 @@ def test_clients_that_leave_in_the_middle_of_routing_miss_nothing(tmp_path, stop
         assert numbers(wake(harness, name).drain()) == [*range(20)]
 
 
-@pytest.mark.parametrize(("search_s", "visible"), [(routing.SLOW_RESOLVE_S / 2, 400), (routing.SLOW_RESOLVE_S * 5, 0)])
+@pytest.mark.parametrize(("search_s", "visible"), [(router.SLOW_RESOLVE_S / 2, 400), (router.SLOW_RESOLVE_S * 5, 0)])
 def test_routing_keeps_up_with_the_first_messages_of_a_fleet_unless_searches_are_slow(
     tmp_path, monkeypatch, search_s, visible
 ):
@@ -119,9 +119,9 @@ def test_routing_keeps_up_with_the_first_messages_of_a_fleet_unless_searches_are
 
 
 @with_each_stop
-@pytest.mark.parametrize("audiences_s", [routing.AUDIENCES_S, 0])
+@pytest.mark.parametrize("audiences_s", [router.AUDIENCES_S, 0])
 def test_delayed_messages_reach_all_readers_once_when_they_are_due(tmp_path, monkeypatch, stop, audiences_s):
-    monkeypatch.setattr(routing, "AUDIENCES_S", audiences_s)
+    monkeypatch.setattr(router, "AUDIENCES_S", audiences_s)
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), delays={"other": DELAY_S * 1000})
     online = subscribe_all(harness)
     for values in (range(5), range(5, 10)):
@@ -157,8 +157,8 @@ def test_a_reader_with_many_filters_examines_each_missed_message_a_few_times_onl
     missed = [packets.publish(topics[n % 10], b"%d" % n) + packets.publish("noise", b"") * 4 for n in range(1000)]
     harness.connect("office").send(b"".join(missed))
     examined = []
-    offset_of = searching.offset_of
-    monkeypatch.setattr(searching, "offset_of", lambda entry: examined.append(entry) or offset_of(entry))
-    monkeypatch.setattr(searching, "HELD_BYTES", searching.MIN_HELD_BYTES)
+    offset_of = next_messages.offset_of
+    monkeypatch.setattr(next_messages, "offset_of", lambda entry: examined.append(entry) or offset_of(entry))
+    monkeypatch.setattr(next_messages, "HELD_BYTES", next_messages.MIN_HELD_BYTES)
     assert harness.connect("reader", clean=False).numbers() == [*range(1000)]
     assert 1000 <= len(examined) < 5000

@@ -237,7 +237,7 @@ def test_bundles_that_wait_for_the_list_of_devices_have_a_bound(monkeypatch: pyt
 
 
 def test_the_list_of_devices_keeps_no_dropped_routes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("highway.broker.logs.routing.MAX_ROUTE_BYTES", 50_000)
+    monkeypatch.setattr("highway.broker.logs.router.MAX_ROUTE_BYTES", 50_000)
     harness = broker(tmp_path)
     harness.connect5("c").send(b"".join(packets5.publish(f"{number:05000}", b"1") * 2 for number in range(100)))
     assert 0 < len(harness.broker.core.devices.just_noted) <= 11

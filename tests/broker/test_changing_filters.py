@@ -9,7 +9,7 @@ from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.operations.lag import session_lag
 from highway.broker.sessions import positions
 from highway.storage import Durability
-from tests.broker import test_keeping as keeping
+from tests.broker import test_awaited_messages as keeping
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_hostile import lines_run
 from tests.broker.test_paused_subscriptions import PUBLISHER, RIGHT, change, publish, received

@@ -8,7 +8,7 @@ import pytest
 
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_keeping import command, flood, sleep, start, wait, wake
+from tests.broker.test_awaited_messages import command, flood, sleep, start, wait, wake
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.connections.receiving import receive
+from highway.broker.connections.incoming_packets import receive
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets

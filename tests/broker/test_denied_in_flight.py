@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.broker.delivery import resending
+from highway.broker.delivery import redelivery
 from highway.broker.sessions.inflight import MAX_PACKET_ID
 from highway.storage import RETENTION, Gap
 from tests.broker.harness import BrokerHarness
@@ -90,4 +90,4 @@ def test_they_leave_packet_ids_for_others(harness):
     device = wake(harness)
     publish(harness, "cmd", b"open")
     assert payloads(device) == [b"open"]
-    assert harness.broker.core.counters.skipped["denied"] == MAX_PACKET_ID - resending.MAX_WITHHELD
+    assert harness.broker.core.counters.skipped["denied"] == MAX_PACKET_ID - redelivery.MAX_WITHHELD

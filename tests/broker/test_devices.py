@@ -8,8 +8,8 @@ import pytest
 
 from highway.broker import devices
 from highway.broker.devices import Device, Devices, Refusal
-from highway.broker.extensions.bridging import Trail
-from highway.broker.logs import routing
+from highway.broker.extensions.bridge_properties import Trail
+from highway.broker.logs import router as routing
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings, strategies as st
 
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.client_caches import ClientCaches
-from highway.broker.delivery.groups.absent import Absent, Reading
+from highway.broker.delivery.groups.offline_members import Absent, Reading
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.connections.receiving import receive
-from highway.broker.delivery.pending import deliver_pending
+from highway.broker.connections.incoming_packets import receive
+from highway.broker.delivery.pending_messages import deliver_pending
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.operations import administration
 from highway.broker.sessions.session import Session, SessionCursor, SessionReader
@@ -485,7 +485,7 @@ def test_filters_with_many_wildcards_do_not_block_other_clients(
 
     find = TopicMap.find
     monkeypatch.setattr(TopicMap, "find", match)
-    for limit in ("scheduling.TURN_S", "logs.routing.AUDIENCES_S"):
+    for limit in ("turns.TURN_S", "logs.router.AUDIENCES_S"):
         monkeypatch.setattr(f"highway.broker.{limit}", 0.0)
     harness.broker.dispatcher.buffer.begin()
     receive(attacker.client, flood)
@@ -508,7 +508,7 @@ def test_many_searches_of_one_session_take_several_turns(
     harness: BrokerHarness, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     harness.connect("p").send(packets.publish("a/b", b"1", retain=True) + packets.publish("a/c", b"2"))
-    monkeypatch.setattr("highway.broker.scheduling.TURN_S", 0.0)
+    monkeypatch.setattr("highway.broker.turns.TURN_S", 0.0)
     turns = 0
 
     def deliver(recipient) -> bool:

@@ -8,8 +8,8 @@ from highway.broker import TopicEntry
 from highway.broker.logs import layouts
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
+from tests.broker.test_awaited_messages import command, flood, sleep, wait, wake
 from tests.broker.test_hostile import lines_run
-from tests.broker.test_keeping import command, flood, sleep, wait, wake
 from tests.broker.test_logs_in_between import start
 from tests.harness import packets
 

@@ -8,9 +8,9 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.access.token_bucket import MAX_BUCKETS, Rate, TokenBuckets
-from highway.broker.connections import subscribing
-from highway.broker.connections.receiving import receive
-from highway.broker.logs import routing
+from highway.broker.connections import subscribe
+from highway.broker.connections.incoming_packets import receive
+from highway.broker.logs import router as routing
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
@@ -273,7 +273,7 @@ def test_a_share_name_that_is_too_long_is_refused(tmp_path: Path) -> None:
 def test_the_number_of_positions_of_groups_and_replays_is_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscribing, "MAX_POSITIONS", 100)
+    monkeypatch.setattr(subscribe, "MAX_POSITIONS", 100)
     harness = BrokerHarness(tmp_path, ((b"p/#", "p", FAST),), per_topic={"p": 30})
     harness.connect("w").send(b"".join(packets.publish(f"p/{number}", b"x") for number in range(30)))
     peer = harness.connect5("c")
@@ -450,7 +450,7 @@ def test_many_expired_sessions_end_in_several_turns(tmp_path: Path, monkeypatch:
 def test_a_client_with_slow_packets_takes_turns_with_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     harness = BrokerHarness(tmp_path)
     peer = harness.connect("c")
-    monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)
+    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)
     receive(peer.client, packets.publish("a", b"", retain=True) * 3)
     assert harness.broker.core.counters.publish_received == 1
     assert peer.client.has_more

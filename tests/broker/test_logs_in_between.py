@@ -8,7 +8,7 @@ from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_keeping import command, flood, sleep, wait, wake
+from tests.broker.test_awaited_messages import command, flood, sleep, wait, wake
 from tests.broker.test_paused_subscriptions import change
 from tests.harness import packets
 

@@ -11,7 +11,7 @@ import pytest
 
 from highway.broker.access.authorisation import Question, Rights
 from highway.broker.extensions.replay_requests import From, FromKind
-from highway.broker.logs.starting import find_starts
+from highway.broker.logs.replay_start import find_starts
 from highway.errors import StorageError
 from highway.storage import Durability
 from highway.storage.log.log import Log

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.sessions.stored import describe
+from highway.broker.sessions.stored_format import describe
 from highway.storage import Durability, FileSystem
 from highway.storage.checkpoint.checkpoint import Checkpoint
 from highway.storage.journal.format import FRAME_HEADER_BYTES, PutEntry, decode_entries, split_position

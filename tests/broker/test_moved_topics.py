@@ -8,11 +8,11 @@ import pytest
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
-from highway.broker.operations.reconfiguring import remove_empty_logs
+from highway.broker.operations.topic_entry_reload import remove_empty_logs
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
+from tests.broker.test_awaited_messages import command, flood, wait
 from tests.broker.test_hostile import lines_run
-from tests.broker.test_keeping import command, flood, wait
 from tests.broker.test_paused_subscriptions import RIGHT, change, publish, received
 from tests.harness import packets
 

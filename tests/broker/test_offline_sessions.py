@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.operations import administration
-from highway.broker.sessions.stored import position_key
+from highway.broker.sessions.stored_format import position_key
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError, StorageError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_keeping import STOPS, command, flood, sleep, start, wait, wake
+from tests.broker.test_awaited_messages import STOPS, command, flood, sleep, start, wait, wake
 from tests.harness import packets, packets5
 
 
@@ -56,7 +56,7 @@ def test_a_session_keeps_nothing_of_its_connection(harness):
         gc.collect()
         held = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/highway/broker/sessions/*")])
         tracemalloc.stop()
-        return sum(trace.size for trace in held.traces if "stored.py" not in trace.traceback[0].filename)
+        return sum(trace.size for trace in held.traces if "stored_format.py" not in trace.traceback[0].filename)
 
     assert bytes_after_a_wake(50) < 50 * 100
 

@@ -13,7 +13,7 @@ import pytest
 from highway.broker import TopicEntry
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.operations.administration import reset_session, session_detail
-from highway.broker.scheduling import MAX_READS
+from highway.broker.turns import MAX_READS
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5

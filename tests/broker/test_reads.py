@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from highway.broker.delivery import missed
+from highway.broker.delivery import missed_messages
 from highway.broker.logs.loader import Loader
-from highway.broker.scheduling import MAX_READS, Reads
+from highway.broker.turns import MAX_READS, Reads
 from highway.errors import StorageError
 from highway.storage import Durability
 from highway.storage.disk.filesystem import FileSystem
@@ -70,7 +70,7 @@ def ask(harness, client_id, offset, qos=0, topic_filter="#"):
 @pytest.fixture
 def lone_readers(monkeypatch):
     """Let every subscriber search the log by itself, as those do that have missed too much for a backlog."""
-    monkeypatch.setattr("highway.broker.logs.refilling.LONE_SEARCHES", 10_000)
+    monkeypatch.setattr("highway.broker.logs.backlog_refills.LONE_SEARCHES", 10_000)
 
 
 @pytest.mark.usefixtures("lone_readers")
@@ -311,8 +311,8 @@ def test_single_messages_in_memory_are_delivered_in_batches(harness, monkeypatch
         publisher.feed(packets.publish("tail", b"%d" % number, qos=1, packet_id=1))
     harness.settle()
     steps = []
-    send = missed.Turn._send
-    monkeypatch.setattr(missed.Turn, "_send", lambda turn, *rest: steps.append(turn) or send(turn, *rest))
+    send = missed_messages.Turn._send
+    monkeypatch.setattr(missed_messages.Turn, "_send", lambda turn, *rest: steps.append(turn) or send(turn, *rest))
     peers = [ask(harness, f"r{number}", FRAMES * EACH, topic_filter="tail") for number in range(20)]
     assert [peer.numbers() for peer in peers] == [list(range(2000))] * 20
     assert len(steps) <= 5 * len(peers)

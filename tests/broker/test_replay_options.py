@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from highway.broker.connections.receiving import receive
+from highway.broker.connections.incoming_packets import receive
 from highway.broker.publishing.requests import MAX_GAPS, WINDOW, Stored
 from highway.errors import DiskFullError
 from highway.mqtt import (

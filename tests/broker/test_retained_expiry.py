@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.broker.sessions.stored import load_retained
+from highway.broker.sessions.stored_format import load_retained
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets5
 

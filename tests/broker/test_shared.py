@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
-from highway.broker.sessions.stored import encode_offsets
+from highway.broker.sessions.stored_format import encode_offsets
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets

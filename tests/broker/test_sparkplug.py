@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from highway.broker.publishing.certificates import is_birth
+from highway.broker.publishing.sparkplug_births import is_birth
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 

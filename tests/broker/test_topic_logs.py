@@ -10,7 +10,7 @@ import pytest
 
 from highway.broker import TopicEntry
 from highway.broker.operations import administration
-from highway.broker.operations.reconfiguring import remove_empty_logs
+from highway.broker.operations.topic_entry_reload import remove_empty_logs
 from highway.storage import Durability, LogSettings, LogTotals
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets

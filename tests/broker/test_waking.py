@@ -6,8 +6,8 @@ import pytest
 
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import AclRule, Right
-from highway.broker.scheduling import MAX_TURNS, TURN_S, Deliveries
 from highway.broker.topic_tables import TopicMap
+from highway.broker.turns import MAX_TURNS, TURN_S, Deliveries
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, ManualScheduler
 from tests.harness import packets

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import duckdb
 import pytest
 
-from highway.broker.extensions.bridging import Trail
+from highway.broker.extensions.bridge_properties import Trail
 from highway.cli.exits import Exit
 from highway.exporting import export
 from highway.storage import DISK, LogSettings, StorageSettings

@@ -7,7 +7,7 @@ import json
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from highway.broker.extensions.bridging import FLAG_COPIED_TRAIL, Trail
+from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, Trail
 from highway.broker.extensions.replay_requests import user_property
 from highway.exporting.csv_text import encode_rows
 from highway.exporting.export import encode_jsonl

@@ -10,7 +10,7 @@ import pytest
 
 from highway.broker.logs.feed import gaps_between
 from highway.errors import RecordTooLargeError, StorageError
-from highway.jetstream import keys, log as log_module, stream as stream_module
+from highway.jetstream import log as log_module, state_copy, stream as stream_module
 from highway.jetstream.format import Entry, Position, encode_entry
 from highway.jetstream.link import Link
 from highway.jetstream.stream import EntryStream
@@ -182,16 +182,16 @@ def test_a_node_that_is_behind_does_not_copy_old_values(nodes, monkeypatch):
     node.settle()
     slow.follow()
     monkeypatch.setattr(EntryStream, "follow", lambda *_: None)
-    monkeypatch.setattr(keys, "_SMALL_BYTES", -1 << 30)  # copy the whole state each time
+    monkeypatch.setattr(state_copy, "_SMALL_BYTES", -1 << 30)  # copy the whole state each time
     node.storage.put([(b"key", None)])
     node.settle()
     copy_state(node)
-    monkeypatch.setattr(keys, "_SMALL_BYTES", 1 << 30)
+    monkeypatch.setattr(state_copy, "_SMALL_BYTES", 1 << 30)
 
     async def be_killed(*_):
         pass
 
-    monkeypatch.setattr(keys.StateCopy, "_end", be_killed)
+    monkeypatch.setattr(state_copy.StateCopy, "_end", be_killed)
     copy_state(slow)
     monkeypatch.undo()
     slow.kill()
@@ -209,8 +209,8 @@ def test_a_change_is_copied_by_one_of_the_nodes(nodes):
 
 
 def test_old_copies_are_deleted_once_they_are_most_of_the_stream(node, monkeypatch):
-    monkeypatch.setattr(keys, "_SMALL_BYTES", 1000)
-    monkeypatch.setattr(keys, "_MESSAGE_BYTES", 100)
+    monkeypatch.setattr(state_copy, "_SMALL_BYTES", 1000)
+    monkeypatch.setattr(state_copy, "_MESSAGE_BYTES", 100)
     node.storage.put([(b"kept-%d" % number, b"1") for number in range(9)])
     for number in range(30):
         node.storage.put([(b"key", b"%d" % number), (b"gone", None if number % 2 else b"1")])

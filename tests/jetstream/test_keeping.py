@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from highway.broker import keeping
+from highway.broker import awaited_messages
 from highway.jetstream import reaping
 from highway.storage import LogSettings, Wish
 from tests.harness import packets
@@ -193,7 +193,7 @@ def test_a_session_is_told_of_its_loss_if_retention_could_not_wait_for_its_node(
 
 
 def test_only_sessions_with_too_many_commands_are_told_of_a_gap(limited, monkeypatch):
-    monkeypatch.setattr(keeping, "MAX_WAITING", 1)
+    monkeypatch.setattr(awaited_messages, "MAX_WAITING", 1)
     node, other = limited
     sleep(node, "a", "door/#")
     sleep(other, "b", "+/lock")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from highway.broker.cluster.claims import GROUPS, Claims
-from highway.broker.logs.kept import Copy
+from highway.broker.logs.message_copies import Copy
 from highway.errors import NodeExpelledError
 from highway.jetstream.errors import UnavailableError
-from highway.server.cluster.claiming import ClaimedBridges
+from highway.server.cluster.bridge_claims import ClaimedBridges
 from highway.storage.interface import Wish
 from tests.broker.test_resuming import allow_all_but
 from tests.harness import packets, packets5
@@ -198,7 +198,7 @@ def test_a_node_without_a_lease_refuses_a_client_whose_earlier_login_still_waits
 
 @pytest.mark.parametrize("lost", ["claim", "resign"])
 def test_a_bridge_has_one_node_after_reloads_although_an_answer_is_lost(pair, monkeypatch, lost):
-    monkeypatch.setattr("highway.server.cluster.claiming.TICK_S", 0.01)
+    monkeypatch.setattr("highway.server.cluster.bridge_claims.TICK_S", 0.01)
     node, other = pair
     cluster, running = node.storage.cluster, []
     bridges, request = ClaimedBridges(cluster, node.broker, "data"), getattr(cluster, lost)

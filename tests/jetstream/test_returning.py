@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from highway.broker.logs.refilling import Refills
+from highway.broker.logs.backlog_refills import Refills
 from highway.jetstream import index as index_module, log as log_module
 from highway.jetstream.format import Position
 from highway.jetstream.link import Link
@@ -63,7 +63,7 @@ def restart(node):
 
 @pytest.mark.parametrize("where", ["memory", "restarted", "index"])
 def test_a_sensor_gets_its_command_at_another_node_without_those_of_others(pair, costs, monkeypatch, where):
-    monkeypatch.setattr("highway.broker.logs.refilling.LONE_SEARCHES", 1)
+    monkeypatch.setattr("highway.broker.logs.backlog_refills.LONE_SEARCHES", 1)
     if where == "index":
         monkeypatch.setattr(index_module, "BLOCK_MESSAGES", 64)
         monkeypatch.setattr(log_module, "MAX_TAIL_BYTES", index_module.BLOCK_BYTES * 3 // 2)

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from highway.jetstream import keys
+from highway.jetstream import state_copy
 from highway.jetstream.errors import UnavailableError
 
 
@@ -23,7 +23,7 @@ def test_a_deleted_packet_id_does_not_return_at_a_node_that_reads_its_message_la
         patch.setattr(slow.log("a"), "refresh", fail)
         patch.setattr(slow.storage.cluster, "others", list)  # a node that doesn't answer would keep the deletion, too
         if renews:
-            patch.setattr(keys, "_SMALL_BYTES", -1 << 30)
+            patch.setattr(state_copy, "_SMALL_BYTES", -1 << 30)
         node.store("a", b"0", puts=[(b"q/id", b"1")])
         node.storage.put([(b"q/id", None)])
         node.storage.put([(b"later", None)])
@@ -50,7 +50,7 @@ def test_deleted_keys_are_forgotten_but_their_numbers_are_not_used_again(node, m
     if restarts:
         node.kill()
         node.reopen()
-    monkeypatch.setattr(keys, "_SMALL_BYTES", -1 << 30)
+    monkeypatch.setattr(state_copy, "_SMALL_BYTES", -1 << 30)
     for _ in range(2):
         node.complete(node.storage._checkpoints.make())
     assert len(node.storage.meta._values) <= 1

@@ -5,8 +5,8 @@ from hypothesis import given, strategies as st
 
 from highway.errors import ProtocolError
 from highway.mqtt import ConnectPacket, PublishPacket, ServerProtocol, encode_publish, publish, publish_first_byte
-from highway.mqtt.encoding import Varints
 from highway.mqtt.properties import _check_short_block
+from highway.mqtt.publish_encoder import Varints
 from tests.mqtt.strategies import message_blocks, topic_names
 from tests.mqtt.streams import received
 

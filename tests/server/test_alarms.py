@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from highway import Broker
-from highway.broker.extensions.bridging import Trail
-from highway.broker.operations import listening
+from highway.broker.extensions.bridge_properties import Trail
+from highway.broker.operations import broker_uptime
 from highway.config.schema import TopicSection
 from highway.config.sources import Source
 from highway.server import alarms
@@ -157,7 +157,7 @@ def test_a_pause_of_the_process_is_no_silence_of_its_sensors(site):
 
 
 def test_a_broker_that_never_runs_for_a_whole_limit_still_raises_alarms(site, monkeypatch):
-    monkeypatch.setattr(listening, "MAX_RUNS", 2)
+    monkeypatch.setattr(broker_uptime, "MAX_RUNS", 2)
     site.send("road/dead")
     found = []
     for _ in range(5):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from highway.broker.access.token_bucket import Rate
-from highway.broker.connections.receiving import receive
+from highway.broker.connections.incoming_packets import receive
 from highway.mqtt import ReasonCode
 from highway.server.connection import MAX_QUEUED_BYTES, Connection, Connections
 from tests.broker.harness import BrokerHarness
@@ -106,7 +106,7 @@ def test_reading_pauses_while_a_client_does_not_read_its_answers(tmp_path: Path)
 
 
 def test_many_small_packets_are_handled_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)  # one packet in each turn
+    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)  # one packet in each turn
     connection, transport, loop = connected(BrokerHarness(tmp_path))
     transport.written = b""
     connection.data_received(packets.PINGREQ * 50)
@@ -123,7 +123,7 @@ def test_many_small_packets_are_handled_in_parts(tmp_path: Path, monkeypatch: py
 def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)  # one packet in each turn
+    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)  # one packet in each turn
     harness = BrokerHarness(tmp_path)
     shared, _ = connections(harness, 0)
     connection = accepted(shared)
@@ -139,7 +139,7 @@ def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
 
 
 def test_a_lost_connection_keeps_its_rate_and_its_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("highway.broker.connections.receiving.TURN_S", 0.0)  # one packet in each turn
+    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)  # one packet in each turn
     harness = BrokerHarness(tmp_path, publish_rate=Rate(100, 1), max_connections=1)
     shared, ((connection, _),) = connections(harness, 1)
     connection.data_received(b"".join(packets.publish(f"t/{number}", b"1") for number in range(250)))

@@ -7,7 +7,7 @@ from itertools import accumulate
 from random import Random
 
 from highway.mqtt import encode_publish
-from highway.mqtt.plain import MAX_REMAINING, REQUESTS, Rules
+from highway.mqtt.plain_messages import MAX_REMAINING, REQUESTS, Rules
 from highway.mqtt.wire import encode_binary, encode_varint
 from highway.storage.segment.records import encode_record
 from tests.mqtt.streams import mutate

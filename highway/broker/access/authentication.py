@@ -1,7 +1,7 @@
 """Authentication: the interface that finds out which user a client is.
 
 The broker reads no state of a session before the client has an `Identity`, so knowing a client id is not enough to
-change anything. `connections.ownership` says which identities get the session of a client id.
+change anything. `connections.client_id_owners` says which identities get the session of a client id.
 """
 
 from collections.abc import Callable

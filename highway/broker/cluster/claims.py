@@ -21,7 +21,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from highway.broker.core import Core
-from highway.broker.sessions.stored import decode_offsets, encode_offsets, group_key
+from highway.broker.sessions.stored_format import decode_offsets, encode_offsets, group_key
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import KeyValues, RevisedValues
 

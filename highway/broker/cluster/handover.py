@@ -8,16 +8,16 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from highway.broker.connections import ownership
-from highway.broker.connections.loading import load_foreign_session
-from highway.broker.connections.receiving import handle_last_packets
+from highway.broker.connections import client_id_owners
+from highway.broker.connections.incoming_packets import handle_last_packets
 from highway.broker.connections.registry import Registry
+from highway.broker.connections.stored_sessions import load_foreign_session
 from highway.broker.core import Puts, serve
 from highway.broker.logs.backlog import offset_of
 from highway.broker.logs.loader import Searched
-from highway.broker.logs.searching import tails_of
-from highway.broker.scheduling import Steps
+from highway.broker.logs.next_messages import tails_of
 from highway.broker.sessions.session import Session
+from highway.broker.turns import Steps
 from highway.errors import ProtocolError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
@@ -121,7 +121,7 @@ class Handover:
         arrival: Arrival = yield partial(self._cluster.get_client, wish, is_wanted=is_wanted)
         self.requests.remove(request)
         if arrival.refusal:
-            raise ownership.refusal(arrival.refusal)
+            raise client_id_owners.refusal(arrival.refusal)
         if arrival.error is not None:
             raise ProtocolError(str(arrival.error), ReasonCode.SERVER_UNAVAILABLE)
         if arrival.is_here:
@@ -152,7 +152,7 @@ class Handover:
             return "its client is connected"
         try:
             if wish.claim:
-                self._registry.check_claim(ownership.Claim(*wish.claim))
+                self._registry.check_claim(client_id_owners.Claim(*wish.claim))
         except ProtocolError as refusal:
             return refusal.detail
         return ""

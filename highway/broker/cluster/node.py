@@ -8,15 +8,15 @@ from typing import NamedTuple, cast
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
+from highway.broker.awaited_messages import Keeper
 from highway.broker.connections.registry import Registry
 from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Group
 from highway.broker.extensions.generations import Generations
-from highway.broker.keeping import Keeper
 from highway.broker.logs.feed import Feed
 from highway.broker.peers import Peers
 from highway.broker.publishing.retained import Retained
-from highway.broker.scheduling import Steps
+from highway.broker.turns import Steps
 from highway.storage import Cluster, Engine, Log, Wish
 
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state

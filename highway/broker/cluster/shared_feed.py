@@ -8,7 +8,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.logs.feed import Batch, Deliver, Feed
 from highway.broker.message import Message
-from highway.broker.sessions.stored import read_retained
+from highway.broker.sessions.stored_format import read_retained
 from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 
 

@@ -23,7 +23,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group, Member, OnlineMember
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.routing import Router
+from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import DENIED, NOTHING
 from highway.broker.sessions.inflight import SENT_1
 from highway.storage import Record

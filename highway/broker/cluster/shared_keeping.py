@@ -1,4 +1,4 @@
-"""Keep the commands of sleeping sensors in a cluster: see `keeping`.
+"""Keep the commands of sleeping sensors in a cluster: see `awaited_messages`.
 
 Each node makes the copies that its own sessions wait for. All nodes have all copies, because a session may wake anywhere.
 So a copy is deleted only when no node needs it.
@@ -8,10 +8,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from highway.broker.awaited_messages import Keeper, Needs
 from highway.broker.connections.registry import Registry
-from highway.broker.keeping import Keeper, Needs
 from highway.broker.logs.feed import NO_LIMIT, Feed
-from highway.broker.scheduling import Steps
+from highway.broker.turns import Steps
 from highway.storage import ORDER
 
 from .shared_feed import SharedFeed

@@ -12,7 +12,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.message import Message
 from highway.broker.publishing.retained import Retained
-from highway.broker.sessions.stored import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
+from highway.broker.sessions.stored_format import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
 from highway.storage import PLACED
 
 _SETTLE_S = 1.0  # between two times at which due changes are stored

@@ -1,7 +1,7 @@
 """Check a message that isn't plain, and add it to the batch of the current turn or refuse it."""
 
 from highway.broker.access.authorisation import Right, Rights, is_brokers_own
-from highway.broker.extensions.bridging import RESTORING, split_identity
+from highway.broker.extensions.bridge_properties import RESTORING, split_identity
 from highway.broker.logs.feed import Route
 from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.publishing.dispatcher import check_writable

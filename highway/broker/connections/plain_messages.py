@@ -1,4 +1,4 @@
-"""Take the plain messages of a client: they are decoded together and need no checks. `mqtt/plain.py` defines them.
+"""Take the plain messages of a client: they are decoded together and need no checks. `mqtt/plain_messages.py` defines them.
 
 `take_plain` takes those at the start of a read. `take_columns` takes those that follow another packet, and
 `take_metered` those of a client with a rate limit.

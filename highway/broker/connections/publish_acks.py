@@ -3,10 +3,10 @@
 The answers wait in the buffer of the current turn (`publishing/append_buffer.py`) until their messages are stored.
 """
 
-from highway.broker.holdings import why_refused
 from highway.broker.logs.feed import Route
+from highway.broker.memory_budget import why_refused
 from highway.broker.sessions.recipient import Recipient
-from highway.broker.sessions.stored import packet_key
+from highway.broker.sessions.stored_format import packet_key
 from highway.mqtt import (
     PUBREC,
     V5,

@@ -19,32 +19,32 @@ from highway.broker.access.bans import Bans
 from highway.broker.access.rates import ClientRates
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.connections.idle_sessions import IdleSessions
-from highway.broker.connections.loading import load_sessions
+from highway.broker.connections.stored_sessions import load_sessions
 from highway.broker.core import Core, Puts, serve
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups, groups_held, return_to_group
-from highway.broker.delivery.pausing import change_rights
-from highway.broker.extensions.bridging import BridgeKind
+from highway.broker.delivery.paused_subscriptions import change_rights
+from highway.broker.extensions.bridge_properties import BridgeKind
 from highway.broker.logs.feed import Route
-from highway.broker.logs.routing import Router
+from highway.broker.logs.router import Router
 from highway.broker.message import Message
 from highway.broker.publishing.append_buffer import AppendBuffer
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.wills import Wills
-from highway.broker.scheduling import Steps
 from highway.broker.sessions.history import Events
 from highway.broker.sessions.link import Link
 from highway.broker.sessions.recipient import ANSWER, SOCKET, Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import Remembered
+from highway.broker.turns import Steps
 from highway.errors import StorageError
 from highway.log_lines import about
 from highway.mqtt import V5, DisconnectPacket, ReasonCode, ServerProtocol, SubackPacket, SubscribePacket, encode_within
 from highway.storage import FAST, Durability
 
-from .attaching import detach
-from .ownership import Claim, Ownership, refusal
+from .client_id_owners import Claim, Ownership, refusal
+from .session_attachment import detach
 
 logger = logging.getLogger("highway.broker")
 
@@ -97,7 +97,7 @@ class ReceiveWindow:
 class Client:
     """A connected client, with its session, and the answers that wait to be sent.
 
-    `receiving` handles its packets, and its `Recipient` gets the messages.
+    `incoming_packets` handles its packets, and its `Recipient` gets the messages.
     """
 
     __slots__ = (

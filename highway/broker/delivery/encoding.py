@@ -12,7 +12,7 @@ from itertools import repeat
 from typing import NamedTuple
 
 from highway.broker.extensions.ages import age
-from highway.broker.extensions.bridging import origin
+from highway.broker.extensions.bridge_properties import origin
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher

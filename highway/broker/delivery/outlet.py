@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 
 from highway.broker.extensions.ages import age
 from highway.broker.extensions.replay_requests import user_property
-from highway.broker.holdings import why_refused
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
+from highway.broker.memory_budget import why_refused
 from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
@@ -22,7 +22,7 @@ from highway.broker.sessions.positions import hold
 from highway.broker.sessions.recipient import Recipient
 from highway.log_lines import about
 from highway.mqtt import V5
-from highway.mqtt.encoding import publish_bytes
+from highway.mqtt.publish_encoder import publish_bytes
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
 from .encoding import Slice, encode_packet

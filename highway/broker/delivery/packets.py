@@ -9,7 +9,7 @@ from functools import cache
 from highway.broker.logs.subscription import Plan
 from highway.broker.message import FLAG_PUBLISHER, split_publisher
 from highway.mqtt import property_block, publish_first_byte
-from highway.mqtt.encoding import QOS_BITS, join_publishes
+from highway.mqtt.publish_encoder import QOS_BITS, join_publishes
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 

@@ -8,7 +8,7 @@ The bridge follows that clock with its own, and so adds the time that a message 
 
 from highway.broker.core import Core
 
-from .bridging import BridgeKind
+from .bridge_properties import BridgeKind
 from .replay_requests import user_property
 
 AGE = "highway-age"

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
-from highway.broker.order import COUNTER_BITS
+from highway.broker.arrival_order import COUNTER_BITS
 from highway.broker.small_mappings import NO_ITEMS
 
 from .feed import Feed, Listed

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from highway.broker.core import Core
-from highway.broker.scheduling import TURN_S
+from highway.broker.turns import TURN_S
 from highway.errors import StorageError
 from highway.storage import Log, RecordBatch
 

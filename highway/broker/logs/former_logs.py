@@ -27,7 +27,7 @@ from highway.broker.topic_tables import TopicMap
 from highway.storage import KeyValues
 
 from .feed import Feed, Former
-from .kept import Kept
+from .message_copies import Kept
 
 _OFFSET_BYTES = 8
 

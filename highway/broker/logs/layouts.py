@@ -26,7 +26,7 @@ from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
 from highway.storage import KeyValues
 
 from .feed import Former
-from .shapes import Shapes
+from .filter_cache import Shapes
 
 KEY = b"e/layouts"
 # With more, the oldest ones become one, in which all logs are read from their start. That costs a session which has

@@ -5,7 +5,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from highway.broker.core import Core, serve
-from highway.broker.scheduling import Served
+from highway.broker.turns import Served
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
 from highway.storage import RecordBatch

@@ -15,7 +15,7 @@ from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.mqtt.wire import encode_varint
 
-from .marks import Mark
+from .topic_marks import Mark
 
 _SUBSCRIPTION_IDENTIFIER = bytes((PropertyId.SUBSCRIPTION_IDENTIFIER,))
 

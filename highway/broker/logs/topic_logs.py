@@ -5,7 +5,7 @@ again after a restart. Sessions with a matching wildcard subscription read it fr
 when it was created.
 
 An entry has at most `max_logs` topic logs, and none for topic names longer than 512 bytes. Messages of other topics go
-to the next matching entry, and finally to `other`. Logs that retention has emptied are removed: see `reconfiguring`.
+to the next matching entry, and finally to `other`. Logs that retention has emptied are removed: see `topic_entry_reload`.
 
 When topics move to another log, `former_logs` has their older messages, and `layouts` where the newer ones begin.
 """
@@ -29,11 +29,11 @@ from highway.storage import Durability, Log, skip_gaps
 from .delayed_feed import DelayedFeed
 from .delays import Delays
 from .feed import NO_FORMERS, NO_LIMIT, Counts, Deliver, Feed, Former, Formers
+from .filter_cache import Shapes
 from .former_logs import FormerLogs
-from .kept import Kept
 from .layouts import Kind, Layout, Layouts, Step, without_history
+from .message_copies import Kept
 from .removed_logs import RemovedLogs
-from .shapes import Shapes
 from .subscription import Subscription
 
 logger = logging.getLogger("highway.broker")

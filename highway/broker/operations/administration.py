@@ -15,15 +15,15 @@ from highway.broker.delivery.groups.group import Group, Member
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.cursor import Cursor, cursors_among
 from highway.broker.logs.feed import Feed, messages_between
-from highway.broker.logs.kept import Kept
-from highway.broker.logs.lossless import own_exception
-from highway.broker.logs.searching import has_lost_nothing
-from highway.broker.logs.starting import find_starts
+from highway.broker.logs.harmless_gaps import own_exception
+from highway.broker.logs.message_copies import Kept
+from highway.broker.logs.next_messages import has_lost_nothing
+from highway.broker.logs.replay_start import find_starts
 from highway.broker.logs.subscription import Subscription
-from highway.broker.scheduling import Steps
 from highway.broker.sessions.positions import start_over
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
+from highway.broker.turns import Steps
 from highway.errors import HighwayError
 from highway.log_lines import about, rfc3339
 from highway.mqtt import ReasonCode

@@ -14,8 +14,8 @@ from highway.broker.delivery.groups.group import Group, Member
 from highway.broker.logs.backlog import offset_of, unpack
 from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed, messages_between
-from highway.broker.logs.routing import Router
-from highway.broker.logs.searching import filters_in, merged, tails_of
+from highway.broker.logs.next_messages import filters_in, merged, tails_of
+from highway.broker.logs.router import Router
 from highway.broker.message import FLAG_PUBLISHER, expires, remaining, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import is_owed

@@ -18,7 +18,7 @@ from typing import Protocol, TypeAlias
 from highway.broker.core import Core, Puts, serve
 from highway.broker.extensions.bundle import Bundle
 from highway.broker.logs.feed import Batch, Feed, Route
-from highway.broker.scheduling import Served
+from highway.broker.turns import Served
 from highway.errors import StorageError
 from highway.storage import FAST, FLAG_RETAIN, Durability
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from highway.broker.core import Core, Puts
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.message import Message, expires, expiry_interval_s, split_publisher
-from highway.broker.sessions.stored import (
+from highway.broker.sessions.stored_format import (
     delayed_drop,
     delayed_put,
     load_delayed,

@@ -8,7 +8,7 @@ connection.
 The access rules are checked when a will is published, for the user of the CONNECT, because they may have changed since,
 even while the broker was stopped.
 
-Wills count in `holdings`: a large one with what exceeds the usual size, and one that waits without a session in full.
+Wills count in `memory_budget`: a large one with what exceeds the usual size, and one that waits without a session in full.
 Without room, a large will is refused at CONNECT, and one without a session is published at once, as MQTT allows.
 """
 
@@ -19,9 +19,9 @@ from collections.abc import Container, Mapping
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
-from highway.broker.holdings import LIMIT
-from highway.broker.scheduling import TimerHandle
+from highway.broker.memory_budget import LIMIT
 from highway.broker.sessions.session import Session
+from highway.broker.turns import TimerHandle
 from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import PublishPacket, Will, publish_first_byte

@@ -18,13 +18,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import cast
 
 from highway.broker.core import Core, Puts
-from highway.broker.holdings import USUAL_BYTES
 from highway.broker.logs.cursor import Cursor
+from highway.broker.memory_budget import USUAL_BYTES
 from highway.broker.message import Message
 from highway.broker.small_mappings import NO_ITEMS
 from highway.storage import Durability
 
-from .stored import packet_key
+from .stored_format import packet_key
 
 SENT_1, SENT_2, RELEASED = 1, 2, 3
 
@@ -102,7 +102,7 @@ class Inflight:
         return self.quota > 0 and self._held_bytes < self._core.settings.write_buffer_bytes
 
     def excess_bytes(self, further: Message = NO_CONTENT) -> int:
-        """Return what the copies of messages, with a further one, take beyond the usual: see `holdings`.
+        """Return what the copies of messages, with a further one, take beyond the usual: see `memory_budget`.
 
         Each is in memory twice: as a message, and in the stored state.
         """
@@ -327,7 +327,7 @@ class Inflight:
         packet_id = next(iter(self.resend))
         return packet_id, self._unpack(packet_id)
 
-    # The stored state: `stored` describes its format.
+    # The stored state: `stored_format` describes its format.
 
     def load(self, entries: Sequence[tuple[int, Entry]]) -> None:
         """Resend stored messages, which are given in the order in which they were sent."""

@@ -16,7 +16,7 @@ from highway.mqtt import V5
 from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
-from .merging import NOT_BEHIND, Merge
+from .log_order import NOT_BEHIND, Merge
 from .reader import MANY_SUBSCRIPTIONS, SessionReader
 from .recipient import Recipient
 

@@ -1,7 +1,7 @@
 """Keep the position of each topic while the subscriptions of a reader change, and while some topics have to wait.
 
 A message is owed as long as some filter of the reader matches it, paused or not. It is sent once, as soon as one that is
-not paused does. The cursor passes over the topics that wait, and steps back for them later; `logs.marks` keeps the others
+not paused does. The cursor passes over the topics that wait, and steps back for them later; `logs.topic_marks` keeps the others
 from being sent again.
 
 The functions return the names of the subscriptions that they have changed. These must be stored together with the
@@ -12,8 +12,8 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.marks import Mark, marks_up_to, topic_set
 from highway.broker.logs.subscription import Subscription
+from highway.broker.logs.topic_marks import Mark, marks_up_to, topic_set
 from highway.broker.small_mappings import NO_ITEMS
 from highway.errors import ProtocolError
 from highway.mqtt import ReasonCode

@@ -11,18 +11,18 @@ from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
 from highway.broker.logs.cursor import Cursor, Reader, Tracked
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Consumer
-from highway.broker.logs.marks import NO_TOPICS, Mark, with_mark
-from highway.broker.logs.routing import Router
+from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.logs.topic_logs import Logs
+from highway.broker.logs.topic_marks import NO_TOPICS, Mark, with_mark
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.mqtt.topics import has_wildcard, intersection, levels_cover, matches, split_levels
 from highway.storage import Gap
 
 from .inflight import Inflight
-from .merging import Merge
+from .log_order import Merge
 from .notices import ANY_READER, Notices
-from .stored import position_key
+from .stored_format import position_key
 
 ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
@@ -90,7 +90,7 @@ class Online(Protocol):
 
 
 class SessionCursor(Cursor):
-    """The position of one reader in one log. `delivery.missed` sends what follows it.
+    """The position of one reader in one log. `delivery.missed_messages` sends what follows it.
 
     The stored position is the lowest offset that is neither acknowledged nor stored as in flight. It is never the last
     offset that was sent.
@@ -181,7 +181,7 @@ class SessionReader(Reader):
         self.marked_until: dict[Feed, int] = NO_ITEMS  # below these offsets, each message is compared with the marks
         # The filters whose topics a cursor passes over, each with the first such offset: see `positions.hold`.
         self.held: dict[Feed, dict[bytes, int]] = NO_ITEMS
-        self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.pausing`
+        self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.paused_subscriptions`
         # The rest is for replays.
         self.prefix = b""  # see `Subscription.topic_prefix`
         self.is_plain = False  # see `plain_replays`

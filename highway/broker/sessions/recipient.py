@@ -22,7 +22,7 @@ from functools import partial
 
 from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
-from highway.broker.extensions.bridging import BridgeKind
+from highway.broker.extensions.bridge_properties import BridgeKind
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader, release_reads
 from highway.broker.small_mappings import NO_ITEMS
@@ -56,7 +56,7 @@ ANSWER, SOCKET, OUTBOX, ENDED = Pause  # attributes of an enum are slow
 
 
 class Recipient:
-    """One connected client as the target of deliveries. `wake` schedules one, which `delivery.pending` carries out."""
+    """One connected client as the target of deliveries. `wake` schedules one, which `delivery.pending_messages` carries out."""
 
     __slots__ = (
         "_deliveries",
@@ -114,7 +114,7 @@ class Recipient:
         self.passed_over: dict[Membership, None] = NO_ITEMS  # in groups that had a message during a pause
         # Names of subscriptions that the client has no right to any more; None if there is nothing to pause or resume.
         self.lost_rights: set[bytes] | None = None
-        self.stopped_logs: frozenset[Feed] = _NONE  # see `delivery.resending`
+        self.stopped_logs: frozenset[Feed] = _NONE  # see `delivery.redelivery`
         self.loaded: tuple[Loader, ...] = ()  # see `Consumer`
         self._resending: Loader | None = None
         self._skips_logged: frozenset[str] = _NONE

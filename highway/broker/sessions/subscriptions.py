@@ -11,18 +11,18 @@ from typing import Any, cast
 
 from highway.broker.core import Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
-from highway.broker.holdings import USUAL_BYTES
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.marks import marks_to_store
-from highway.broker.logs.routing import Router
+from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
+from highway.broker.logs.topic_marks import marks_to_store
+from highway.broker.memory_budget import USUAL_BYTES
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import deep_bytes
 from highway.storage import KeyValues
 
 from .reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionCursor, SessionReader
-from .snapshot import Snapshot
-from .stored import as_json, subscription_key
+from .retained_snapshot import Snapshot
+from .stored_format import as_json, subscription_key
 
 # Memory of a subscription, with its stored row and its entry in the index of filters.
 _SUBSCRIPTION_BYTES = 800
@@ -100,7 +100,7 @@ class Subscriptions:
         return replay if replay is not None and name in replay.subscriptions else self.groups.get(name)
 
     def has_room(self, name: bytes, positions: int = 0) -> bool:
-        """Return whether `holdings` has room for a subscription with this name and number of positions."""
+        """Return whether `memory_budget` has room for a subscription with this name and number of positions."""
         size = self._size + (positions - self._positions.get(name, 0)) * _POSITION_BYTES
         if self.reader_of(name) is None:
             size += self._size_of(name)
@@ -210,7 +210,7 @@ class Subscriptions:
             return member.subscriptions[name].is_plain
         return default if reader is None else reader.is_plain
 
-    # The stored state: `stored` describes its format.
+    # The stored state: `stored_format` describes its format.
 
     def puts(self, names: Iterable[bytes]) -> Puts:
         """Return the changes that store or delete the subscriptions with these names."""

@@ -14,7 +14,7 @@ from aiohttp import web
 from highway.broker import Broker
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.starting import Starts, find_starts
+from highway.broker.logs.replay_start import Starts, find_starts
 from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetNotFoundError
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from highway.broker import Broker
-from highway.broker.sessions.stored import warning
+from highway.broker.sessions.stored_format import warning
 from highway.log_lines import counted, printable, rfc3339
 from highway.server.devices import DeviceWatch
 from highway.server.reloader import Reloader

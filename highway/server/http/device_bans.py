@@ -2,7 +2,7 @@
 
 from ipaddress import ip_address
 
-from highway.broker.connections.connecting import ASSIGNED_PREFIX
+from highway.broker.connections.connect import ASSIGNED_PREFIX
 
 from . import models
 

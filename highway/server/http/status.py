@@ -15,7 +15,7 @@ from aiohttp import web
 from highway import speedups
 from highway.broker.extensions.replay_requests import parse_from
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.starting import Starts, find_starts
+from highway.broker.logs.replay_start import Starts, find_starts
 from highway.broker.operations import administration
 from highway.callbacks import result_of
 

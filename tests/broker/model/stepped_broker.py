@@ -22,12 +22,12 @@ from tests.harness.clock import ManualClock
 # Constants of the broker, with values that a few messages reach. A run takes one value of each, or leaves it as it is.
 BOUNDS = {
     "INDEX_INTERVAL_BYTES": ("highway.storage.segment.index", (1, 1, 200)),
-    "MAX_READS": ("highway.broker.scheduling", (1, 2)),
-    "LONE_SEARCHES": ("highway.broker.logs.refilling", (0, 1)),
-    "MANY_RECORDS": ("highway.broker.logs.searching", (1, 4)),
-    "HELD_BYTES": ("highway.broker.logs.searching", (1,)),
-    "MIN_HELD_BYTES": ("highway.broker.logs.searching", (1,)),
-    "MAX_ROUTE_BYTES": ("highway.broker.logs.routing", (0, 1500)),
+    "MAX_READS": ("highway.broker.turns", (1, 2)),
+    "LONE_SEARCHES": ("highway.broker.logs.backlog_refills", (0, 1)),
+    "MANY_RECORDS": ("highway.broker.logs.next_messages", (1, 4)),
+    "HELD_BYTES": ("highway.broker.logs.next_messages", (1,)),
+    "MIN_HELD_BYTES": ("highway.broker.logs.next_messages", (1,)),
+    "MAX_ROUTE_BYTES": ("highway.broker.logs.router", (0, 1500)),
     "MAX_TUPLE": ("highway.broker.logs.topic_tree", (1,)),
     "MAX_BACKLOG": ("highway.broker.logs.backlog", (1, 3, 10)),
     "MAX_ENTRIES": ("highway.broker.logs.backlog", (4, 30)),

@@ -12,8 +12,8 @@ from highway.broker.logs.cursor import Cursor, Found, Reader
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Searched
 from highway.broker.logs.moved_topics import MovedTopics
-from highway.broker.logs.routing import Router
-from highway.broker.logs.searching import find_next, go_live
+from highway.broker.logs.next_messages import find_next, go_live
+from highway.broker.logs.router import Router
 from highway.broker.sessions.session import Session
 from highway.broker.small_mappings import NO_ITEMS
 from highway.storage import Record
@@ -86,7 +86,7 @@ class GroupCursor(Cursor):
         self._behind_former: list[int] = []
         self._holding: dict[bytes, int] = NO_ITEMS
         self.moved: MovedTopics | None = None  # during a turn, if the log has such topics
-        self._refused: Record | None = None  # the last one that no member could take; see `searching.keep_next`
+        self._refused: Record | None = None  # the last one that no member could take; see `next_messages.keep_next`
 
     @property
     def next_offset(self) -> int:

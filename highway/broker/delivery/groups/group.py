@@ -13,7 +13,7 @@ packet id. After a crash, it is resent to the same session with the same packet 
 had a persistent member ends with the broker, and doesn't wait for the disk.
 
 Only the logs with something to do take turns, and only positions that may have changed are examined when they are stored.
-So idle logs cost nothing, and neither do offline members (`absent`). A message that access rules deny to all online members
+So idle logs cost nothing, and neither do offline members (`offline_members`). A message that access rules deny to all online members
 is set aside while an offline member may get it, and later messages go on. All members learn about gaps in the log, or
 if none of them can, the next one that uses MQTT 5.
 """
@@ -28,14 +28,14 @@ from functools import cache, partial
 from highway.broker.access.authorisation import Right
 from highway.broker.client_caches import ComputedCache
 from highway.broker.core import Core, Puts
-from highway.broker.delivery.ending import knows_end
 from highway.broker.delivery.outlet import Outlet, send_message
+from highway.broker.delivery.replay_end import knows_end
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader
 from highway.broker.logs.losses import is_reported
 from highway.broker.logs.moved_topics import WAIT
-from highway.broker.logs.routing import Router
+from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
 from highway.broker.logs.topic_logs import Logs
 from highway.broker.message import Message
@@ -44,15 +44,15 @@ from highway.broker.sessions.notices import MAX_NOTICES
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
-from highway.broker.sessions.stored import encode_offsets, group_key
+from highway.broker.sessions.stored_format import encode_offsets, group_key
 from highway.broker.sessions.subscriptions import Membership
 from highway.broker.small_mappings import with_item, without
 from highway.mqtt import V5
 from highway.mqtt.topics import matches
 from highway.storage import Durability, Gap, Record
 
-from .absent import Absent, Reading
 from .cursor import TURN_RECORDS, Distributor, GroupCursor
+from .offline_members import Absent, Reading
 
 logger = logging.getLogger("highway.broker")
 

@@ -1,7 +1,7 @@
 """All groups of shared subscriptions: sessions join and leave them, and return their unacknowledged messages."""
 
 from highway.broker.core import Core, Puts
-from highway.broker.logs.routing import Router
+from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions.inflight import SENT_1, Entry
 from highway.broker.sessions.session import Session

@@ -1,0 +1,422 @@
+"""Keep the commands of sleeping sensors when a flood of other messages pushes them out of their log.
+
+A size limit protects the disk, and the built-in retention of `other` is no choice of the operator. Neither says that a
+message is worthless. So before they delete, the QoS 1 and 2 messages that sessions wait for are copied to the stored
+state (`logs.message_copies`): those in backlogs, and those that are unacknowledged. A retention time that the operator wrote, and
+a trim, delete the copies too.
+
+The bounds count for each reader from its own position, so one that never returns uses up nothing of the others. When all
+copies together reach their bound, the costliest ones give way to cheaper ones; `_Allowance` has both rules.
+"""
+
+import heapq
+import logging
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+from highway.errors import OffsetError, StorageError
+from highway.log_lines import about, counted
+from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
+
+from .connections.registry import Registry
+from .delivery.groups.group import Group
+from .logs.backlog import offset_of, unpack
+from .logs.cursor import Reader, cursors_among
+from .logs.feed import NO_LIMIT, Feed
+from .logs.message_copies import Copy
+from .logs.next_messages import tails_of
+from .logs.subscribers import Subscribers
+from .sessions.inflight import RELEASED
+from .sessions.session import Session
+from .turns import Steps
+
+logger = logging.getLogger("highway.broker")
+
+# The stored state is in memory, and is written again with each snapshot.
+MAX_KEPT_BYTES = 32 * 1024 * 1024
+# For one subscription, or for the unacknowledged messages of one session, in one log.
+MAX_WAITING = 1000
+MAX_WAITING_BYTES = 1024 * 1024
+# Added to each waiting time, so that sizes decide between readers that have all been there a moment ago.
+_GRACE_MS = 10 * 60 * 1000
+# Ranking examines all copies, so the logs that retention visits in one round share a ranking.
+_RANKING_S = 5.0
+
+_Key = tuple[str, int]  # the log and the offset of a copy
+
+
+class _Claim(NamedTuple):
+    """A reader waits for the messages from `position` on, and was last connected at the commit time `seen_ms`."""
+
+    position: int
+    seen_ms: int
+
+
+class _Allowance:
+    """Counts the copies for one filter by ascending offset, each against the nearest reader before it.
+
+    A copy that is within the bounds of any reader is within those of the nearest one. Its cost is the bytes of that
+    reader's copies up to it, times how long the reader has been away or, if longer, has left the first of them waiting.
+    So the newest copies of a large backlog cost most, and those of a dead sensor cost more with each day.
+    """
+
+    def __init__(self, claims: Iterable[_Claim], now_ms: int, *, times: int = 1) -> None:
+        self._ahead = sorted(claims, reverse=True)
+        self._now_ms = now_ms
+        self._most, self._most_bytes = times * MAX_WAITING, times * MAX_WAITING_BYTES
+        self._is_open = False
+        self._count = self._size = self._seen_ms = self._since_ms = 0
+
+    def admits(self, offset: int) -> bool:
+        """Move on to an offset; return whether a reader may have a copy of it."""
+        while self._ahead and self._ahead[-1].position <= offset:
+            self._seen_ms = max(self._seen_ms, self._ahead.pop().seen_ms)
+            self._is_open, self._count, self._size = True, 0, 0
+        return self._is_open and self._count < self._most and self._size < self._most_bytes
+
+    def take(self, copy: Copy) -> int:
+        """Count the copy of the offset that was just admitted, and return its cost."""
+        if not self._count:
+            self._since_ms = min(self._seen_ms, copy.commit_ms)
+        self._count += 1
+        self._size += copy.size
+        return self._size * (max(0, self._now_ms - self._since_ms) + _GRACE_MS)
+
+    def close(self) -> None:
+        """Admit nothing more up to the next reader."""
+        self._is_open = False
+
+
+class _Ranking:
+    """The copies by their cost. One that several readers wait for has the lowest of its costs."""
+
+    def __init__(self, made_at: float) -> None:
+        self.made_at = made_at  # monotonic time
+        self._costs: dict[_Key, int] = {}
+        self._heap: list[tuple[int, _Key]] = []  # by negative cost; it may have earlier costs too
+
+    def add(self, key: _Key, cost: int) -> None:
+        if cost < self._costs.get(key, math.inf):
+            self._costs[key] = cost
+            heapq.heappush(self._heap, (-cost, key))
+
+    def pop_above(self, cost: int) -> _Key | None:
+        """Remove and return the costliest copy, if it costs more than `cost`."""
+        while self._heap and -self._heap[0][0] > cost:
+            negative, key = heapq.heappop(self._heap)
+            if self._costs.get(key) == -negative:
+                del self._costs[key]
+                return key
+        return None
+
+
+class _Waiting(NamedTuple):
+    """Messages for one filter, or without a filter those that a session or group has not completed."""
+
+    topic_filters: frozenset[bytes]
+    messages: dict[int, Record | None]  # by offset; None if the record must be read
+    claims: list[_Claim]
+    # Those that sent them. A crash forgets what was in flight, and then they look for the copies by their filters.
+    readers: Collection[Reader] = ()
+
+
+@dataclass(slots=True)
+class Needs:
+    """What sessions need of the copies of one log."""
+
+    costs: dict[int, int] = field(default_factory=dict)  # of the copies that a reader has a claim to, by offset
+    in_flight: set[int] = field(default_factory=set)
+    # The position by filter, also of subscriptions with QoS 0, for which nothing is kept.
+    lowest: dict[bytes, int] = field(default_factory=dict)
+
+    def claim(self, offset: int, cost: int) -> None:
+        self.costs[offset] = min(cost, self.costs.get(offset, cost))
+
+
+class Keeper:
+    """Makes the copies before retention deletes, and deletes them when no session waits for them."""
+
+    def __init__(self, sessions: Registry) -> None:
+        self._sessions = sessions
+        self._core, self._router, self._kept = sessions.core, sessions.router, sessions.router.kept
+        self._core.storage.before_retention = self._before_retention
+        self._is_closed = False
+        self._ranking: _Ranking | None = None  # only while the copies are at their bound
+
+    def close(self) -> None:
+        """End all tasks. The retention that waits for one happens after the next start."""
+        self._is_closed = True
+
+    def _before_retention(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
+        feed = self._router.logs.feeds.get(log)
+        if feed is not None and (reason == SIZE or (reason == AGE and self._has_built_in_retention(feed))):
+            self._router.refills.refill(feed, partial(self._run, self._keep(feed, to_offset), proceed))
+            return
+        if feed is not None:
+            offsets = [offset for offset in self._kept.copies(feed) if offset < to_offset]
+            puts = self._router.lossless.begin_at(feed, to_offset)
+            self._core.store([*puts, *(self._kept.remove(feed, offset) for offset in offsets)])
+        proceed()
+
+    def _has_built_in_retention(self, feed: Feed) -> bool:
+        return any(entry.retention_is_built_in and entry.log == feed.log.name for entry in self._core.settings.entries)
+
+    def _run(self, steps: Steps[None], done: Callable[[], None] = lambda: None) -> None:
+        """Run one task after the other, so that none deletes a copy that another is about to rely on."""
+
+        def ended(error: Exception | None) -> None:
+            if error is not None:  # retention must go on, and the sessions are told what they have missed
+                logger.error("messages could not be kept for their sessions: %s", error, exc_info=error)
+            if not self._is_closed:
+                done()
+
+        self._core.lookups.run(self, steps, ended, lambda: not self._is_closed)
+
+    # Making copies.
+
+    def _keep(self, feed: Feed, end: int) -> Steps[None]:
+        waiting: list[_Waiting] = []
+        for subscribers in self._router.filters.in_log(feed):
+            yield None
+            if unsent := self._unsent(subscribers, feed, end):
+                waiting.append(_Waiting(frozenset([subscribers.topic_filter]), unsent, self._claims(subscribers, feed)))
+        # This comes second, because a message may be sent meanwhile.
+        for offsets, readers in self._unacknowledged(feed):
+            yield None
+            if not any(self._has_small_backlog(reader, feed) for reader in readers):
+                continue
+            # Messages below the start of the log were kept or lost in an earlier round.
+            unacknowledged = dict.fromkeys(offset for offset in offsets if feed.log.log_start_offset <= offset < end)
+            waiting.append(_Waiting(frozenset(), unacknowledged, self._claims_in_flight(readers), readers))
+        left_out = 0
+        for one in sorted((one for one in waiting if one.messages), key=lambda one: len(one.messages)):
+            left_out += yield from self._copy(feed, one)
+        if left_out:
+            what = "retention deletes up to %s that sessions wait for, too many to keep: raise the limits of the log"
+            logger.warning(what, counted(left_out, "message"), extra=about(log=feed.log.name))
+        if end <= feed.visible:  # backlogs don't list delayed messages yet
+            yield from self._note_losers(feed, end)
+
+    def _note_losers(self, feed: Feed, end: int) -> Steps[None]:
+        """Store which filters lose messages below `end` in spite of the copies."""
+        losers: dict[bytes, int] = {}  # each with the end of its loss, so that readers beyond that are told nothing
+        for subscribers in self._router.filters.in_log(feed):
+            yield None
+            if lost_end := self._end_of_loss(subscribers, feed, end):
+                losers[subscribers.topic_filter] = lost_end
+        # A crash moves a position back to these messages, and their copies may be missing.
+        for offsets, readers in self._unacknowledged(feed):
+            for reader in readers:
+                kept = set(self._kept.offsets(feed, reader.filters))
+                lost_end = max((offset + 1 for offset in offsets if offset < end and offset not in kept), default=0)
+                for name in reader.filters if lost_end else ():
+                    losers[name] = max(lost_end, losers.get(name, 0))
+        self._store_losers(feed, end, losers)
+
+    def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:
+        lossless = self._router.lossless
+        self._core.store([*lossless.extend(feed, end, ()), *lossless.exclude_each(feed, losers)])
+
+    def _end_of_loss(self, subscribers: Subscribers, feed: Feed, end: int) -> int:
+        """Return the offset after the last message below `end` that a reader of a filter may lose, or 0."""
+        lowest = min((position for _, position in subscribers.positions(feed)), default=end)
+        start = max(lowest, feed.log.log_start_offset)
+        if start >= end:
+            return 0
+        backlog = self._router.filters.backlogs.find(subscribers.topic_filter, feed)
+        if backlog is None:
+            is_unknown = start < feed.routed_from and subscribers.may_read(feed, self._router.logs)
+            return min(end, feed.routed_from) if is_unknown else 0
+        unsent = set(map(offset_of, backlog.between(start, end)))
+        if lost := unsent.difference(self._kept.offsets(feed, [subscribers.topic_filter], start)):
+            return max(lost) + 1
+        return min(end, backlog.start) if start < backlog.start else 0
+
+    def _has_small_backlog(self, reader: Reader, feed: Feed) -> bool:
+        if feed not in reader.cursors or not reader.filters <= self._router.filters.keys():
+            return True  # its subscription has ended
+        start = skip_gaps(feed.log.gaps, max(reader.position_in(feed), feed.log.log_start_offset))
+        return tails_of(reader, feed, start, self._router) is not None
+
+    def _unsent(self, subscribers: Subscribers, feed: Feed, end: int) -> dict[int, Record | None]:
+        """Return the messages below `end` that the backlog of a filter has for its readers."""
+        filters, log = self._router.filters, feed.log
+        backlog = filters.backlogs.find(subscribers.topic_filter, feed) if subscribers.topic_filter in filters else None
+        if backlog is None or not backlog.entries:
+            return {}
+        starts = [skip_gaps(log.gaps, max(start, log.log_start_offset)) for start in _positions(subscribers, feed)]
+        start = min((start for start in starts if start >= backlog.start), default=end)
+        return {offset: record for offset, _, record in map(unpack, backlog.between(start, end))}
+
+    def _unacknowledged(self, feed: Feed) -> Iterator[tuple[list[int], set[Reader]]]:
+        """Yield the offsets in a log that each session or group may have to send again, with their readers."""
+        sessions, groups = self._consumers(feed)
+        for session in [session for session in sessions if session.inflight]:
+            offsets, readers = [], set()
+            for _, (cursor, where, state) in session.inflight:
+                if cursor is not None and cursor.feed is feed and isinstance(where, int) and state != RELEASED:
+                    offsets.append(where)
+                    readers.add(cursor.reader)
+            yield offsets, readers
+        for group in groups:
+            if feed in group.cursors:
+                yield group.cursors[feed].owed, {group}
+
+    def _consumers(self, feed: Feed) -> tuple[Collection[Session], Collection[Group]]:
+        """Return the sessions and groups that may have read a log. A fleet may have a log for each of its sessions."""
+        if feed.all_cursors is None:
+            return self._sessions.values(), list(self._sessions.groups.values())
+        owners = {cursor.reader.owner for cursor in cursors_among(feed.all_cursors)}
+        groups = [one for one in owners if isinstance(one, Group)]
+        sessions = {one for one in owners if isinstance(one, Session)}
+        return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.members]
+
+    def _claims(self, subscribers: Subscribers, feed: Feed) -> list[_Claim]:
+        """Return the claims of the subscriptions to a filter with QoS 1 or 2."""
+        readers = {one: reader for reader, one in chain(subscribers.online.items(), subscribers.offline.items())}
+        positions = subscribers.positions(feed)
+        return [_Claim(position, self._seen_ms(readers[one])) for one, position in positions if one.qos]
+
+    def _claims_in_flight(self, readers: Collection[Reader]) -> list[_Claim]:
+        return [_Claim(0, max(map(self._seen_ms, readers), default=0))]
+
+    def _seen_ms(self, reader: Reader) -> int:
+        """Return the commit time at which a client of a reader was last connected."""
+        if reader.is_online:
+            return self._core.time.now_ms()
+        owner = reader.owner
+        assert isinstance(owner, Session | Group)
+        sessions = [owner] if isinstance(owner, Session) else owner.members
+        return max((session.since_ms for session in sessions), default=0)
+
+    def _copy(self, feed: Feed, waiting: _Waiting) -> Steps[int]:
+        """Copy the oldest messages of each reader within the limits; return how many are left out."""
+        kept, left_out = self._kept, 0
+        allowance = _Allowance(waiting.claims, self._core.time.now_ms())
+        for offset in sorted({*kept.offsets(feed, waiting.topic_filters), *waiting.messages}):
+            if not allowance.admits(offset):
+                left_out += offset in waiting.messages
+            elif offset in waiting.messages:
+                left_out += not (yield from self._copy_one(feed, waiting, offset, allowance))
+                yield None
+            elif (earlier := kept.copies(feed).get(offset)) is not None:
+                allowance.take(earlier)
+        return left_out
+
+    def _copy_one(self, feed: Feed, waiting: _Waiting, offset: int, allowance: _Allowance) -> Steps[bool]:
+        """Copy a message if it has QoS 1 or 2; return False if there is no room for it."""
+        kept = self._kept
+        record: Record | StorageError | None = waiting.messages[offset] or kept.record(feed, offset)
+        if record is None:
+            record = yield partial(feed.log.fetch, offset)
+        if isinstance(record, StorageError) and not isinstance(record, OffsetError):
+            raise record
+        if not isinstance(record, tuple) or not record[1] & FLAG_QOS_MASK:
+            return True
+        copy = Copy(record, waiting.topic_filters.union(*[one.filters_of(record[3]) for one in waiting.readers]))
+        if copy.size > MAX_KEPT_BYTES:
+            return False
+        cost = allowance.take(copy)
+        if (before := kept.copies(feed).get(offset)) is not None and copy.topic_filters <= before.topic_filters:
+            return True
+        if kept.size >= MAX_KEPT_BYTES and not (yield from self._make_room(cost)):
+            allowance.close()
+            return False
+        self._core.store([kept.add(feed, copy)])
+        if self._ranking is not None:
+            self._ranking.add((feed.log.name, offset), cost)
+        return True
+
+    # Deleting copies.
+
+    def _make_room(self, cost: int) -> Steps[bool]:
+        """Delete copies that cost more than `cost` until another one fits; return whether it does."""
+        now = self._core.clock.monotonic
+        ranking = self._ranking
+        if ranking is None or now() - ranking.made_at > _RANKING_S:
+            ranking = _Ranking(now())
+            yield from self._tidy(ranking)
+            self._ranking, ranking.made_at = ranking, now()
+        while self._kept.size >= MAX_KEPT_BYTES and (key := ranking.pop_above(cost)):
+            log, offset = key
+            feed = self._router.logs.feeds.get(log)
+            if feed is not None and offset in self._kept.copies(feed):
+                self._delete(feed, [offset], lambda _name, _offset: True)
+                what = "a kept message is deleted to make room for those of other sessions: offset=%d"
+                logger.debug(what, offset, extra=about(log=log))
+            yield None
+        return self._kept.size < MAX_KEPT_BYTES
+
+    def _delete(self, feed: Feed, offsets: list[int], is_awaited: Callable[[bytes, int], bool]) -> None:
+        """Delete copies, and store the loss for the filters whose readers still wait for one."""
+        copies = self._kept.copies(feed)
+        ends = {
+            name: offset + 1
+            for offset in sorted(offsets)
+            for name in copies[offset].topic_filters
+            if is_awaited(name, offset)
+        }
+        puts = self._router.lossless.exclude_each(feed, ends)
+        self._core.store([*puts, *(self._kept.remove(feed, offset) for offset in offsets)])
+
+    def tidy(self) -> None:
+        """Delete the copies that no session has a claim to, and those older than the operator's retention time."""
+        if not self._core.lookups.waiting(self):
+            self._ranking = None
+            if self._kept.feeds:
+                self._run(self._tidy())
+
+    def _tidy(self, ranking: _Ranking | None = None) -> Steps[None]:
+        """Tidy all logs, and add the copies that stay to `ranking`."""
+        for feed in list(self._kept.feeds):
+            yield from self._tidy_log(feed, ranking)
+
+    def _tidy_log(self, feed: Feed, ranking: _Ranking | None) -> Steps[None]:
+        needs = yield from self._needs(feed)
+        if needs is None:
+            return
+        if ranking is not None:
+            for offset, cost in needs.costs.items():
+                ranking.add((feed.log.name, offset), cost)
+        needed, copies = needs.in_flight.union(needs.costs), self._kept.copies(feed)
+        gone = [at for at, copy in copies.items() if at not in needed or self._is_too_old(feed, copy)]
+        self._delete(feed, gone, lambda name, at: at in needs.in_flight or needs.lowest.get(name, NO_LIMIT) <= at)
+
+    def _needs(self, feed: Feed) -> Steps[Needs | None]:
+        """Return what the sessions need of the copies of a log; None if that isn't known now."""
+        kept, now_ms, needs = self._kept, self._core.time.now_ms(), Needs()
+
+        def claim(offsets: list[int], allowance: _Allowance) -> None:
+            copies = kept.copies(feed)
+            for offset in offsets:
+                if offset in copies and allowance.admits(offset):
+                    needs.claim(offset, allowance.take(copies[offset]))
+
+        for subscribers in self._router.filters.in_log(feed):
+            yield None
+            if offsets := kept.offsets(feed, [subscribers.topic_filter]):
+                # A crash moves a position back to the unacknowledged messages, which had bounds of their own.
+                claim(offsets, _Allowance(self._claims(subscribers, feed), now_ms, times=2))
+                positions = (at for _, at in subscribers.positions(feed))
+                needs.lowest[subscribers.topic_filter] = min(positions, default=NO_LIMIT)
+        for offsets, readers in self._unacknowledged(feed):
+            if copied := sorted(kept.copies(feed).keys() & offsets):
+                needs.in_flight.update(copied)
+                claim(copied, _Allowance(self._claims_in_flight(readers), now_ms, times=NO_LIMIT))
+        return needs
+
+    def _is_too_old(self, feed: Feed, copy: Copy) -> bool:
+        """Return whether the operator wants a message of this age deleted."""
+        retention_ms = feed.log.settings.retention_ms
+        if retention_ms is None or self._has_built_in_retention(feed):
+            return False
+        return self._core.time.age_ms(copy.commit_ms) > retention_ms
+
+
+def _positions(subscribers: Subscribers, feed: Feed) -> set[int]:
+    """Return the offsets at which the subscriptions to a filter with QoS 1 or 2 continue."""
+    return {position for subscription, position in subscribers.positions(feed) if subscription.qos}

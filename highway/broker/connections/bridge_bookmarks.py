@@ -1,0 +1,221 @@
+"""Let the bridge of a gateway continue at its bookmarks, and give it new ones: see `extensions.bookmarks`."""
+
+import secrets
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+from highway.broker.core import Core
+from highway.broker.extensions.ages import CLOCK, clock_ms
+from highway.broker.extensions.bookmarks import (
+    BOOKMARK,
+    MAX_BOOKMARK_CHARS,
+    MAX_VISIT_CHARS,
+    REFUSED,
+    SECRET_KEY,
+    VISIT,
+    VISITED,
+    Bookmark,
+    Signer,
+    values_of,
+)
+from highway.broker.logs.feed import Feed, gaps_between
+from highway.broker.logs.losses import is_reported
+from highway.broker.logs.subscription import Subscription
+from highway.broker.sessions import positions
+from highway.broker.sessions.recipient import Recipient
+from highway.broker.sessions.session import Session
+from highway.broker.turns import Steps
+from highway.errors import OffsetNotFoundError, StorageError
+from highway.mqtt import Properties, ReasonCode, SubackPacket, SubscribePacket
+from highway.mqtt.topics import intersection, matches
+from highway.storage import RETENTION, Gap, Log, RecordBatch
+
+# A restore to a backup from before so many starts is only recognised by the time.
+NAMED_GENERATIONS = 4
+MAX_BOOKMARKS = 100  # of one SUBSCRIBE
+_STRANGER = "-"  # the visit of a client that names none
+
+
+def is_foreign(session: Session | None, connect: Properties) -> bool:
+    """Return whether a gateway has bookmarks, and somebody else has used its session since it did."""
+    if session is None or not session.visit:
+        return False
+    for value in values_of(connect, VISITED):
+        broker, *names = value.split(" ")
+        if broker == session.core.generation:
+            return session.visit not in names
+    return False
+
+
+def note_visit(session: Session, connect: Properties) -> None:
+    """Record who uses a session from now on."""
+    session.visit = (connect.first_user_property(VISIT) or _STRANGER)[:MAX_VISIT_CHARS]
+
+
+def _secret(core: Core) -> bytes:
+    secret = core.storage.meta.get(SECRET_KEY)
+    if secret is None:
+        secret = secrets.token_bytes(32)
+        core.store([(SECRET_KEY, secret)])
+    return secret
+
+
+class Resumption:
+    """The bookmarks of one SUBSCRIBE and of its SUBACK."""
+
+    def __init__(self, recipient: Recipient, packet: SubscribePacket, *, accepts_anonymous: bool) -> None:
+        self._accepts_anonymous = accepts_anonymous
+        self._recipient = recipient
+        self._session = session = recipient.session
+        self._reader = session.subscriptions.ordinary
+        self._packet = packet
+        self._signer = Signer(_secret(session.core))
+        # By the filter that is subscribed to: parts of it, each with the offsets at which its topics continue.
+        self._owed: dict[bytes, dict[bytes, dict[Feed, int]]] = {}
+        self._known: dict[bytes, list[bytes]] = {}  # likewise: the parts whose retained messages the gateway has got
+        self._removed: dict[bytes, list[tuple[str, Gap]]] = {}  # likewise: what was in logs that are gone, by log
+        self._has_refused = False
+        if packet.properties.first_user_property(VISIT):
+            note_visit(session, packet.properties)
+
+    def look_up(self, topic_filter: bytes) -> Steps[None]:
+        """Find where the topics of a new subscription continue. Raises StorageError if a log can't be read now."""
+        if topic_filter in self._reader.subscriptions:
+            return
+        parts = self._owed[topic_filter] = {}
+        texts = values_of(self._packet.properties, BOOKMARK)
+        self._has_refused |= len(texts) > MAX_BOOKMARKS
+        for bookmark in map(self._signer.read, texts[:MAX_BOOKMARKS]):
+            if bookmark is None or not self._owns(bookmark):
+                self._has_refused = True
+                continue
+            marked = bookmark.topic_filter.encode()
+            part = intersection(marked, topic_filter)
+            if part is not None and bookmark.has_retained:
+                self._known.setdefault(topic_filter, []).append(part)
+            if part is not None and marked not in self._reader.subscriptions:  # otherwise the session knows better
+                offsets = parts.setdefault(part, {})
+                for feed, offset in (yield from self._offsets_of(bookmark, part)).items():
+                    offsets[feed] = min(offset, offsets.get(feed, offset))
+                self._removed.setdefault(topic_filter, []).extend(self._removed_since(bookmark, part))
+
+    def _owns(self, bookmark: Bookmark) -> bool:
+        """Return whether the client may continue the session that a bookmark came from: see `client_id_owners`."""
+        return bookmark.owner == self._session.owner or (bookmark.owner is None and not self._accepts_anonymous)
+
+    def known_parts(self, topic_filter: bytes) -> list[bytes]:
+        """Return the parts of a new subscription that only continue, and need no retained messages."""
+        return self._known.get(topic_filter, [])
+
+    def _removed_since(self, bookmark: Bookmark, topic_filter: bytes) -> Iterator[tuple[str, Gap]]:
+        """Yield what a bookmark has missed in logs that were removed."""
+        removed = self._reader.logs.removed
+        self._has_refused |= removed.forgotten_ms >= bookmark.time_ms
+        for one in removed.since(bookmark.time_ms):
+            if matches(topic_filter, one.topic_name):
+                start = max(one.origin, bookmark.offsets.get(self._signer.alias(one.log), 0))
+                if start < one.end:
+                    yield one.log, Gap(start, one.end, RETENTION, 0)
+
+    def _offsets_of(self, bookmark: Bookmark, topic_filter: bytes) -> Steps[dict[Feed, int]]:
+        """Return the positions of a bookmark in the logs of a filter, also in those that have begun since."""
+        yield None
+        logs = self._reader.logs
+        then = Subscription(topic_filter, topic_filter, 0, begun_ms=bookmark.time_ms)
+        offsets = logs.starts(then)
+        known_ms = min(bookmark.time_ms, self._session.core.generations.last_ms_of(bookmark.generations))
+        for feed in logs.read_by(then):
+            offset = bookmark.offsets.get(self._signer.alias(feed.log.name))
+            if offset is not None:
+                offset = yield from _end_of_older(feed.log, min(offset, feed.accepted), known_ms)
+                offsets[feed] = max(offset, feed.origin) if feed.topic_name else offset
+        return offsets
+
+    def begin(self, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
+        """Add a subscription like `positions.begin`; the topics of its bookmarks begin there, and not at `starts`."""
+        reader, parts = self._reader, self._owed.get(subscription.name, {})
+        for log, gap in self._removed.get(subscription.name, ()):
+            reader.note_gap(log, gap)
+        changed: list[bytes] = []
+        # Topics keep their position when another filter takes them over. So each part is a subscription for a moment.
+        passing: list[Subscription] = []
+        try:
+            for part, offsets in parts.items():
+                readable = self._report_deleted(offsets)
+                owed = {feed: readable[feed] for feed in starts if feed in readable}
+                if part == subscription.name:
+                    starts = {**starts, **owed}
+                elif part not in reader.subscriptions:
+                    passing.append(Subscription(part, part, subscription.qos, begun_ms=subscription.begun_ms))
+                    changed += positions.begin(reader, passing[-1], owed)
+            changed += positions.begin(reader, subscription, starts)
+        finally:
+            changed += positions.end(reader, passing)
+        return changed
+
+    def _report_deleted(self, offsets: Mapping[Feed, int]) -> dict[Feed, int]:
+        """Report what retention has deleted from some offsets on, and return the offsets that follow it.
+
+        A cursor would take these gaps for harmless, because no session was waiting for their messages.
+        """
+        for feed, offset in offsets.items():
+            start = feed.log.log_start_offset
+            for gap in gaps_between(feed.log, offset, start) if offset < start else ():
+                if is_reported(gap, sees_offsets=False):
+                    self._reader.note_gap(feed.log.name, gap)
+        return {feed: max(offset, feed.log.log_start_offset) for feed, offset in offsets.items()}
+
+    def answer(self, suback: SubackPacket) -> None:
+        """Add the properties of a SUBACK that is sent now."""
+        properties = suback.properties
+        properties.add_user_property(CLOCK, str(clock_ms(self._session.core)))
+        if self._has_refused:
+            properties.add_user_property(REFUSED, "1")
+        name = self._packet.subscriptions[0].topic_filter  # a bridge has a packet for each filter
+        subscription = self._reader.subscriptions.get(name)
+        if subscription is None or suback.reason_codes[0] >= ReasonCode.UNSPECIFIED_ERROR or name.startswith(b"$gap/"):
+            return
+        bookmark = self._bookmark_of(subscription)
+        text = "" if bookmark is None else self._signer.write(bookmark)
+        if 0 < len(text) <= MAX_BOOKMARK_CHARS:
+            properties.add_user_property(BOOKMARK, text)
+
+    def _bookmark_of(self, subscription: Subscription) -> Bookmark | None:
+        """Return the position of a subscription; None while one offset for each log doesn't describe it."""
+        session, reader = self._session, self._reader
+        inflight = session.inflight
+        if inflight.resend or inflight.withheld or session.notices.messages or self._recipient.holds_packets:
+            return None  # the client hasn't got all that the cursors have passed
+        offsets = {}
+        for feed in reader.logs.read_by(subscription):
+            position = reader.position_of(subscription, feed)
+            if any(mark.offset > position for mark in subscription.marks.get(feed.log.name, ())):
+                return None  # some of its topics begin later, and their older messages were never owed
+            offsets[self._signer.alias(feed.log.name)] = position
+        generations = session.core.generations.names[-NAMED_GENERATIONS:]
+        has_retained = subscription.name not in session.subscriptions.snapshots
+        now_ms = session.core.time.now_ms()
+        return Bookmark(subscription.name.decode(), now_ms, generations, offsets, session.owner, has_retained)
+
+
+def _end_of_older(log: Log, offset: int, commit_ms: int) -> Steps[int]:
+    """Return the offset after the last message below `offset` that was stored up to a commit time.
+
+    That is less than `offset` only after a restore, which gives new messages the offsets of lost ones.
+    """
+    while offset > log.log_start_offset and log.last_ms > commit_ms:
+        batch: RecordBatch | StorageError | None = log.read_before(offset)
+        if batch is None:
+            batch = yield partial(log.load_before, offset)
+        if isinstance(batch, OffsetNotFoundError):
+            break
+        if isinstance(batch, StorageError):
+            raise batch
+        columns = batch.columns()
+        older = bisect_right(columns.times, commit_ms)
+        if older:
+            return offset if older == batch.count else max(min(offset, columns.offsets[older]), log.log_start_offset)
+        offset = max(min(offset - 1, batch.base_offset), log.log_start_offset)
+        yield None
+    return offset

@@ -1,0 +1,202 @@
+"""Route messages that just became visible: to the readers at the end of their log, and to backlogs for the others.
+
+A batch is divided by topic filter, and encoded once for all readers that get the same packets. So the cost grows with
+the number of delivered messages, not with readers times messages.
+"""
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import NamedTuple, TypeAlias
+
+from highway.broker.access.authorisation import Right, Rights
+from highway.broker.logs.cursor import Cursor, Reader
+from highway.broker.logs.feed import Batch, Feed
+from highway.broker.logs.moved_topics import MovedTopics
+from highway.broker.logs.router import Router
+from highway.broker.logs.subscribers import Subscribers
+from highway.broker.logs.subscription import Plan
+from highway.broker.sessions.online_reader import EncodingKey, OnlineReader
+from highway.mqtt import V5
+from highway.storage import pick
+
+from .encoding import MIN_RECORDS, Slice, depends_on_publisher, make_slice
+from .outlet import Outlet, send_whole
+from .packets import Packets, pack, with_prefix
+
+# Time after which the readers of a batch that need a packet of their own for many messages continue in later turns.
+EXAMINING_S = 0.02
+# With up to this many deliveries for a filter, a packet for each costs less than encoding them together.
+FEW_DELIVERIES = 3
+
+Matched: TypeAlias = "tuple[Subscribers, ...]"  # the filters of one reader that match messages of a batch
+
+
+class _Kind(NamedTuple):
+    """All that the packets of a reader depend on if one plan applies to all its messages."""
+
+    is_mqtt_5: bool
+    prefix: bytes
+    plan: Plan
+
+
+def deliver_live(feed: Feed, batch: Batch, router: Router) -> None:
+    """Deliver a batch to every live reader of its topics, and list its messages for the other readers."""
+    indexes_of = router.distribute(batch.routes)
+    if not indexes_of:
+        return
+    matched: dict[Reader, Matched] = {}
+    several: dict[Reader, list[Subscribers]] = {}
+    for subscribers in indexes_of:
+        for reader in subscribers.online:
+            if reader in matched:
+                several.setdefault(reader, []).append(subscribers)
+            else:
+                matched[reader] = (subscribers,)
+    for reader, further in several.items():
+        matched[reader] += tuple(further)
+    waiting: set[Subscribers] = set()
+    if matched:
+        send = _Delivery(feed, batch, router, indexes_of).send
+        for reader, filters in matched.items():
+            if not send(reader, filters):
+                waiting.update(filters)
+    pass_by = router.filters.backlogs.pass_by
+    for subscribers, indexes in indexes_of.items():
+        if subscribers.offline or subscribers in waiting:
+            router.filters.keep(subscribers, feed, batch, indexes)
+        else:
+            pass_by(subscribers.topic_filter, feed)
+
+
+class _Delivery:
+    """One batch, and the packets that were encoded from it."""
+
+    def __init__(self, feed: Feed, batch: Batch, router: Router, indexes_of: dict[Subscribers, Sequence[int]]) -> None:
+        self._feed = feed
+        self._batch = batch
+        self._router = router
+        self._indexes_of = indexes_of
+        self._monotonic = feed.core.clock.monotonic
+        self._examining_ends = self._monotonic() + EXAMINING_S
+        self._may_expire = feed.is_delayed and any(batch.properties)
+        self._allowed: dict[tuple[Rights, Right, Matched], bool] = {}
+        self._slices: dict[tuple[_Kind, Matched] | EncodingKey, Slice | None] = {}
+        self._last_key: tuple[_Kind, Matched] | None = None
+        self._last: Slice | None = None
+        self._encoded: dict[_Kind, int] = {}  # messages that were encoded as parts of the batch
+        self._whole: dict[_Kind, Packets | None] = {}
+
+    def send(self, reader: Reader, matched: Matched) -> bool:
+        """Send a reader its part of the batch; return False if it gets some of that later."""
+        feed, reached = self._feed, self._batch.base_offset
+        cursor = reader.cursors.get(feed)
+        if cursor is None:
+            return False  # a replay that has ended in this log
+        # A group chooses a member for each message. A reader that is behind in another log gets older messages first.
+        online = reader.online
+        if (
+            isinstance(online, OnlineReader)
+            and not (online.behind or online.recipient.paused)
+            and cursor.takes_live(reached)
+        ):
+            try:
+                reached = self._send(online, cursor, matched)
+            except Exception as error:  # noqa: BLE001  it is logged
+                online.recipient.failed(error)  # the reader continues after its client reconnects
+        if reached < feed.visible:
+            cursor.fall_back(reached)
+        return cursor.live
+
+    def _send(self, online: OnlineReader, cursor: Cursor, matched: Matched) -> int:
+        """Return the offset of the first message that the reader can't take now, or the end of the batch."""
+        batch, end = self._batch, self._feed.visible
+        indexes = self._indexes_of[matched[0]]
+        if len(matched) > 1:
+            indexes = sorted(set(chain.from_iterable(map(self._indexes_of.__getitem__, matched))))
+        if self._feed.read_first and MovedTopics(cursor).may_concern(batch.routes[at].topic_name for at in indexes):
+            return batch.base_offset
+        recipient = online.recipient
+        recipient.session.dirty = True
+        is_many = len(indexes) * len(matched[0].online) > FEW_DELIVERIES
+        shared = self._slice(online, matched, indexes) if is_many and online.shares_packets() else None
+        if shared is None or not shared.fits(online):
+            outlet = Outlet(recipient)
+            reached = self._send_each(outlet, online, cursor, indexes)
+        elif send_whole(recipient, shared):
+            return end
+        elif len(indexes) == 1 and shared.packets is not None:  # a broadcast
+            outlet = Outlet(recipient)
+            (offset,), (index,) = shared.offsets, shared.indexes
+            reached = end if outlet.add_shared(cursor, shared.packets, index, offset) else offset
+        else:
+            outlet = Outlet(recipient)
+            reached = outlet.add_slice(cursor, shared, batch.base_offset, end)
+        outlet.flush()
+        if online.reader.marked_until and reached == end:
+            online.reader.pass_marks(cursor)
+        return reached
+
+    def _send_each(self, outlet: Outlet, online: OnlineReader, cursor: Cursor, indexes: Sequence[int]) -> int:
+        batch = self._batch
+        for start in range(0, len(indexes), MIN_RECORDS):
+            part = indexes[start : start + MIN_RECORDS]
+            is_late = start and self._monotonic() >= self._examining_ends
+            done = 0 if is_late else outlet.add(online, cursor, map(batch.record, part))
+            if done < len(part):
+                return batch.base_offset + part[done]
+        return self._feed.visible
+
+    def _slice(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Slice | None:
+        """Return the packets of a reader, encoded once for all that get the same; None if they can't be shared."""
+        plan = self._only_plan(online, matched, indexes)
+        if plan is not None:
+            # Most readers are like the one before, and comparing takes a fraction of the time of a look-up.
+            fields = online.recipient.version == V5, online.reader.prefix, plan
+            if (fields, matched) != self._last_key:
+                kind = _Kind(*fields)
+                if (kind, matched) not in self._slices:
+                    self._slices[kind, matched] = self._encode(kind, indexes)
+                self._last_key, self._last = (kind, matched), self._slices[kind, matched]
+            return self._last
+        key = online.encoding_key() if len(indexes) >= MIN_RECORDS else None
+        if key is None:
+            return None
+        if key not in self._slices:
+            self._slices[key] = make_slice(online, self._batch.columns(indexes))
+        return self._slices[key]
+
+    def _only_plan(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Plan | None:
+        """Return the plan for all messages of a reader; None if it depends on the topic."""
+        reader = online.reader
+        plan, rights = matched[0].online[reader].plan, online.recipient.rights
+        if len(matched) > 1 and (plan.identifiers or any(other.online[reader].plan != plan for other in matched)):
+            return None
+        if rights is None:
+            return plan
+        key = rights, reader.right, matched
+        if key not in self._allowed:
+            self._allowed[key] = self._router.allows(rights, reader.right, pick(self._batch.routes, indexes))
+        return plan if self._allowed[key] else None
+
+    def _encode(self, kind: _Kind, indexes: Sequence[int]) -> Slice | None:
+        batch = self._batch
+        if self._may_expire or kind.plan.with_offset or depends_on_publisher([kind.plan], batch.flags):
+            return None
+        offsets = pick(range(batch.base_offset, batch.end_offset), indexes)
+        # Once the parts for a kind cost half as much as the whole batch, the others are taken from the whole.
+        self._encoded[kind] = self._encoded.get(kind, 0) + len(indexes) + MIN_RECORDS
+        if 2 * self._encoded[kind] < len(batch.payloads):
+            packets, indexes = _pack(kind, batch.select(indexes)), range(len(indexes))
+        else:
+            if kind not in self._whole:
+                self._whole[kind] = _pack(kind, batch)
+            packets = self._whole[kind]
+        return None if packets is None else Slice(offsets, packets, indexes)
+
+
+def _pack(kind: _Kind, batch: Batch) -> Packets | None:
+    """Return the packets of a batch; None if a topic name is too long."""
+    topic_names = with_prefix(kind.prefix, [route.topic_name for route in batch.routes])
+    if topic_names is None:
+        return None
+    return pack(batch.flags, topic_names, batch.properties, batch.payloads, [kind.plan], is_mqtt_5=kind.is_mqtt_5)

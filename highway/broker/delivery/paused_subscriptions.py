@@ -1,0 +1,55 @@
+"""Pause the subscriptions that a client has lost the right to, and resume those that it has the right to again.
+
+An access rule may be wrong for a minute, or a plugin may fail. This must not cost a session its messages:
+
+    a message is denied    `plan_of` finds that the client may not subscribe to the filter any more. The message waits in
+                           the log, and the subscription is added to `Recipient.lost_rights`
+    the next delivery      all subscriptions without a right are paused, with their position in each log. The others
+                           continue
+    the rights change      the reader steps back to that position, and sends what it hasn't sent: see `positions`
+
+It is a different case if a rule denies only some topics of a subscription: the client may subscribe to `a/#`, but not
+read `a/secret`. Such messages are skipped for good, counted and logged (`Recipient.skip`), unless a paused
+subscription waits for them too: then the reader holds their topic.
+"""
+
+from highway.broker.access.authorisation import Rights
+from highway.broker.sessions import positions
+from highway.broker.sessions.online_reader import online_part
+from highway.broker.sessions.recipient import Recipient
+
+from .redelivery import resend_withheld
+
+
+def change_rights(recipient: Recipient, rights: Rights | None) -> None:
+    """Apply other rights to a connection."""
+    subscriptions = recipient.session.subscriptions
+    recipient.use_rights(rights)
+    for reader in (*subscriptions.readers, *subscriptions.groups.values()):
+        reader.changed()
+    resend_withheld(recipient)
+    recipient.recheck()
+    if subscriptions.ordinary.paused:
+        # Resume at once. Otherwise an overlapping subscription may get a live message, and the resumed one gets it again.
+        settle_rights(recipient)
+
+
+def settle_rights(recipient: Recipient) -> None:
+    """Pause the subscriptions without a right if `lost_rights` has any, and resume all that are allowed again.
+
+    Each kind is changed together, because each change makes the reader examine all its subscriptions.
+    """
+    lost, recipient.lost_rights = recipient.lost_rights, None
+    session = recipient.session
+    session.subscriptions.enter_logs()
+    changed: list[bytes] = []
+    for reader in session.subscriptions.readers:
+        online = online_part(reader)
+        for subscription in list(reader.subscriptions.values()) if lost else ():
+            if not subscription.is_paused and online.has_right(subscription) is False:
+                positions.pause(reader, subscription)
+                changed.append(subscription.name)
+        if allowed := [subscription for subscription in reader.paused if online.has_right(subscription)]:
+            changed += positions.resume(reader, allowed)
+    if changed:
+        recipient.core.store(session.change_puts(dict.fromkeys(changed)))

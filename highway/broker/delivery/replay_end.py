@@ -1,0 +1,74 @@
+"""The end of a replay with `replay-until`.
+
+An end in the past is a known offset in each log. So is an offset in the future. For a time in the future, the replay
+gets all messages until that time has come, and then the offsets are looked up.
+"""
+
+from collections.abc import Collection
+from functools import partial
+
+from highway.broker.core import Puts
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.loader import READ_RETRY_S
+from highway.broker.sessions.online_reader import OnlineReader
+from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.session import Session
+from highway.broker.turns import Steps
+from highway.errors import StorageError
+
+# The wall clock may be set meanwhile.
+MAX_WAIT_S = 60.0
+
+
+def knows_end(online: OnlineReader, feeds: Collection[Feed]) -> bool:
+    """Return whether `reader.until` says which visible messages the reader gets. If not, the session is woken later."""
+    reader = online.reader
+    if not reader.until_ms:
+        return True
+    recipient = online.recipient
+    left_ms = reader.until_ms - recipient.core.clock.now_ms()
+    if left_ms > 0:
+        recipient.wake_after(min(left_ms / 1000, MAX_WAIT_S))
+    elif feeds and not online.is_ending:
+        online.is_ending = True
+        done = partial(_found, online, reader.until_ms)
+        recipient.core.lookups.run(recipient, _offsets_at(reader.until_ms, list(feeds)), done)
+    return left_ms > 0
+
+
+def _offsets_at(wall_ms: int, feeds: list[Feed]) -> Steps[dict[str, int]]:
+    yield None
+    offsets = {}
+    for feed in feeds:
+        found: int | StorageError = yield partial(feed.log.offset_at, wall_ms)
+        if isinstance(found, StorageError):
+            raise found
+        offsets[feed.log.name] = found
+    return offsets
+
+
+def _found(online: OnlineReader, until_ms: int, outcome: dict[str, int] | Exception | None) -> None:
+    reader, recipient, session = online.reader, online.recipient, online.recipient.session
+    online.is_ending = False
+    if isinstance(outcome, Exception):
+        recipient.wake_after(READ_RETRY_S)
+    elif outcome is not None:
+        if reader.until_ms == until_ms:  # the client may have chosen another end meanwhile
+            reader.set_options(reader.options, outcome)
+            if session.persistent:
+                session.core.store(session.subscriptions.puts(reader.subscriptions))
+        recipient.wake_all()
+
+
+def end_replay(session: Session, reader: SessionReader, feed: Feed) -> None:
+    """End a replay in a log in which it reached its end; after the last log, end its subscription."""
+    log = feed.log.name
+    session.notify(f"$end/{log}", {"until": reader.end_in(feed)}, unasked=reader.is_plain)
+    puts: Puts = [reader.drop(feed)]
+    if not reader.cursors:
+        names = list(reader.subscriptions)
+        puts += [*session.subscriptions.end(reader), *session.subscriptions.puts(names)]
+    if session.persistent:
+        # Without a position, only their stored packet ids refer to the messages that are not acknowledged.
+        progress = session.progress_puts() if session.inflight else []
+        session.core.store([*puts, *progress, session.put()])

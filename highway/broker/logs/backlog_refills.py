@@ -1,0 +1,226 @@
+"""Refill the backlogs of a log in one pass, for readers that are below their start, as all are after a restart.
+
+The first few of these cold readers search the log by themselves, which the topic index makes quick. But a frame holds
+the messages of hundreds of sensors, and each sensor would decode it again. So further readers wait for one pass that
+serves all filters, also those of readers that are still offline.
+"""
+
+import logging
+from bisect import bisect_left
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from weakref import WeakKeyDictionary
+
+from highway.broker.core import Core
+from highway.broker.topic_tables import Remembered, TopicMap
+from highway.broker.turns import Steps
+from highway.errors import OffsetNotFoundError, StorageError
+from highway.log_lines import about
+from highway.storage import CORRUPTION, RecordBatch
+
+from . import backlog as limits
+from .backlog import Backlog, offset_of
+from .cursor import Cursor
+from .feed import Feed
+from .subscribers import Filters, Subscribers
+from .topic_logs import Logs
+
+logger = logging.getLogger("highway.broker")
+
+# Cold readers that search a log alone before a pass begins. A pass examines all filters, so there may be one more for
+# each FILTERS_PER_SEARCH of them, which take about as long as a search.
+LONE_SEARCHES = 8
+FILTERS_PER_SEARCH = 512
+_MAX_NAMES = 250_000  # topic names whose filters a pass remembers
+_BATCHES_PER_SELECTION = 100  # the index has to look up all filters again when the selection changes
+
+
+@dataclass(slots=True, eq=False)
+class _Part:
+    """What a backlog lacks: the messages from `found.start` up to `end`."""
+
+    topic_filter: bytes
+    backlog: Backlog
+    positions: list[int]  # of the readers below the start of the backlog, ascending
+    found: Backlog
+    end: int
+
+
+class _Pass:
+    """One pass over a log."""
+
+    def __init__(self, filters: Filters, logs: Logs, feed: Feed) -> None:
+        self._logs = logs
+        self._filters = filters
+        self._backlogs = filters.backlogs
+        self._feed = feed
+        self._parts: TopicMap[_Part] = TopicMap()
+        self._matching: Remembered[list[_Part]] = Remembered(_MAX_NAMES, self._parts.match)
+
+    def run(self) -> Steps[None]:
+        """Refill the backlogs, as a lookup (see `turns.Lookups`). Raises StorageError if the log can't be read."""
+        try:
+            for subscribers in self._filters.in_log(self._feed):
+                yield None
+                self._plan(subscribers)
+            yield from self._read()
+            for part in self._parts.values():
+                yield None
+                self._finish(part)
+        finally:
+            for part in self._parts.values():
+                self._backlogs.discard(part.found)
+
+    def _plan(self, subscribers: Subscribers) -> None:
+        feed, topic_filter = self._feed, subscribers.topic_filter
+        if not subscribers.may_read(feed, self._logs):
+            return
+        positions = {max(position, feed.log.log_start_offset) for _, position in subscribers.positions(feed)}
+        backlog = self._backlogs.of(topic_filter, feed)
+        cold = sorted(position for position in positions if backlog.floor <= position < backlog.start)
+        if cold:
+            found = Backlog(cold[0], feed.routed_from)
+            self._parts.set(topic_filter, _Part(topic_filter, backlog, cold, found, backlog.start))
+
+    def _read(self) -> Steps[None]:
+        """Read the frames that the index names for the filters.
+
+        Filters join when the pass reaches their start, in doubling numbers. Otherwise one sensor that has been offline for
+        a week would make the pass read that week for all sensors.
+        """
+        parts = sorted(self._parts.values(), key=lambda part: part.found.start)
+        starts = [part.found.start for part in parts]
+        offset, selection = 0, frozenset[bytes]()
+        while True:
+            joined = max(0, 2 * bisect_left(starts, offset + 1) - 1)
+            active = [part for part in parts[:joined] if max(offset, part.found.start) < part.end]
+            next_start = starts[joined : joined + 1]
+            if not active and not next_start:
+                return
+            if not active:
+                (offset,) = next_start
+                continue
+            topic_filters = frozenset(part.topic_filter for part in active)
+            if topic_filters != selection:  # the index remembers its look-ups for the same object
+                selection = topic_filters
+            end = min([max(part.end for part in active), *next_start])
+            offset = yield from self._read_some(offset, end, selection)
+
+    def _read_some(self, offset: int, end: int, topic_filters: frozenset[bytes]) -> Steps[int]:
+        """Read the next batches in [offset, end); return the offset at which the pass continues."""
+        log = self._feed.log
+        for _ in range(_BATCHES_PER_SELECTION):
+            batch: RecordBatch | StorageError | None = log.read(offset)
+            if batch is None:
+                batch = yield partial(log.load, offset, topics=topic_filters)
+            if isinstance(batch, StorageError) and not isinstance(batch, OffsetNotFoundError):
+                raise batch
+            if offset < log.log_start_offset:
+                self._begin_at(log.log_start_offset)
+                return log.log_start_offset
+            if not isinstance(batch, RecordBatch) or batch.base_offset >= end:
+                return end
+            yield from self._distribute(batch, offset, end)
+            offset = min(batch.end_offset, end)  # the batch may lack the records of filters that join there
+            if offset >= end:
+                break
+        return offset
+
+    def _begin_at(self, offset: int) -> None:
+        """Claim nothing about the offsets below `offset`, because retention was there before the pass."""
+        for part in self._parts.values():
+            self._backlogs.trim(part.found, offset)
+
+    def _distribute(self, batch: RecordBatch, offset: int, end: int) -> Steps[None]:
+        """List the records of a batch in [offset, end) for the filters that they match."""
+        columns, matching = batch.columns(), self._matching
+        for topic_name in set(columns.topics).difference(matching):
+            matching.remember(topic_name, self._parts.match(topic_name))
+            yield None  # a look-up may take a millisecond
+        first, stop = batch.index_of(offset), batch.index_of(end)
+        indexes_of: dict[_Part, list[int]] = {}
+        for index, parts in enumerate(map(matching.__getitem__, columns.topics[first:stop]), first):
+            for part in parts:
+                if part.found.start <= columns.offsets[index] < part.end:
+                    indexes_of.setdefault(part, []).append(index)
+        for part, indexes in indexes_of.items():
+            self._backlogs.add(part.found, self._feed.listed(columns, indexes))
+            self._keep_limits(part)
+        yield None
+
+    def _keep_limits(self, part: _Part) -> None:
+        """Continue at the next reader of a filter if the first ones have missed too much."""
+        found = part.found
+        # `Backlogs` can free only the backlogs in use, so large parts must not take its whole budget.
+        is_large = len(found.entries) * len(self._parts) > limits.MAX_ENTRIES // 2
+        if is_large and self._backlogs.entries > limits.MAX_ENTRIES // 2:
+            self._backlogs.give_up(found, offset_of(found.entries[-1]) + 1)
+        if found.floor:
+            served = bisect_left(part.positions, found.floor)
+            self._backlogs.give_up(found, part.positions[served] if served < len(part.positions) else part.end)
+
+    def _finish(self, part: _Part) -> None:
+        feed, found = self._feed, part.found
+        is_used = part.topic_filter in self._filters and self._backlogs.find(part.topic_filter, feed) is part.backlog
+        if not is_used or part.backlog.start != part.end:
+            return
+        for gap in feed.log.gaps:
+            if gap.reason == CORRUPTION and gap.from_offset < part.end and gap.to_offset > found.start:
+                self._backlogs.give_up(found, min(gap.to_offset, part.end))  # its messages can't be listed
+        self._backlogs.prepend(part.backlog, found)
+
+
+@dataclass(slots=True)
+class _Demand:
+    """The cold readers of one log."""
+
+    searches: int = 0  # that began alone since the last pass
+    is_running: bool = False
+    # What waits for the end of the running pass.
+    cursors: set[Cursor] = field(default_factory=set)
+    callbacks: list[Callable[[], None]] = field(default_factory=list)
+
+
+class Refills:
+    """Decides which cold readers search a log alone, and runs the passes for the others."""
+
+    def __init__(self, core: Core, filters: Filters, logs: Logs) -> None:
+        self._logs = logs
+        self._core = core
+        self._filters = filters
+        self._demands: WeakKeyDictionary[Feed, _Demand] = WeakKeyDictionary()
+
+    def admit(self, cursor: Cursor) -> bool:
+        """Return whether a cold reader searches the log by itself. If not, it is woken after a pass."""
+        demand = self._demands.setdefault(cursor.feed, _Demand())
+        if not demand.is_running and demand.searches < LONE_SEARCHES + len(self._filters) // FILTERS_PER_SEARCH:
+            demand.searches += 1
+            cursor.reads_alone = True
+            return True
+        demand.cursors.add(cursor)
+        if not demand.is_running:
+            # If the pass doesn't help this reader, it doesn't start another one.
+            self.refill(cursor.feed, partial(setattr, cursor, "reads_alone", True))
+        return False
+
+    def refill(self, feed: Feed, done: Callable[[], None]) -> None:
+        """Call `done` after a pass over a log, also if it has failed."""
+        demand = self._demands.setdefault(feed, _Demand())
+        if demand.is_running:
+            demand.callbacks.append(partial(self.refill, feed, done))
+            return
+        demand.is_running = True
+        demand.callbacks.append(done)
+        self._core.lookups.run(feed, _Pass(self._filters, self._logs, feed).run(), partial(self._ended, feed))
+
+    def _ended(self, feed: Feed, error: Exception | None) -> None:
+        demand = self._demands.pop(feed)
+        if error is not None:
+            what = "shared read failed, each subscriber reads by itself: %s"
+            logger.error(what, error, extra=about(log=feed.log.name))
+        for cursor in demand.cursors:
+            cursor.reads_alone |= error is not None
+            cursor.wake()
+        for callback in demand.callbacks:
+            callback()

@@ -1,0 +1,145 @@
+"""Copies of messages that sessions still wait for, although retention has deleted them; `awaited_messages` chooses them.
+
+Each is stored once, under `k/<log> NUL <offset, u64>`, however many sessions wait for it:
+
+    flags u8, commit time ms u64, topic length u16, properties length u16, payload length u32,
+    topic, properties, payload, and the topic filters that it is kept for, with NUL between them
+"""
+
+import struct
+from bisect import bisect_left, insort
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from io import BytesIO
+
+from highway.storage import KeyValues, Record
+
+from .feed import Feed
+
+_PREFIX = b"k/"
+_OFFSET_BYTES = 8
+_HEAD = struct.Struct(">BQHHI")
+_COPY_BYTES = 200  # that a copy counts in addition to its content
+
+
+class Copy:
+    """A kept message, and the filters whose readers get it. Its content is only in `value`, which the storage shares."""
+
+    __slots__ = ("offset", "topic_filters", "value")
+
+    def __init__(self, record: Record, topic_filters: frozenset[bytes]) -> None:
+        self.offset, flags, commit_ms, topic_name, properties, payload = record
+        self.topic_filters = topic_filters
+        head = _HEAD.pack(flags, commit_ms, len(topic_name), len(properties), len(payload))
+        self.value = b"".join((head, topic_name, properties, payload, b"\0".join(sorted(topic_filters))))
+
+    @classmethod
+    def load(cls, offset: int, value: bytes) -> "Copy":
+        copy = cls.__new__(cls)
+        _, _, *lengths = _HEAD.unpack_from(value)
+        copy.offset, copy.value = offset, value
+        copy.topic_filters = frozenset(value[_HEAD.size + sum(lengths) :].split(b"\0")) - {b""}
+        return copy
+
+    @property
+    def record(self) -> Record:
+        stream = BytesIO(self.value)
+        flags, commit_ms, *lengths = _HEAD.unpack(stream.read(_HEAD.size))
+        topic_name, properties, payload = map(stream.read, lengths)
+        return self.offset, flags, commit_ms, topic_name, properties, payload
+
+    @property
+    def commit_ms(self) -> int:
+        commit_ms: int = _HEAD.unpack_from(self.value)[1]
+        return commit_ms
+
+    @property
+    def size(self) -> int:
+        separators = max(0, len(self.topic_filters) - 1)
+        return _COPY_BYTES + len(self.value) - _HEAD.size - separators
+
+
+@dataclass(slots=True)
+class _OfLog:
+    copies: dict[int, Copy] = field(default_factory=dict)  # by offset
+    offsets: dict[bytes, list[int]] = field(default_factory=dict)  # by topic filter, ascending
+
+
+class Kept:
+    """The kept messages of all logs."""
+
+    def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
+        self.size = 0  # in bytes
+        self._logs: dict[Feed, _OfLog] = {}
+        self._feeds = feeds
+        for key, value in meta.items(_PREFIX):
+            self.merge(key, value)
+
+    def merge(self, key: bytes, value: bytes | None) -> list[tuple[bytes, bytes | None]]:
+        """Take a stored change; return what to store if the message is kept for further filters here."""
+        log, _, number = key[len(_PREFIX) :].partition(b"\0")
+        feed, offset = self._feeds.get(log.decode()), int.from_bytes(number, "big")
+        if feed is None:
+            return []
+        if value is not None:
+            merged = self.add(feed, Copy.load(offset, value))
+            return [] if merged[1] == value else [merged]
+        if offset in self.copies(feed):
+            self.remove(feed, offset)
+        return []
+
+    @property
+    def feeds(self) -> Collection[Feed]:
+        """Return the logs that have kept messages."""
+        return self._logs.keys()
+
+    def copies(self, feed: Feed) -> Mapping[int, Copy]:
+        return self._logs[feed].copies if feed in self._logs else {}
+
+    def holds_below(self, feed: Feed, end: int) -> bool:
+        """Return whether a reader may still get a message of a log below an offset, from the log or as a copy."""
+        return feed.log.log_start_offset < end or any(offset < end for offset in self.copies(feed))
+
+    def record(self, feed: Feed, offset: int) -> Record | None:
+        copy = self.copies(feed).get(offset)
+        return None if copy is None else copy.record
+
+    def offsets(self, feed: Feed, topic_filters: Iterable[bytes], start: int = 0, most: int | None = None) -> list[int]:
+        """Return the offsets from `start` on that are kept for some filters, ascending; with `most`, the first ones."""
+        if feed not in self._logs:
+            return []
+        found: set[int] = set()
+        for offsets in filter(None, map(self._logs[feed].offsets.get, topic_filters)):
+            first = bisect_left(offsets, start)
+            found.update(offsets[first : None if most is None else first + most])
+        return sorted(found)[:most]
+
+    def add(self, feed: Feed, copy: Copy) -> tuple[bytes, bytes]:
+        """Keep a message, also for the filters that it was kept for before; return the change to store."""
+        offset = copy.offset
+        if (before := self.copies(feed).get(offset)) is not None:
+            copy = Copy(copy.record, copy.topic_filters | before.topic_filters)
+            self.remove(feed, offset)
+        of_log = self._logs.setdefault(feed, _OfLog())
+        of_log.copies[offset] = copy
+        for topic_filter in copy.topic_filters:
+            insort(of_log.offsets.setdefault(topic_filter, []), offset)
+        self.size += copy.size
+        return _key(feed, offset), copy.value
+
+    def remove(self, feed: Feed, offset: int) -> tuple[bytes, None]:
+        """Delete a kept message; return the change to store."""
+        of_log = self._logs[feed]
+        copy = of_log.copies.pop(offset)
+        for topic_filter in copy.topic_filters:
+            of_log.offsets[topic_filter].remove(offset)
+            if not of_log.offsets[topic_filter]:
+                del of_log.offsets[topic_filter]
+        if not of_log.copies:
+            del self._logs[feed]
+        self.size -= copy.size
+        return _key(feed, offset), None
+
+
+def _key(feed: Feed, offset: int) -> bytes:
+    return b"%b%b\0%b" % (_PREFIX, feed.log.name.encode(), offset.to_bytes(_OFFSET_BYTES, "big"))

@@ -1,0 +1,259 @@
+"""Find the next messages of a reader that is behind: in the backlogs of its filters, or else in the log."""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Sequence
+from heapq import merge
+from itertools import groupby
+
+from highway.matching import FilterSet, join_names
+from highway.storage import RecordBatch, skip_gaps
+
+from .backlog import Backlog, offset_of, unpack
+from .cursor import Cursor, Found, Reader
+from .feed import Feed, Listed
+from .harmless_gaps import own_exception
+from .loader import Searched
+from .router import Router
+
+# A reader with more filters reads the whole log, because asking all its backlogs or the index takes too long.
+MANY_FILTERS = 2048
+# Reading fewer records costs too little to share the work with other readers.
+MANY_RECORDS = 64
+# Logs that a reader reads in turns, and whose current batches the cache is expected to hold.
+MANY_LOGS = 16
+# What a reader copies out of batches, in all its logs together, and holds while its client is slow.
+HELD_BYTES = 256 * 1024
+MIN_HELD_BYTES = 4096  # in each log
+_ENTRY_BYTES = 260
+
+
+def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> Found | RecordBatch | None:
+    """Return the next messages of a reader below `end`; the first one of a `Found` has its record.
+
+    The cursor crosses everything before them. The result is a whole batch if the reader wants most of it. It is None
+    if the cursor has only crossed a range, or if it must wait for the disk; it is woken after such a wait. `logs` is
+    the number of logs that the reader is reading in turns.
+    """
+    offset, log = cursor.next_offset, cursor.feed.log
+    readable = skip_gaps(log.gaps, max(offset, log.log_start_offset))
+    if readable > offset:
+        return _cross_gap(cursor, min(readable, end), router)
+    found = cursor.found
+    if found is None or found.end <= offset or found.filters is not cursor.reader.filters:
+        result = _search(cursor, end, router, logs)
+        if not isinstance(result, Found):
+            return result
+        found = cursor.found = result
+    entries = found.entries
+    del entries[: bisect_left(entries, (offset,))]
+    first = min(entries[0][0] if entries else found.end, end)
+    if first > offset:
+        cursor.cross(Searched(offset, first))
+    if not entries or first == end:
+        return None
+    return found if entries[0][2] is not None or _load_records(cursor, entries, end, logs) else None
+
+
+def _cross_gap(cursor: Cursor, end: int, router: Router) -> Found | None:
+    """Cross offsets that the log doesn't have, up to `end` or a message that was kept for the reader; return that."""
+    offset, feed, filters = cursor.next_offset, cursor.feed, cursor.reader.filters
+    end = min([end, *router.kept.offsets(feed, filters, offset, most=1)])
+    if end > offset:
+        cursor.cross(Searched(offset, end), lost_nothing=has_lost_nothing(cursor, router, offset, end))
+        return None
+    record = router.kept.record(feed, offset)
+    assert record is not None
+    return Found([(offset, feed.order_at(record[2]), record)], offset + 1, filters)
+
+
+def keep_next(cursor: Cursor, batch: RecordBatch) -> None:
+    """Keep the record at which a reader has to wait.
+
+    Otherwise it would read the batch again whenever it is woken, and with a full cache, two such reads would wake it
+    in turns for ever.
+    """
+    index = batch.index_of(cursor.next_offset)
+    if index < batch.count and (offset := batch.columns().offsets[index]) < cursor.feed.visible:
+        cursor.found = Found(cursor.feed.listed(batch.columns(), [index]), offset + 1, cursor.reader.filters)
+
+
+def _search(cursor: Cursor, end: int, router: Router, logs: int) -> Found | RecordBatch | None:
+    offset, feed = cursor.next_offset, cursor.feed
+    tails = tails_of(cursor.reader, feed, offset, router)
+    if tails is not None:
+        count = sum([len(backlog.entries) - index for backlog, index in tails])
+        # Batches are encoded once for all readers. But they don't have the order of arrival, which several logs need.
+        is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible - offset
+        if not is_dense:
+            # A gap ends the result, so that it is reported before the messages that follow it.
+            for gap in feed.log.gaps:
+                if offset < gap.from_offset < end:
+                    end = gap.from_offset
+            return _unpacked(merged(tails, end), end, cursor.reader.filters, logs)
+    elif _may_share(cursor, router) and not router.refills.admit(cursor):
+        return None
+    return _search_log(cursor, end, logs)
+
+
+# Backlogs.
+
+
+def filters_in(reader: Reader, feed: Feed) -> Collection[bytes] | None:
+    """Return the filters of a reader that may match messages in a log; None if they are too many."""
+    found = reader.filters_of(feed.topic_name) if feed.topic_name else reader.filters
+    return found if len(found) <= MANY_FILTERS else None
+
+
+def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tuple[Backlog, int]] | None:
+    """Return the backlogs with messages for a reader from `offset` on, each with the index of the first one.
+
+    Returns None if they may not list all of them.
+    """
+    topic_filters = filters_in(reader, feed)
+    if topic_filters is None:
+        return None
+    starts, find = reader.starts_in(feed), router.filters.backlogs.find
+    tails = []
+    for topic_filter in topic_filters:
+        backlog = find(topic_filter, feed)
+        start = max(offset, starts.get(topic_filter, 0)) if starts else offset
+        if start < (feed.routed_from if backlog is None else backlog.start):
+            return None
+        if backlog is not None and (index := backlog.index_of(start)) < len(backlog.entries):
+            tails.append((backlog, index))
+    return tails
+
+
+def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
+    """Return the entries below `end` by offset; once each, even if several filters match a message.
+
+    Use the result at once, and only once. It is lazy, because a reader takes few of a million entries at a time.
+    """
+    if not tails:
+        return ()
+    if len(tails) == 1:
+        backlog, index = tails[0]
+        return backlog.entries[index : backlog.index_of(end)]
+    parts = [map(backlog.entries.__getitem__, range(index, backlog.index_of(end))) for backlog, index in tails]
+    # Only the longer ones of the entries for a message may have its record.
+    return (max(equal, key=len) for _, equal in groupby(merge(*parts), offset_of))
+
+
+def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> Found:
+    """Return as many of the entries below `end` as a reader may hold."""
+    room = _room(logs)
+    listed: list[Listed] = []
+    for entry in entries:
+        if room <= 0:
+            return Found(listed, offset_of(entry), filters)
+        room -= _ENTRY_BYTES + len(entry)
+        listed.append(unpack(entry))
+    return Found(listed, end, filters)
+
+
+def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bool:
+    """Return whether [start, end) is known to have had no message for a reader, apart from kept ones."""
+    tails = tails_of(cursor.reader, cursor.feed, start, router)
+    if tails is None:
+        reader = cursor.reader
+        names = [*reader.filters, own_exception(reader.owner.name)]
+        return reader.has_only_waited(cursor.feed, start) and router.lossless.covers(cursor.feed, names, start, end)
+    waiting = set(map(offset_of, merged(tails, end)))
+    return not waiting or waiting.issubset(router.kept.offsets(cursor.feed, cursor.reader.filters, start))
+
+
+def _may_share(cursor: Cursor, router: Router) -> bool:
+    """Return whether a shared pass may help a reader that the backlogs can't serve now."""
+    feed, offset = cursor.feed, cursor.next_offset
+    topic_filters = filters_in(cursor.reader, cursor.feed)
+    if cursor.reads_alone or feed.topic_name or topic_filters is None or feed.visible - offset < MANY_RECORDS:
+        return False
+    if feed.log.finds_quickly(offset):
+        return False
+    backlogs = [router.filters.backlogs.find(topic_filter, feed) for topic_filter in topic_filters]
+    return all(backlog is None or backlog.floor <= offset for backlog in backlogs)
+
+
+def go_live_if_nothing_waits(cursor: Cursor, router: Router) -> bool:
+    """Let a returning reader take live messages at once if the backlogs show that it has missed none in a log."""
+    offset, feed = cursor.next_offset, cursor.feed
+    if not feed.log.log_start_offset <= offset <= feed.visible or tails_of(cursor.reader, feed, offset, router) != []:
+        return False
+    if offset < feed.visible:
+        cursor.cross(Searched(offset, feed.visible))
+    feed.cursors.add(cursor)
+    cursor.go_live()
+    return True
+
+
+def go_live(cursor: Cursor, router: Router) -> None:
+    """Let a reader that has got everything take live messages, and free what its backlogs kept for it."""
+    cursor.go_live()
+    for topic_filter in filters_in(cursor.reader, cursor.feed) or ():
+        router.filters.tidy(topic_filter, cursor.feed)
+
+
+# The log.
+
+
+def _read(cursor: Cursor, end: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | None:
+    """Return the batch at the position; None after crossing a range without messages, or while the disk is read."""
+    result = cursor.loader.read(cursor.next_offset, topic_filters)
+    if isinstance(result, Searched):
+        cursor.cross(result._replace(end=min(result.end, end)))
+        return None
+    return result
+
+
+def _load_records(cursor: Cursor, entries: list[Listed], end: int, logs: int) -> bool:
+    """Read the records of the first entries from the log; return whether the first one has its record now."""
+    batch = _read(cursor, end)
+    if batch is None:
+        return False
+    room = _room(logs)
+    for index, (offset, order, _) in enumerate(entries):
+        record = batch.record_at(offset) if room > 0 else None
+        if record is None:
+            break
+        entries[index] = offset, order, record
+        room -= _ENTRY_BYTES + len(record[5])
+    offset, _, record = entries[0]
+    if record is None:
+        cursor.cross(Searched(offset, offset + 1))  # compaction has removed it
+    return record is not None
+
+
+def _room(logs: int) -> int:
+    return max(MIN_HELD_BYTES, HELD_BYTES // logs)
+
+
+def _search_log(cursor: Cursor, end: int, logs: int) -> Found | RecordBatch | None:
+    filters = cursor.reader.filters
+    is_indexed = len(filters) <= MANY_FILTERS and not cursor.feed.topic_name
+    batch = _read(cursor, end, filters if is_indexed else frozenset())
+    if batch is None:
+        return None
+    columns = batch.columns()
+    start, stop = batch.index_of(cursor.next_offset), batch.index_of(end)
+    indexes: Sequence[int] = range(start, stop)
+    if indexes and is_indexed and (few := _few_matching(cursor, batch)) is not None:
+        indexes = few[bisect_left(few, start) : bisect_left(few, stop)]
+    elif indexes and logs <= MANY_LOGS:
+        return batch
+    # With many logs, a batch may have left the cache when its log has the next turn. So the records are copied.
+    end, room = min(end, batch.end_offset), _room(logs)
+    for count, index in enumerate(indexes):
+        if room <= 0:
+            indexes, end = indexes[:count], columns.offsets[index]
+            break
+        room -= _ENTRY_BYTES + len(columns.payloads[index])
+    return Found(cursor.feed.listed(columns, indexes), end, filters)
+
+
+def _few_matching(cursor: Cursor, batch: RecordBatch) -> Sequence[int] | None:
+    """Return the indexes of the records that may match a reader's filters; None if it is quicker to examine all records."""
+    reader, topics = cursor.reader, batch.columns().topics
+    samples = [topics[0], topics[len(topics) // 2], topics[-1]]
+    if sum(bool(reader.filters_of(topic_name)) for topic_name in samples) > 1:
+        return None
+    return batch.on_topics(FilterSet(reader.filters).select(join_names(batch.topics)))

@@ -1,0 +1,146 @@
+"""Find the start of a replay: convert `<from>` to an offset in each log that the filter can reach."""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from heapq import heappop, heappush
+from itertools import islice
+from typing import TypeAlias
+
+from highway.broker.extensions.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
+from highway.broker.logs.feed import Feed
+from highway.broker.topic_tables import Remembered
+from highway.broker.turns import Steps
+from highway.errors import OffsetNotFoundError, ProtocolError, StorageError, describe_range
+from highway.mqtt.topics import matches
+from highway.storage import Log, RecordBatch
+
+Starts: TypeAlias = "dict[Feed, int]"
+Match: TypeAlias = tuple[int, int]  # commit time and offset of a message
+
+# Matches that a search keeps in memory, 120 bytes each, and the minimum for each log.
+HELD_MATCHES = 16_384
+MIN_HELD_MATCHES = 64
+
+
+def find_starts(
+    start: From, topic_filters: Sequence[bytes], feeds: Iterable[Feed], *, taking: Iterable[Feed] = ()
+) -> Steps[Starts]:
+    """Return the start offset of the replay in each feed, as a lookup (see `turns.Lookups`).
+
+    Several filters count as one that matches everything that any of them matches; none stands for all topics. `taking`
+    are the feeds that get new messages. They determine what an offset means, because the other feeds hold older messages
+    of the same topics, at lower offsets. Raises ProtocolError if there is no such start, and StorageError if a log can't
+    be read now.
+    """
+    reachable = list(feeds)
+    for feed in reachable:
+        if not feed.is_known:
+            yield None
+            yield feed.when_known
+            feed.check_known()
+    if start.kind is FromKind.TIME:
+        yield None
+        starts: Starts = {}
+        for feed in reachable:
+            found: int | StorageError = yield partial(feed.log.offset_at, start.value)
+            if isinstance(found, StorageError):
+                raise found
+            starts[feed] = min(found, feed.visible)
+        return starts
+    if start.kind is not FromKind.LAST:
+        return _known_starts(start, topic_filters, reachable, list(taking) or reachable)
+    if start.value >= sum(feed.visible - feed.log.log_start_offset for feed in reachable):
+        return {feed: feed.log.log_start_offset for feed in reachable}
+    return (yield from _last_matching(start.value, topic_filters, reachable))
+
+
+def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed], taking: list[Feed]) -> Starts:
+    if start.kind is FromKind.EARLIEST:
+        return {feed: feed.log.log_start_offset for feed in feeds}
+    if start.kind is FromKind.LATEST:
+        return {feed: feed.visible for feed in feeds}
+    if len(taking) != 1:
+        names = ", ".join(sorted(set(map(_entry_name, taking)))) or "none"
+        filters = ", ".join(repr(topic_filter.decode()) for topic_filter in topic_filters)
+        raise ProtocolError(
+            f"an offset needs a filter whose topics are in one log, and {filters} matches {len(taking)} logs ({names})",
+            TOPIC_FILTER_INVALID,
+        )
+    feed = taking[0]
+    if start.value > feed.visible:
+        holds = describe_range(feed.log.log_start_offset, feed.visible)
+        raise ProtocolError(
+            f"offset {start.value} is beyond the end of log {_entry_name(feed)!r}: {holds}", TOPIC_FILTER_INVALID
+        )
+    starts = {one: min(one.visible, max(start.value, one.log.log_start_offset)) for one in feeds}
+    # Only the log with the lowest start can report deleted messages as a gap. Later logs may start where an earlier one
+    # ends.
+    oldest = min(feeds, key=lambda one: one.log.log_start_offset)
+    starts[oldest] = min(oldest.visible, start.value)
+    return starts
+
+
+def _entry_name(feed: Feed) -> str:
+    """Return the name of a log without its topic, which access rules may deny to the client."""
+    return feed.log.name.partition("/")[0]
+
+
+def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]) -> Steps[Starts]:
+    """Return the start of the last `count` matching messages of all logs together, by commit time.
+
+    The search always continues in the log with the newest match that is not counted yet. So it holds only the next few
+    matches of each log in memory, whatever `count` is.
+    """
+    yield None
+    starts: Starts = {feed: feed.visible for feed in feeds}
+    selects: Remembered[bool] = Remembered(
+        10_000, lambda name: not topic_filters or any(matches(one, name) for one in topic_filters)
+    )
+    most = max(MIN_HELD_MATCHES, HELD_MATCHES // len(feeds))
+    find = partial(_matches_before, selects, frozenset(topic_filters), most)
+    newest: list[tuple[int, int, list[Match]]] = []  # (negative time of the last match, index of the log, next matches)
+    for index, feed in enumerate(feeds):
+        if found := (yield from find(feed.log, feed.visible)):
+            heappush(newest, (-found[-1][0], index, found))
+    while newest and count:
+        yield None
+        _, index, found = heappop(newest)
+        feed = feeds[index]
+        # Take all matches of this log that are at least as new as the last one of every other log.
+        others_ms = -newest[0][0] if newest else 0
+        taken = min(count, len(found) - bisect_left(found, (others_ms,)))
+        count -= taken
+        starts[feed] = found[-taken][1]
+        del found[-taken:]
+        if not found:
+            found = yield from find(feed.log, starts[feed])
+        if found:
+            heappush(newest, (-found[-1][0], index, found))
+    return starts
+
+
+def _matches_before(
+    selects: Mapping[bytes, bool], topic_filters: frozenset[bytes], most: int, log: Log, before: int
+) -> Steps[list[Match]]:
+    """Return the last `most` matching messages before an offset, or fewer; none only if there are none.
+
+    `selects` says whether a topic matches one of the filters.
+    """
+    while before > log.log_start_offset:
+        batch: RecordBatch | StorageError | None = log.read_before(before)
+        if batch is None:
+            batch = yield partial(log.load_before, before, topics=topic_filters)
+        else:
+            yield None
+        if isinstance(batch, OffsetNotFoundError):
+            break
+        if isinstance(batch, StorageError):
+            raise batch
+        offsets, _, times, topics, _, _ = batch.columns()
+        indexes = range(batch.index_of(log.log_start_offset), batch.index_of(before))
+        found = [*islice((index for index in reversed(indexes) if selects[topics[index]]), most)]
+        if found:
+            return [(times[index], offsets[index]) for index in reversed(found)]
+        before = min(before, batch.base_offset)
+    return []

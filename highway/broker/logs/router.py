@@ -1,0 +1,370 @@
+"""Routing: map a topic name to its log and to the readers of its messages.
+
+A `Route` is computed once for each topic name. After that, one dict look-up with the bytes of the packet finds it. Its
+audience are the filters that match it. Only a new filter, or one that loses its last reader, changes audiences, and only
+those of the topics that it matches. Clients that connect, leave or subscribe again change none. The hot path never
+searches the trie.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, MutableMapping, Sequence
+from itertools import filterfalse
+from mmap import mmap
+from operator import attrgetter
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from highway.broker.access.authorisation import ALARMS, Right, Rights
+from highway.broker.core import Core
+from highway.mqtt.topics import matches
+
+from .backlog_refills import Refills
+from .cursor import Reader
+from .feed import OWN_TOPIC, Audience, Route
+from .harmless_gaps import Lossless
+from .message_copies import Copy
+from .subscribers import Filters, Subscribers
+from .subscription import Subscription
+from .topic_logs import Logs, TopicLogs
+from .topic_tree import TopicTree
+
+# The table of routes is bounded, because a publisher may use a new topic name for every message. After 110,000 new names
+# of 50 bytes, it keeps only the topics in the list of devices, which has its own limit. If further topics are in regular
+# use, most of their messages need a look-up in the trie, which doubles their cost.
+MAX_ROUTE_BYTES = 40 * 1024 * 1024
+ROUTE_BYTES = 330  # memory of a route in addition to its topic name
+# Topic names that count as known, whether they have a route or not. There must be more of them than routes. Otherwise
+# publishers with that many topics would exceed the limit for new topics.
+MAX_KNOWN = 1_048_576
+# A name is known if the byte at its hash is set. Up to a fifth of the new names share one with a known name, so they
+# are not counted. A set of hashes would take 70 MB. This table is in anonymous memory, of which only used pages count.
+KNOWN_SLOTS = 4 * MAX_KNOWN
+# Limit for the topics in the tables of all clients, which clients with different rights don't share. An entry takes 100
+# bytes.
+MAX_KNOWN_TOPICS = 262_144
+# Limit for what is remembered about audiences, in items of about 100 bytes: the topics that have one and their nodes,
+# their filters, and the topics that readers were found to have the right to.
+MAX_AUDIENCE_ITEMS = 1_000_000
+NODE_ITEMS = 3
+# Time for the audiences of new topics in one turn. A gateway may send the first messages of a thousand devices at once,
+# which take RESOLVE_S each.
+AUDIENCES_S = 0.01
+RESOLVE_S = 3e-6
+# When slow searches for the topics of changed filters have cost as much as finding all audiences again, all are dropped.
+SLOW_SEARCH_S = 50e-6
+# Finding one audience takes this long only if hundreds of filters match, also on a small machine.
+SLOW_RESOLVE_S = 200e-6
+
+_AUDIENCE = attrgetter("audience")  # `map` with it takes half the time of a comprehension
+
+
+class Router:
+    """The logs and the subscriptions of all sessions, with the routes that follow from them."""
+
+    def __init__(self, core: Core, logs: Logs) -> None:
+        self.logs = logs
+        # Routes of ordinary messages by topic name, by the rights of the clients that share the table. The key is the
+        # router for clients that may publish everywhere, and a client for its own table.
+        self._known_topics: WeakKeyDictionary[object, dict[bytes, Route]] = WeakKeyDictionary()
+        self._known_count = 0  # of topics in all such tables
+        self.new_topics = 0  # topic names that were used for the first time
+        self.subscriptions = 0  # a group has one, however many members it has
+        self._core = core
+        self._routes: dict[bytes, Route] = {}
+        self._route_bytes = 0  # estimated memory of the routes that were added since the table was thinned out
+        self._known = mmap(-1, KNOWN_SLOTS)
+        self._resolved = TopicTree()  # routes that have or had an audience
+        self._audiences: dict[tuple[bytes, ...], Audience] = {}
+        self._allowed: WeakKeyDictionary[Rights, dict[Right, set[Route]]] = WeakKeyDictionary()
+        self._audience_items = 0
+        self._slow_early_s = 0.0  # spent in slow calls of `resolve_early` since a batch was routed
+        self._forgetting_s = 0.0  # spent in slow searches since all audiences were dropped
+        self.filters = Filters()
+        self.refills = Refills(core, self.filters, logs)
+        self.kept = logs.kept
+        self.lossless = Lossless(core.storage.meta)
+
+    def exceeded_by(self, topic: bytes) -> str:
+        """Return the limit that a topic name or filter exceeds; "" for none."""
+        settings = self._core.settings
+        if len(topic) > settings.max_topic_bytes:
+            return "max_topic_bytes"
+        return "max_topic_levels" if topic.count(b"/") >= settings.max_topic_levels else ""
+
+    # Routes.
+
+    def route(self, topic_name: bytes) -> Route:
+        """Return the route of a valid topic name."""
+        found = self._routes.get(topic_name)
+        return found if found is not None else self._add_route(topic_name)
+
+    def checked_route(self, topic_name: bytes) -> Route | None:
+        """Return the route of any bytes if they are a topic that is in use, and its log takes messages; else None."""
+        route = self._routes.get(topic_name)
+        if route is None or route.feed is None or route.barred_by or route.feed.log.fault is not None:
+            return None
+        return route
+
+    def routes(self, topic_names: Sequence[bytes]) -> list[Route]:
+        """Return the routes of valid topic names."""
+        try:
+            return list(map(self._routes.__getitem__, topic_names))
+        except KeyError:
+            return list(map(self.route, topic_names))
+
+    def count_with_few_new(self, topic_names: Sequence[bytes], most: int) -> int:
+        """Return how many of the first topic names have at most `most` different ones without a route."""
+        new = list(filterfalse(self._routes.__contains__, dict.fromkeys(topic_names)))
+        return len(topic_names) if len(new) <= most else topic_names.index(new[most])
+
+    def _add_route(self, topic_name: bytes) -> Route:
+        slot = hash(topic_name) % KNOWN_SLOTS
+        if not self._known[slot]:
+            self._known[slot] = 1
+            self.new_topics += 1
+            if self.new_topics % MAX_KNOWN == 0:
+                self._known = mmap(-1, KNOWN_SLOTS)
+        full: list[TopicLogs] = []
+        found = self.logs.find(topic_name, full)
+        feed = None if isinstance(found, TopicLogs) else found
+        begun = self.logs.begun
+        for logs in full:
+            self.logs.pass_on(logs, topic_name, feed)
+        if self.logs.begun != begun:
+            self.follow_layout()
+        devices = self._core.devices.topics
+        if self._route_bytes > MAX_ROUTE_BYTES:
+            self._keep_only({name: route for name, route in self._routes.items() if devices.get(name) is route})
+        listed = devices.get(topic_name)
+        route = listed if isinstance(listed, Route) else Route(topic_name)
+        route.feed = feed
+        route.barred_by = OWN_TOPIC if topic_name.startswith(ALARMS) else self.exceeded_by(topic_name)
+        self._routes[route.topic_name] = route
+        self._route_bytes += ROUTE_BYTES + len(topic_name)
+        return route
+
+    def begin_log(self, topic_name: bytes) -> Route | None:
+        """Create the log of a topic for its first message, and return its new route; None if no log stores the topic.
+
+        Raises DiskFullError while the data directory is not writable.
+        """
+        found = self.logs.find(topic_name)
+        if found is None:
+            return None
+        if isinstance(found, TopicLogs):
+            begun = [self.logs.begin(found, topic_name)]
+            for reader in self.online_readers(self.filters.find(topic_name)):
+                reader.enter_logs(begun)
+        self._routes.pop(topic_name, None)
+        return self.route(topic_name)
+
+    def follow_layout(self, topic_filters: Iterable[bytes] | None = None) -> None:
+        """Let the online readers (of some filters) enter the logs that their topics go to now; others do when they return."""
+        names = [
+            name for name in (self.filters if topic_filters is None else topic_filters) if self.filters[name].online
+        ]
+        for reader in self.online_readers(names):
+            reader.enter_logs(None)
+
+    def clear(self) -> None:
+        """Drop all routes, because the topic entries, limits or rights have changed. No message may wait for its append."""
+        for route in self._routes.values():
+            route.feed = None  # the list of devices keeps the record, and must not keep a log that is removed
+        self._keep_only({})
+
+    def _keep_only(self, routes: dict[bytes, Route]) -> None:
+        self._routes, self._route_bytes = routes, 0
+        self._core.devices.just_noted.clear()  # it would keep the other routes in memory
+        self._forget_known_topics()
+        self._forget_audiences()
+
+    # Topics that need no checks for each message.
+
+    def known_topics(self, rights: object) -> dict[bytes, Route]:
+        """Return the table of topics that were checked for clients with these rights, or for one client."""
+        return self._known_topics.setdefault(self if rights is None else rights, {})
+
+    def know_topic(self, table: MutableMapping[bytes, Any], route: Route) -> None:
+        """Add a topic to a table."""
+        if route.topic_name not in table:
+            if self._known_count >= MAX_KNOWN_TOPICS:
+                self._forget_known_topics()
+            self._known_count += 1
+        table[route.topic_name] = route
+
+    def _forget_known_topics(self) -> None:
+        self._known_count = 0
+        for table in self._known_topics.values():
+            table.clear()
+
+    # Audiences.
+
+    def audience(self, route: Route) -> Audience:
+        """Return the filters that match the topic of a route."""
+        return route.audience or self._resolve(route)
+
+    def has_filters(self, topic_name: bytes) -> bool:
+        """Return whether any filter at this broker matches a topic."""
+        route = self._routes.get(topic_name) or self._add_route(topic_name)
+        return bool((route.audience or self._resolve(route)).topic_filters)
+
+    def _resolve(self, route: Route) -> Audience:
+        self._count_items(0)
+        topic_filters = tuple(self.filters.find(route.topic_name))
+        audience = self._audiences.get(topic_filters)
+        if audience is None:
+            has_subscribers = bool(topic_filters) or self._core.peers.may_subscribe
+            audience = self._audiences[topic_filters] = Audience(topic_filters, has_subscribers=has_subscribers)
+            self._audience_items += len(topic_filters)
+        if not route.is_in_tree:
+            route.is_in_tree = True
+            self._resolved.add(route)
+        route.audience = audience
+        return audience
+
+    def _count_items(self, count: int) -> None:
+        tree = self._resolved
+        if self._audience_items + tree.records + NODE_ITEMS * tree.nodes > MAX_AUDIENCE_ITEMS:
+            self._forget_audiences()
+        self._audience_items += count
+
+    def resolve_early(self, route: Route) -> None:
+        """Find the audience of a message that is being accepted, unless such searches are slow.
+
+        `resolve` has a fixed time in each turn. Alone, it would fall behind the first messages of a large fleet.
+        """
+        if route.audience is not None or self._slow_early_s >= AUDIENCES_S:
+            return
+        monotonic = self._core.clock.monotonic
+        began = monotonic()
+        self._resolve(route)
+        took_s = monotonic() - began
+        if took_s > SLOW_RESOLVE_S:
+            self._slow_early_s += took_s
+
+    def resolve(self, routes: Sequence[Route]) -> bool:
+        """Find the audiences of several routes; return False if that takes too long for one turn of the event loop.
+
+        The audiences found so far are remembered, so that later calls get further.
+        """
+        if all(map(_AUDIENCE, routes)):
+            self._slow_early_s = 0.0
+            return True
+        monotonic = self._core.clock.monotonic
+        end = monotonic() + AUDIENCES_S
+        for route in routes:
+            if route.audience is None:
+                self._resolve(route)
+                if monotonic() >= end:
+                    return False
+        self._slow_early_s = 0.0
+        return True
+
+    def audiences(self, routes: Sequence[Route]) -> set[Audience] | None:
+        """Return the audiences of several routes, or None if `resolve` needs another turn."""
+        found = set(map(_AUDIENCE, routes))
+        if None in found:
+            return set(map(self.audience, routes)) if self.resolve(routes) else None
+        return found
+
+    def distribute(self, routes: Sequence[Route]) -> dict[Subscribers, Sequence[int]]:
+        """Return the indexes, ascending, of the routes that each filter matches."""
+        audiences = set(map(_AUDIENCE, routes))
+        if len(audiences) == 1 and None not in audiences:
+            return {self.filters[name]: range(len(routes)) for name in audiences.pop().topic_filters}
+        by_audience: defaultdict[Audience, list[int]] = defaultdict(list)
+        for index, route in enumerate(routes):
+            by_audience[route.audience or self._resolve(route)].append(index)
+        filters = self.filters
+        by_filter: dict[Subscribers, Sequence[int]] = {}
+        in_several: dict[Subscribers, list[int]] = {}
+        for audience, indexes in by_audience.items():
+            for name in audience.topic_filters:
+                subscribers = filters[name]
+                first = by_filter.setdefault(subscribers, indexes)
+                if first is not indexes:
+                    in_several.setdefault(subscribers, []).extend(indexes)
+        for subscribers, indexes in in_several.items():
+            by_filter[subscribers] = sorted([*by_filter[subscribers], *indexes])
+        return by_filter
+
+    def allows(self, rights: Rights, right: Right, routes: Sequence[Route]) -> bool:
+        """Return whether a right is known to cover the topics of all routes.
+
+        `Rights` remembers too few decisions for a reader of a whole fleet.
+        """
+        allowed = self._allowed.setdefault(rights, {}).setdefault(right, set())
+        if allowed.issuperset(routes):
+            return True
+        unknown = set(routes) - allowed
+        granted = [route for route in unknown if rights.verdict(right, route.topic_name)]
+        allowed.update(granted)
+        self._count_items(len(granted))
+        return len(granted) == len(unknown)
+
+    def _forget(self, topic_filter: bytes) -> None:
+        """Drop the audience of each topic that a filter matches."""
+        if not self._resolved.records:
+            return
+        began = self._core.clock.monotonic()
+        dropped = [route for route in self._resolved.match(topic_filter) if route.audience is not None]
+        for route in dropped:
+            route.audience = None
+        # A `+` may stand for the names of a whole fleet, and one client may bring or end thousands of such filters.
+        expected_s = SLOW_SEARCH_S + len(dropped) * RESOLVE_S
+        self._forgetting_s += max(0.0, self._core.clock.monotonic() - began - expected_s)
+        if self._forgetting_s > AUDIENCES_S + self._resolved.records * RESOLVE_S:
+            self._forget_audiences()
+
+    def _forget_audiences(self) -> None:
+        for route in self._resolved:
+            route.audience, route.is_in_tree = None, False
+        self._resolved = TopicTree()
+        self._audiences.clear()
+        self._allowed.clear()
+        self._audience_items = 0
+        self._forgetting_s = 0.0
+
+    # Readers.
+
+    def online_readers(self, topic_filters: Sequence[bytes]) -> list[Reader]:
+        """Return the online readers of some filters, once each."""
+        return list(dict.fromkeys(reader for name in topic_filters for reader in self.filters[name].online))
+
+    def add(self, reader: Reader, subscription: Subscription) -> None:
+        """Add a subscription, and route its filter from now on. Call this again when it was changed or paused."""
+        topic_filter = subscription.topic_filter
+        found = self.filters.get(topic_filter)
+        if found is None:
+            found = Subscribers(topic_filter)
+            self.filters.set(topic_filter, found)
+            self.filters.backlogs.add_filter(topic_filter, self.logs.holding([topic_filter]))
+            self._forget(topic_filter)
+        # A fleet needs only one copy of each filter.
+        subscription.topic_filter = found.topic_filter
+        if subscription.name == topic_filter:
+            subscription.name = found.topic_filter
+        self.subscriptions += reader not in found.online and reader not in found.offline
+        found.set(reader, subscription, is_online=reader.is_online and not subscription.is_paused)
+
+    def hand_over(self, topic_filter: bytes, heir: bytes) -> None:
+        """Let the readers of the filter `heir` get what was kept for an overlapping one, and learn of what wasn't."""
+        puts = self.lossless.inherit(self.logs.feeds, topic_filter, heir)
+        for feed in list(self.kept.feeds):
+            for offset in self.kept.offsets(feed, [topic_filter]):
+                copy = self.kept.copies(feed)[offset]
+                if heir not in copy.topic_filters and matches(heir, (record := copy.record)[3]):
+                    puts.append(self.kept.add(feed, Copy(record, frozenset([heir]))))
+        self._core.store(puts)
+
+    def remove(self, reader: Reader, subscription: Subscription) -> None:
+        """Remove a subscription that has ended."""
+        found = self.filters.get(topic_filter := subscription.topic_filter)
+        if found is None:
+            return  # after damage to the journal, a replay may have two subscriptions with this filter
+        self.subscriptions -= 1
+        found.remove(reader)
+        if not found.online and not found.offline:
+            self.filters.delete(topic_filter)
+            self.filters.backlogs.remove_filter(topic_filter)
+            self._forget(topic_filter)

@@ -1,0 +1,90 @@
+"""Use other topic entries, and remove empty logs, while clients stay connected.
+
+When the topic entries change, the following is updated:
+
+    the feeds        a new log gets a feed; a log without an entry keeps its feed, but gets no new messages
+    the routes       which entry stores a topic
+    the positions    online sessions and all groups enter the logs that their topics go to now. Offline sessions do so
+                     when they return, at the same offsets: see `layouts`
+
+If a topic moves to another log, its older messages stay in the old log, and readers get them first: see `former_logs`.
+
+Logs of single topics that retention has emptied are removed, so that other topics of their entry can have a log. Topics
+such as `reply/<uuid>` are used for a short time. Without the removal, the first `max_logs` of them would keep all logs
+for ever. When a topic is used again, it gets a new log, which starts above the end of every removed log. So no offset
+stands for two messages.
+"""
+
+from highway.broker.connections.registry import Registry
+from highway.broker.core import Puts
+from highway.broker.logs.cursor import Cursor, cursors_among
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.router import Router
+
+# Limits for one turn of the event loop: logs that are removed, and readers that are examined.
+MAX_LOGS, MAX_READERS = 50, 1000
+PAUSE_S = 0.5  # because each removal clears the table of routes
+
+
+def change_entries(sessions: Registry) -> None:
+    """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
+    core, router = sessions.core, sessions.router
+    begun = router.logs.begun
+    router.logs.change(core.settings.all_entries)
+    router.clear()
+    if router.logs.begun == begun:
+        return
+    router.follow_layout()
+    for group in sessions.groups.values():  # a member at another node would begin the group at the end of such a log
+        group.enter_new_logs()
+        core.store(group.puts())
+
+
+def remove_empty_logs(sessions: Registry, *, at_once: bool = False) -> None:
+    """Remove the empty logs of single topics, in several turns of the event loop unless `at_once`."""
+    _remove_some(sessions, [feed for feed in sessions.router.logs.of_topics() if feed.log.is_empty], at_once=at_once)
+
+
+def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False) -> None:
+    """Remove the logs in `empty` that are not needed, and continue in a later turn.
+
+    A log is needed if it has delayed or kept messages, if a client may still acknowledge one of its messages, or if a replay
+    ends there.
+    """
+    core, router = sessions.core, sessions.router
+    if not empty or core.storage.fault is not None:
+        return
+    sessions.dispatcher.buffer.flush()  # the current batch may have a message for one of these logs
+    removed: set[Feed] = set()
+    puts: Puts = []
+    examined = 0
+    while empty and (at_once or (len(removed) < MAX_LOGS and examined < MAX_READERS)):
+        feed = empty.pop()
+        positions = cursors_among(feed.all_cursors)
+        examined += len(positions)
+        is_gone = router.logs.feeds.get(feed.log.name) is not feed
+        if is_gone or not feed.log.is_empty or feed.visible < feed.log.log_end_offset or feed.invisible:
+            continue
+        if feed not in router.kept.feeds and not any(position.reader.needs(position) for position in positions):
+            removed.add(feed)
+            absent = _place_absent(router, feed)
+            examined += len(absent)
+            for position in positions + absent:
+                if position.reader.cursors.get(feed) is position:  # otherwise its subscription has ended
+                    puts += position.reader.leave_log(feed)
+            router.filters.backlogs.remove_log(feed)
+    if removed:
+        begun = router.logs.begun
+        core.store(puts + router.logs.remove(removed))
+        router.clear()
+        if router.logs.begun != begun:
+            router.follow_layout([feed.topic_name for feed in removed if feed.topic_name in router.filters])
+    if empty:
+        core.scheduler.call_later(PAUSE_S, _remove_some, sessions, empty)
+
+
+def _place_absent(router: Router, feed: Feed) -> list[Cursor]:
+    """Give positions to the readers that were offline for the whole life of a log, so that they learn of their loss."""
+    readers = {reader for subscribers in router.filters.match(feed.topic_name) for reader in subscribers.offline}
+    absent = [reader for reader in readers if feed not in reader.cursors and reader.reaches(feed)]
+    return [reader.place(feed, reader.position_in(feed)) for reader in absent]
