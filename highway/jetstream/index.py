@@ -1,7 +1,7 @@
 """The topic index of a log: which messages of its stream have which topics, for readers of few topics.
 
 The stream `HW_index-<log>` has a block for each 4 MiB of records or 4,096 messages. A block divides them into groups of
-64 KiB or 16 messages, and lists the topics of each group. It is stored as 32 messages, and each topic belongs to one of
+64 KiB or 17 messages, and lists the topics of each group. It is stored as 32 messages, and each topic belongs to one of
 them. So a reader of one topic gets a 32nd of the lists, and then those groups of the log that have its topic.
 
 The log is authoritative. The broker reads it where a block is missing or damaged, and for the newest records, which
@@ -50,7 +50,7 @@ PARTS = 32
 BLOCK_BYTES = 4 << 20  # of records; those without a block are in memory, too
 BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
-_GROUP_MESSAGES = 16  # with fewer, a block could have too many groups
+_GROUP_MESSAGES = 17  # with fewer, a block could have more groups than its head can count
 _MAX_READ_PARTS = 8  # for topics in more parts, reading the log is as fast
 _REMEMBERED_BLOCKS = 4
 MAX_FILTERS = 64

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from highway.errors import OffsetNotFoundError, StorageError
-from highway.jetstream import index as index_module, link, log as log_module
+from highway.jetstream import index, index as index_module, link, log as log_module
 from highway.jetstream.format import Position, Stored
 from highway.jetstream.index import PARTS, TopicIndex
 from highway.jetstream.link import Link
@@ -297,3 +297,12 @@ def test_a_filter_with_a_wildcard_misses_nothing(node, topic_filters):
     assert stored(node, INDEX)
     found = node.records("a", frozenset(topic_filters))
     assert {record[0]: record[5] for record in found if record[3] == WANTED} == sent
+
+
+def test_a_block_of_the_smallest_messages_has_few_enough_groups():
+    messages = [
+        (RecordBatch(offset, 1, 0, 0, b"1", {b"a"}), Position(offset + 1, offset + 1))
+        for offset in range(index.BLOCK_MESSAGES)
+    ]
+    positions, _ = index._decode(index._encode_block(Position(0, 0), messages, {})[0])
+    assert positions[-1] == messages[-1][1]
