@@ -240,17 +240,19 @@ def _in_send_order(rows: list[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
 
     Packet ids are used in turn, so the oldest one follows the longest run of unused ones. This is wrong if the ids have
     gone round while a message was not acknowledged. Then the offsets decide, which keep the order of each topic, even if
-    the topic moved to another log.
+    the topic moved to another log. But offsets also fall after a replay, which a message that is in flight twice shows.
     """
     rows = sorted(rows, key=itemgetter(0))
     oldest = max(range(len(rows)), key=lambda index: (rows[index][0] - rows[index - 1][0]) % MAX_PACKET_ID)
     rows = rows[oldest:] + rows[:oldest]
+    logged = [(cursor, where) for _, (cursor, where, _) in rows if isinstance(where, int)]
+    if len(set(logged)) < len(logged):
+        return rows
     last_offsets: dict[object, int] = {}
-    for _, (cursor, where, _) in rows:
-        if isinstance(where, int):
-            if where < last_offsets.get(cursor, 0):
-                return sorted(rows, key=_offset_order)
-            last_offsets[cursor] = where
+    for cursor, where in logged:
+        if where < last_offsets.get(cursor, 0):
+            return sorted(rows, key=_offset_order)
+        last_offsets[cursor] = where
     return rows
 
 

@@ -133,6 +133,17 @@ class Layouts:
             end = min(former.end, layout.left_at.get(log, former.end))
         return 0
 
+    def went_to(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
+        """Return whether a message on a topic with this commit time is certainly in a log."""
+        for layout, uses in self._uses(topic_name):
+            if layout.since_ms <= commit_ms and [(name, is_passed_on) for name, _, is_passed_on in uses] != [
+                (log, False)
+            ]:
+                return False
+            if layout.since_ms < commit_ms or layout is self._layouts[0]:
+                return layout.since_ms <= commit_ms
+        return False
+
     def _uses(self, topic_filter: bytes) -> _Uses:
         is_short = len(topic_filter) <= MAX_NAME_BYTES
         return self._shapes.result_for(topic_filter) if is_short else self._search(topic_filter)

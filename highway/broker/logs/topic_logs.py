@@ -356,6 +356,10 @@ class Logs:
         found = (one if one.feed.topic_name else one._replace(end=end_in(one, topic_name)) for one in matching)
         return [one for one in found if one.end]
 
+    def went_to(self, feed: Feed, topic_name: bytes, commit_ms: int) -> bool:
+        """See `Layouts.went_to`."""
+        return self._layouts.went_to(feed.log.name, topic_name, commit_ms)
+
     def formers_of(self, topic_name: bytes) -> list[Former]:
         """Return the former logs that may have messages of a topic."""
         return self.narrowed(self._former.of(topic_name), topic_name)

@@ -100,9 +100,10 @@ def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
     """Return a former log in which older messages than a retained one are still delayed for a reader."""
     for former in reader.logs.formers_of(message.topic_name):
         feed = former.feed
-        # Its offset is unknown after a restart. But a value of the former log itself is at least as old as the delay.
-        may_be_newer = not 0 <= message.offset < former.end and feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
-        if may_be_newer and _wait_for(reader, former, message.topic_name):
+        if 0 <= message.offset < former.end or reader.logs.went_to(feed, message.topic_name, message.stored_ms):
+            continue  # it is a value of that log, whose offset is unknown after a restart
+        is_recent = feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
+        if is_recent and _wait_for(reader, former, message.topic_name):
             return former
     return None
 

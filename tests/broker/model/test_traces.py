@@ -502,3 +502,41 @@ def test_a_message_comes_at_once_when_the_last_delay_has_passed():
         ("publish", ["late/1"], 2, 1, True),
         ("drain",),
     )
+
+
+def test_a_replay_of_messages_in_flight_does_not_change_the_order_of_resending():
+    repeat(
+        {},
+        ("begin", "viewer", 4),
+        ("subscribe", "viewer", "fleet/#", 1),
+        ("publish", ["own/0"], 1, 1, False),
+        ("subscribe", "viewer", "own/+", 1, "replay-from"),
+        ("publish", ["fleet/1/set"], 1, 1, False),
+        ("run", "commit"),
+        ("wait", 0.002),
+        ("publish", ["own/0"], 1, 1, True),
+        ("drain", "pump"),
+        ("publish", ["fleet/0/cmd"]),
+        ("subscribe", "viewer", "own/+", 1, "replay-from-time"),
+        ("settle",),
+        ("restart",),
+        ("balance",),
+    )
+
+
+def test_a_retained_value_of_a_former_log_waits_for_no_newer_message_with_a_longer_delay():
+    repeat(
+        {},
+        ("begin", "lamp", 4),
+        ("subscribe", "lamp", "late/#", 2),
+        ("delay", "reload", "late", 0),
+        ("restart",),
+        ("publish", ["late/0", "late/1", "late/own/0", "jobs/new"], 2, 1, True),
+        ("delay", "reload", "late", 3),
+        ("connect", "lamp", 100, 0, True),
+        ("restart",),
+        ("publish", ["late/0", "fleet/0/cmd", "own/2", "reply/0", "jobs/new", "fleet/0/cmd"], 0),
+        ("advance", 3),
+        ("move", "crash", ("jobs/+", "settings"), ("$aws/0/#", "commands"), ("late/0", "commands")),
+        ("balance",),
+    )
