@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness import packets
-from tests.jetstream.test_broker import join, publish_numbers, work
+from tests.jetstream.test_broker import Node, join, publish_numbers, work
 from tests.jetstream.test_new_topics import add_log
 from tests.jetstream.test_owners import claims_at
 
@@ -42,3 +42,21 @@ def test_a_stuck_member_holds_up_no_log_while_the_group_is_behind_in_another(pai
     node.connect("p").send(packets.publish("new/1", b"99", qos=1, packet_id=1))
     node.run_timers()
     assert sorted(*work([other], member)) == [*range(1, 50), 99]
+
+
+def test_a_node_that_starts_does_not_repeat_the_delayed_messages_from_before(server):
+    nodes = [Node(server, delays={"all": 600_000})]
+    member = join(nodes[0], "a")
+    publish_numbers(nodes[0], 3)
+    nodes[0].engine.complete(nodes[0].storage.copy_state())
+    nodes.append(Node(server, delays={"all": 600_000}))
+    other = join(nodes[1], "b")
+    for node in nodes:
+        node.follow()
+        node.clock.ahead_s += 601
+        node.run_timers()
+    nodes[0].run_timers()  # it stores its progress
+    received = work(nodes, member, other)
+    for node in nodes:
+        node.engine.end()
+    assert sorted(received[0] + received[1]) == [0, 1, 2]

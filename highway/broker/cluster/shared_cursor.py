@@ -217,8 +217,8 @@ class SharedCursor(GroupCursor):
             self.feed.waiting.add(self)  # it looks at each batch, so that the others needn't keep any for it
 
     def _writes(self) -> bool:
-        """Return whether this node should be a writer."""
-        if not self.reader.is_online or self._has_fallen_behind:
+        """Return whether this node should be a writer. It may not know who has written the batches of a delayed log."""
+        if not self.reader.is_online or self._has_fallen_behind or self.feed.is_delayed:
             return False
         if self._node in self._writers:
             return self._is_writer  # the cursor of an earlier member may still be leaving

@@ -4,8 +4,9 @@ A node whose members keep up takes the batches that it has written itself, and t
 decoding them. That costs no request: the node is one of the `writers` in the claims (`claims.py`), and stores its progress
 there once a second. Only a message with QoS 2 waits until the claims name it.
 
-The other messages are those of nodes that have no member online, have fallen behind, or are gone. A node claims as many of
-them as its members can take now. The servers accept a change of the claims only by revision, so only one node gets each.
+The other messages are those of nodes that have no member online, have fallen behind, or are gone, and those of delayed
+logs. A node claims as many of them as its members can take now. The servers accept a change of the claims only by
+revision, so only one node gets each.
 
 A message that access rules deny to the online members of its node is given back, if a member at any node may get it.
 
