@@ -10,6 +10,7 @@ goes; some of them wake after each round, and must have their session and their 
 from __future__ import annotations
 
 import itertools
+import json
 import random
 import signal
 import sys
@@ -147,7 +148,8 @@ class Campaign:
             assert retained == last
             for offset, message in records.items():
                 assert self.stored.setdefault(offset, message) == message, f"offset {offset} has changed"
-            assert list(records) == list(range(min(records), len(self.stored))), "offsets are missing"
+            expected = range(min(records), len(self.stored))
+            assert list(records) == list(expected), f"offsets are missing: {sorted(set(expected) ^ set(records))}"
             assert not node.lines("Traceback")
         for publisher in self.safe:
             _check_numbers(
@@ -225,9 +227,9 @@ def _contents(node):
                 retained = {message.topic: int(message.payload) for message in client.messages(6)}
             answer = request(node.data / "admin.sock", "/api/v1/logs/safe/records?from=earliest&limit=1000000")
             assert answer.status == 200
-            return retained, {
-                row["offset"]: (row["topic"], int(row["payload"])) for row in answer.lines() if "topic" in row
-            }
+            rows = list(itertools.dropwhile(lambda row: "topic" not in row, answer.lines()))
+            assert "retention" not in json.dumps([row for row in rows if "topic" not in row]), "it overtook the read"
+            return retained, {row["offset"]: (row["topic"], int(row["payload"])) for row in rows if "topic" in row}
         except (OSError, AssertionError, HTTPException):
             if time.monotonic() > deadline:
                 raise
