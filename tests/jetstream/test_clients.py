@@ -72,8 +72,8 @@ def test_a_fenced_node_does_not_answer_the_login_of_a_session_that_it_still_has(
     sleep_at(node, "c")
     take_over(other, node)
     client = node.unsettled(packets.connect("c", clean=False))
-    assert not client.link.written
     run_until([node], lambda: node.storage.is_closed)
+    assert (client.take(), client.link.closed) == ([], True)
 
 
 def test_a_session_that_is_larger_than_a_message_of_the_servers_moves_and_survives(pair, monkeypatch):

@@ -22,7 +22,7 @@ from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.turns import Steps
-from highway.errors import ProtocolError, StorageError
+from highway.errors import NodeExpelledError, ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import V5, ConnackPacket, ConnectPacket, Properties, ReasonCode, Will, encode_within
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
@@ -86,6 +86,9 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
         error: StorageError | None = yield partial(client.core.after, BALANCED, client)
         if login is not None:
             login.is_queued = False
+        if isinstance(error, NodeExpelledError):  # the session has gone on elsewhere, so this one would repeat messages
+            client.end(ReasonCode.SERVER_UNAVAILABLE)
+            return
         if error is not None:
             # Clients may connect while the disk is full or fails. Those that only read lose nothing.
             logger.warning("session could not be stored: %s", error, extra=_about(client, packet))
