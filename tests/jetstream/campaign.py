@@ -10,7 +10,6 @@ goes; some of them wake after each round, and must have their session and their 
 from __future__ import annotations
 
 import itertools
-import json
 import random
 import signal
 import sys
@@ -227,13 +226,15 @@ def _contents(node):
                 retained = {message.topic: int(message.payload) for message in client.messages(6)}
             answer = request(node.data / "admin.sock", "/api/v1/logs/safe/records?from=earliest&limit=1000000")
             assert answer.status == 200
-            rows = list(itertools.dropwhile(lambda row: "topic" not in row, answer.lines()))
-            assert "retention" not in json.dumps([row for row in rows if "topic" not in row]), "it overtook the read"
-            return retained, {row["offset"]: (row["topic"], int(row["payload"])) for row in rows if "topic" in row}
+            records = {row["offset"]: (row["topic"], int(row["payload"])) for row in answer.lines() if "topic" in row}
+            start = request(node.data / "admin.sock", "/api/v1/logs/safe").json()["log_start_offset"]
+            assert start <= min(records), "retention has overtaken the read"
         except (OSError, AssertionError, HTTPException):
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.5)
+        else:
+            return retained, records
 
 
 def main():
