@@ -155,7 +155,7 @@ class Listeners:
                 )
 
     def _note_closed(self, place: Line | Path) -> None:
-        """Note a listener at which nobody can log in. Anonymous clients are no remedy where a plugin has checked them."""
+        """Note a listener that accepts no login. If a plugin checked its clients, don't advise anonymous access."""
         if any(plugin.kind is None for plugin in self._conf.plugins):
             return  # there is an error about it
         may_be_1 = not self._conf.plugins and not self._conf.is_2_1 and "allow_anonymous" not in self._conf.keywords

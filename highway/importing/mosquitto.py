@@ -85,7 +85,7 @@ def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
         folder, file = broker.take("persistence_location"), broker.take("persistence_file")
         name = "mosquitto.db" if file is None else file.value
     else:
-        if all(plugin.kind is not None for plugin in conf.plugins):  # that of somebody else may store them
+        if all(plugin.kind is not None for plugin in conf.plugins):  # an unknown plugin may store them
             what = "mosquitto stores no messages and sessions without `persistence true`; Highway always does"
             report.note(line or conf.path, what)
         return None, Database()

@@ -28,7 +28,7 @@ _REMEDY = "if it checks clients, move its users and rules to a password_file and
 
 @dataclass(slots=True, eq=False)
 class Plugin:
-    """A plugin, or `password_file` or `acl_file`, which work like one. `kind` is None for that of somebody else."""
+    """A plugin, or `password_file` or `acl_file`, which work like one. `kind` is None for an unknown plugin."""
 
     line: Line
     kind: Kind | None

@@ -1,4 +1,4 @@
-"""Checkpoints: every few seconds a node copies the state, so that nobody has to read the streams from their beginning.
+"""Checkpoints: every few seconds a node copies the state, so that a start needn't read the whole streams.
 
 The state that all nodes share is copied by the first node that tries (`state_copy.py`). The keys of clients are copied by the
 node that has them (`client_copy.py`). Afterwards, the changes that the copies have can be deleted.

@@ -6,8 +6,8 @@
     free     ranges that were claimed and given back, because their node has no member online that may get them
     held     ranges that are not acknowledged yet, by `<node>.<number>`. If the node is gone, they are free. The number is
              another one after each change by the node, so it shows whether a change took effect whose answer was lost
-    writers  holders that take the batches of their own node from `next` on, without a claim. Whoever moves `next` past
-             such a batch adds it to what they hold. So a writer that is gone leaves nothing that others can't see here
+    writers  the names in `held` of the nodes that deliver their own batches from `next` on, without a claim. A node that
+             moves `next` past such a batch adds it to the ranges of its writer, so that it becomes free if the writer dies
 
 A QoS 2 message belongs to a session once its packet id is stored. The claims can't change in the same step, because they
 are in another stream. So with the packet id, a node stores in the state which of its held messages are settled. Those

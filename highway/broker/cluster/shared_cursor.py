@@ -217,7 +217,10 @@ class SharedCursor(GroupCursor):
             self.feed.waiting.add(self)  # it looks at each batch, so that the others needn't keep any for it
 
     def _writes(self) -> bool:
-        """Return whether this node should be a writer. It may not know who has written the batches of a delayed log."""
+        """Return whether this node should deliver its own batches without claiming them.
+
+        It never does in a delayed log, because a node that starts doesn't know the writers of the earlier batches.
+        """
         if not self.reader.is_online or self._has_fallen_behind or self.feed.is_delayed:
             return False
         if self._node in self._writers:
