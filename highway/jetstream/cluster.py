@@ -14,10 +14,10 @@ from .bucket import Bucket
 from .calls import Calls
 from .clients import ABSENT_S, Clients
 from .errors import ConflictError, MissingStreamError, UnavailableError
+from .handover_steps import ReleasedSteps
 from .node import Node, run_all
 from .nodes import Nodes
 from .owners import Owners
-from .released import ReleasedSteps
 from .streams import Streams
 
 COPY_S = 3.0

@@ -34,8 +34,8 @@ from .log import StreamLog
 from .node import Node, run_all
 from .orphans import Orphans
 from .owners import Owners
-from .reaping import Reaper
 from .retained import create_retained_stream
+from .retention import Reaper
 from .servers import Servers
 from .streams import STATE, Streams
 from .times import WallTime

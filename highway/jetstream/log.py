@@ -120,7 +120,7 @@ class StreamLog(EntryStream):
         return self.settings.retention_ms is not None or bool(self.settings.retention_bytes)
 
     def _settings(self) -> dict[str, Any]:
-        """Let the servers apply only an age that the operator has chosen: see `reaping.py`."""
+        """Let the servers apply only an age that the operator has chosen: see `retention.py`."""
         retention_ms = None if self.settings.retention_is_built_in else self.settings.retention_ms
         age_ms = 0 if retention_ms is None else max(retention_ms, _MIN_AGE_MS)
         return {"max_age": age_ms * NS_PER_MS, "max_bytes": -1}

@@ -1,7 +1,7 @@
 """The clients of nodes that are gone. The oldest member of the cluster reads their keys, and stores them as its own.
 
 It stays the oldest one until it is gone itself, so no two nodes do this. Until it is done, it can't tell another node that
-a client is new. `highway/broker/cluster/shares.py` spreads the sessions over the nodes afterwards.
+a client is new. `highway/broker/cluster/session_shares.py` spreads the sessions over the nodes afterwards.
 """
 
 import asyncio

@@ -151,7 +151,7 @@ def test_the_clients_of_a_node_are_copied_again_if_their_stream_is_deleted(node)
 
 
 def test_a_node_that_joins_gets_its_share_of_the_offline_sessions(server, monkeypatch):
-    monkeypatch.setattr("highway.broker.cluster.shares.MIN_SURPLUS", 1)
+    monkeypatch.setattr("highway.broker.cluster.session_shares.MIN_SURPLUS", 1)
     node = Node(server)
     for number in range(12):
         sleep_at(node, str(number))

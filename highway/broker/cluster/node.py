@@ -19,13 +19,13 @@ from highway.broker.publishing.retained import Retained
 from highway.broker.turns import Steps
 from highway.storage import Cluster, Engine, Log, Wish
 
+from .awaited_messages import SharedKeeper
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
+from .feed import SharedFeed
+from .groups import SharedGroup
 from .handover import Handover
-from .shared_feed import SharedFeed
-from .shared_groups import SharedGroup
-from .shared_keeping import SharedKeeper
-from .shared_retained import SharedRetained
-from .shares import Shares
+from .retained import SharedRetained
+from .session_shares import Shares
 
 logger = logging.getLogger("highway.broker")
 

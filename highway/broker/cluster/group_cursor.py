@@ -1,4 +1,4 @@
-"""The position of a group in one log of a cluster: what this node takes and claims there. See `shared_groups`."""
+"""The position of a group in one log of a cluster: what this node takes and claims there. See `groups`."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.turns import Steps
 from highway.storage import ORDER
 
-from .shared_feed import SharedFeed
+from .feed import SharedFeed
 
 _MOVE_S = 5.0  # no node has a session while it moves, so a copy must be unneeded twice, at least this far apart
 

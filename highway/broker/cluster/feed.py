@@ -23,7 +23,7 @@ class SharedFeed(Feed):
         super().__init__(log, deliver, core)
         self._own: dict[int, Batch] = {}  # batches of this node that are about to become visible, by offset
         self._taken = log.high_watermark  # end of the messages that are in `invisible` or delivered
-        self.has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `shared_keeping`
+        self.has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `awaited_messages`
 
     def add_invisible(self, batch: Batch) -> None:
         """Add nothing, because the offsets aren't known yet."""

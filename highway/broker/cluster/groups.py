@@ -29,7 +29,7 @@ from highway.broker.logs.subscription import DENIED, NOTHING
 from highway.broker.sessions.inflight import SENT_1
 from highway.storage import Record
 
-from .shared_cursor import SharedCursor
+from .group_cursor import SharedCursor
 
 _ANSWERS_S = 1.0  # how long a node relies on what the others have said about their members
 
