@@ -53,7 +53,7 @@ def store_singly(node, topics):
             await node.storage.settle()
 
     node.engine.complete(store())
-    node.settle()
+    node.follow()  # it reads the start of the log once, which must not happen while a test counts
 
 
 def restart(node):
