@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from highway.broker import awaited_messages
-from highway.jetstream import reaping
+from highway.jetstream import retention
 from highway.storage import LogSettings, Wish
 from tests.harness import packets
 from tests.jetstream.test_owners import run_until
@@ -19,8 +19,8 @@ LIMIT = 40_000
 
 @pytest.fixture(autouse=True)
 def _only_ordered_rounds(monkeypatch):
-    monkeypatch.setattr(reaping, "_CHECK_S", 120.0)
-    monkeypatch.setattr(reaping, "_RETRY_S", 0.01)
+    monkeypatch.setattr(retention, "_CHECK_S", 120.0)
+    monkeypatch.setattr(retention, "_RETRY_S", 0.01)
 
 
 def limit(nodes, **limits):
@@ -182,7 +182,7 @@ def test_retention_waits_until_the_sessions_of_a_killed_node_are_taken_over(limi
 
 
 def test_a_session_is_told_of_its_loss_if_retention_could_not_wait_for_its_node(limited, monkeypatch):
-    monkeypatch.setattr(reaping, "PATIENCE_S", 0)
+    monkeypatch.setattr(retention, "PATIENCE_S", 0)
     node, other = limited
     sleep(other)
     other.engine.kill()
