@@ -23,7 +23,10 @@ _MAX_ACL_BYTES = 16 * 1024 * 1024
 
 @click.group(cls=Noun, listing=None)
 def acl() -> None:
-    """Test the access rules, and import those of mosquitto."""
+    """Test the access rules, and import those of mosquitto.
+
+    `highway config show` prints the rules, under `auth`.
+    """
 
 
 @acl.command()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from highway.process import socket_address
 ADMIN_SOCKET = "admin.sock"
 ANSWER_TIMEOUT_S = 30.0
 _NAMES_SHOWN = 10
-_WHERE = "name its configuration with -c FILE, or its data directory with --data-dir"
+WHERE = "name its configuration with -c FILE, or its data directory with --data-dir"
 
 _EXITS = {400: Exit.NOT_FOUND, 403: Exit.REFUSED, 404: Exit.NOT_FOUND, 409: Exit.REFUSED}
 
@@ -61,19 +61,39 @@ def ask(data_dir: Path, method: str, path: str, **query: str | None) -> Any:
         raise CommandError(str(body))
     if "problems" in body:
         raise ConfigError(body["problems"])
-    raise CommandError(_sentence(body), _EXITS.get(status, Exit.FAILURE))
+    raise CommandError(_sentence(body, query.get("log") or ""), _EXITS.get(status, Exit.FAILURE))
 
 
-def _sentence(problem: dict[str, Any]) -> str:
-    """Return the text of a problem detail, with the names of existing logs if the log doesn't exist."""
+def _sentence(problem: dict[str, Any], log: str) -> str:
+    """Return the text of a problem detail, with the names of existing logs if `log` doesn't exist."""
     detail, logs = str(problem.get("detail", problem)), problem.get("logs")
-    return f"{detail}; existing logs: {listed(logs)}" if logs else detail
+    return f"{detail}; existing logs: {listed(logs)}{topic_hint(log)}" if logs else detail
+
+
+def looks_like_topic(name: str) -> bool:
+    """Return whether a name that is no log was probably meant as a topic or a topic filter."""
+    return not set(name).isdisjoint("/+#")
+
+
+def topic_hint(*names: str) -> str:
+    """Return the end of an error about missing logs if one of their names looks like a topic, or ""."""
+    hint = "; name a log, not a topic: `highway config show` has the log of each topic under `topics`"
+    return hint if any(map(looks_like_topic, names)) else ""
 
 
 def listed(names: Collection[str]) -> str:
     """Return the first of these names for a message, and how many more there are."""
     more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
     return (", ".join(sorted(names)[:_NAMES_SHOWN]) or "none") + more
+
+
+def has_broker(data_dir: Path) -> bool:
+    """Return whether a broker listens on the admin socket of `data_dir`."""
+    with suppress(OSError), socket_address(data_dir / ADMIN_SOCKET) as address, socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(ANSWER_TIMEOUT_S)
+        probe.connect(address)
+        return True
+    return False
 
 
 def _request(data_dir: Path, method: str, url: str) -> tuple[int, Any]:
@@ -92,7 +112,7 @@ def _request(data_dir: Path, method: str, url: str) -> tuple[int, Any]:
         raise CommandError(why, Exit.REFUSED) from error
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
         missing = "" if data_dir.is_dir() else f": {error.strerror}"
-        raise CommandError(f"no broker runs on {data_dir}{missing}; {_WHERE}") from error
+        raise CommandError(f"no broker runs on {data_dir}{missing}; start it, or {WHERE}") from error
     except TimeoutError as error:
         raise CommandError(f"no answer from the broker within {ANSWER_TIMEOUT_S:g} s", Exit.TIME_OUT) from error
     except (OSError, HTTPException) as error:

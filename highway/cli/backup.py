@@ -10,7 +10,14 @@ from typing import Any
 import click
 
 from highway.cli.cluster import cluster_of, move_to_cluster, readable_directory, scratch_directory
-from highway.cli.config_search import DEFAULT_DATA_DIR, broker_options
+from highway.cli.config_search import (
+    DEFAULT_DATA_DIR,
+    broker_options,
+    choose_data_directory,
+    config_option,
+    data_dir_option,
+    warn_of_other_directory,
+)
 from highway.cli.data_directory import check_directory, finding_fields, finding_lines, verification_fields
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun
@@ -65,7 +72,8 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
 @backup.command()
 @click.argument("source", metavar="SRC", type=_path)
 @click.argument("target", required=False, type=_path)
-@broker_options
+@config_option()
+@data_dir_option
 @click.option("--accept-damage", is_flag=True, help="Restore also when files are missing or damaged.")
 @click.option(
     "--skip-offsets",
@@ -74,12 +82,18 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
 )
 @json_option
 def restore(
-    source: Path, target: Path | None, data_dir: Path, *, accept_damage: bool, skip_offsets: bool = False
+    source: Path,
+    target: Path | None,
+    config_file: Path | None,
+    data_dir: Path | None,
+    *,
+    accept_damage: bool,
+    skip_offsets: bool = False,
 ) -> int:
     """Copy the backup in SRC to a new data directory, checking every file against the manifest.
 
-    The data directory is TARGET, or the one that -c or --data-dir names. If -c names the file of a node, the backup goes
-    to its NATS servers, which must have no data of Highway.
+    The data directory is TARGET, the one that -c or --data-dir names, or else ./highway-data. If -c names the file of a
+    node, the backup goes to its NATS servers, which must have no data of Highway.
 
     The broker then starts as if it had crashed at the time of the backup. If the restore is interrupted or a file is
     damaged, the directory stays incomplete, and the broker refuses to start with it.
@@ -87,14 +101,16 @@ def restore(
     Exit code 3 when SRC is not a backup, 5 when a file is damaged or offsets are missing, 6 when the data directory
     isn't empty.
     """
-    given = click.get_current_context().params
-    if not (given["data_dir"] or given["config_file"] or "HIGHWAY__DATA_DIR" in os.environ):
-        data_dir = DEFAULT_DATA_DIR  # a directory that is in use isn't empty
     if target is not None:
-        if given["data_dir"] or given["config_file"]:
+        if data_dir or config_file:
             raise click.UsageError("TARGET excludes --data-dir and -c")
         data_dir = target
-    cluster = cluster_of(data_dir) if given["config_file"] else None
+    elif data_dir or config_file or "HIGHWAY__DATA_DIR" in os.environ:
+        data_dir = choose_data_directory(config_file, data_dir)
+    else:
+        data_dir = DEFAULT_DATA_DIR  # a directory that is in use isn't empty
+        warn_of_other_directory()
+    cluster = cluster_of(data_dir) if config_file else None
     with nullcontext(data_dir) if cluster is None else scratch_directory(data_dir) as directory:
         try:
             with progress("restored", directory_bytes(source)) as advance:

@@ -6,7 +6,14 @@ from pathlib import Path
 import click
 
 from highway.cli.admin_socket import ask
-from highway.cli.config_search import broker_options, config_option, find_configuration, unused_file_hint
+from highway.cli.config_search import (
+    choose_data_directory,
+    config_option,
+    data_dir_option,
+    find_configuration,
+    unused_file_hint,
+    warn_of_other_file,
+)
 from highway.cli.exits import CommandError, Exit
 from highway.cli.groups import Noun
 from highway.cli.reload import print_plan
@@ -28,7 +35,8 @@ _file = click.argument("file", required=False, type=click.Path(path_type=Path))
 def config() -> None:
     """Check, show and compare configurations.
 
-    FILE is the same as -c FILE. Environment variables HIGHWAY__* have the same effect as for `highway serve`.
+    For `check` and `show`, FILE is the same as -c FILE. Environment variables HIGHWAY__* have the same effect as for
+    `highway serve`.
     """
 
 
@@ -102,22 +110,29 @@ def show(file: Path | None, config_file: Path | None, *, effective: bool) -> Non
 @config.command()
 @_file
 @click.option("--against", type=click.Path(path_type=Path), help="Compare with this file, without a running broker.")
-@broker_options
+@config_option()
+@data_dir_option
 @json_option
-def diff(file: Path | None, against: Path | None, data_dir: Path) -> None:
+def diff(file: Path | None, against: Path | None, config_file: Path | None, data_dir: Path | None) -> None:
     """Print what `highway reload` would change, one line per key, without changing anything.
 
     The running broker makes this plan, because only it knows which offsets a shorter retention would delete. It reads
     FILE, or the file that it was started with. -c, --data-dir or else FILE names the data directory of the broker.
     """
-    given = click.get_current_context().params
     if against is not None:
-        new = find_configuration(file or given["config_file"]).load()
+        if data_dir is not None:
+            say("highway: --data-dir has no effect, because --against needs no broker", err=True)
+        if file is not None and config_file not in (None, file):
+            say(f"highway: -c has no effect, because {file} is compared with {against}", err=True)
+        new = find_configuration(file or config_file).load()
         print_plan(make_plan(Source(against).load(), new).to_json(), nothing="nothing would change")
         return
-    if file is not None and not (given["data_dir"] or given["config_file"]):
+    if file is not None and not (data_dir or config_file):
         data_dir = find_data_dir(Source(file))
+    data_dir = choose_data_directory(config_file, data_dir)
     plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))
+    if file is None:
+        warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing would change")
     if plan["needs_allow_trim"]:
         remark("highway reload refuses these changes without --allow-trim")

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from highway.cli.admin_socket import has_broker
 from highway.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
 # The same as in `highway.config`.
 DEFAULT_DATA_DIR = Path("highway-data")
 _LOCAL_FILE = Path("highway.yaml")
-_LAST_RUN = DEFAULT_DATA_DIR / "LAST_RUN"
+_LAST_RUN = "LAST_RUN"
+_UNREADABLE = (OSError, ValueError, LookupError, TypeError)
 
 RULE = (
     "Without -c FILE, a command uses the configuration that the broker in this folder last ran with, or else the "
@@ -74,9 +76,48 @@ def find_data_directory(config_file: Path | None) -> Path:
 
 def may_find_file() -> bool:
     """Return False if the configuration that is in use here is certainly the built-in one."""
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        return json.loads(_LAST_RUN.read_bytes())["file"] is not None
+    with suppress(*_UNREADABLE):
+        return _last_file(DEFAULT_DATA_DIR) is not None
+    return _has_local_file()
+
+
+def _last_file(data_dir: Path) -> Path | None:
+    """Return the file that a data directory last ran with, None for the built-in one. Raises one of _UNREADABLE."""
+    file = json.loads((data_dir / _LAST_RUN).read_bytes())["file"]
+    return None if file is None else Path(file)
+
+
+def _has_local_file() -> bool:
     return os.path.isfile(_LOCAL_FILE)  # noqa: PTH113  unlike that of Path, it never raises an error
+
+
+def other_data_directory() -> Path | None:
+    """Return the data directory of ./highway.yaml if it isn't ./highway-data, and the environment names none."""
+    if "HIGHWAY__DATA_DIR" in os.environ or not _has_local_file():
+        return None
+    from highway.config.sources import Source, named_data_dir  # noqa: PLC0415  slow to import
+
+    named = named_data_dir(Source(_LOCAL_FILE))
+    return None if named is None or os.path.realpath(named) == os.path.realpath(DEFAULT_DATA_DIR) else named
+
+
+def warn_of_other_directory() -> None:
+    """Warn a command that uses ./highway-data by default if that may be an old copy, which no broker will open."""
+    if not has_broker(DEFAULT_DATA_DIR) and (other := other_data_directory()):
+        advice = f"to use that, add: -c {_LOCAL_FILE}"
+        say(f"highway: using {DEFAULT_DATA_DIR}, but {_LOCAL_FILE} names {other}; {advice}", err=True)
+
+
+def warn_of_other_file(data_dir: Path) -> None:
+    """Warn if -c isn't the file of the broker. It only leads to the broker, which then reads its own file."""
+    given: Path | None = click.get_current_context().params["config_file"]
+    if given is None:
+        return
+    with suppress(*_UNREADABLE):
+        file = _last_file(data_dir)
+        if file is None or os.path.realpath(file) != os.path.realpath(given):
+            advice = "to use that file, restart the broker with it"
+            say(f"highway: the broker reads {file or 'the built-in configuration'}, not {given}; {advice}", err=True)
 
 
 def unused_file_hint(source: Source) -> str:
@@ -85,17 +126,28 @@ def unused_file_hint(source: Source) -> str:
     return f"using the built-in configuration; to use {_LOCAL_FILE}, add: -c {_LOCAL_FILE}" if is_unused else ""
 
 
+data_dir_option = click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path),
+    help="The broker's data directory.  [default: that of the configuration]",
+)
+
+
+def choose_data_directory(config_file: Path | None, data_dir: Path | None) -> Path:
+    """Return the data directory for the values of -c and --data-dir. Raises ConfigError."""
+    chosen = data_dir or find_data_directory(config_file)
+    if config_file is None and data_dir is None and chosen == DEFAULT_DATA_DIR:
+        warn_of_other_directory()
+    return chosen
+
+
 def broker_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options -c and --data-dir to `command`, which gets the broker's data directory as `data_dir`."""
 
     @config_option()
-    @click.option(
-        "--data-dir",
-        type=click.Path(path_type=Path),
-        help="The broker's data directory.  [default: that of the configuration]",
-    )
+    @data_dir_option
     @functools.wraps(command)
     def with_broker(*args: Any, config_file: Path | None, data_dir: Path | None, **options: Any) -> Any:
-        return command(*args, data_dir=data_dir or find_data_directory(config_file), **options)
+        return command(*args, data_dir=choose_data_directory(config_file, data_dir), **options)
 
     return with_broker

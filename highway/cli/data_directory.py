@@ -1,15 +1,17 @@
 """What the commands for data directories share: checks, findings as text and JSON, and ranges of a log."""
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
 from highway.broker.extensions.replay_requests import From, FromKind
+from highway.cli.admin_socket import WHERE, listed, topic_hint
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_names import is_topic, nothing_found, several_logs
+from highway.cli.terminal import say
 from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
@@ -23,7 +25,7 @@ from highway.storage.segment.records import Columns, Record
 def check_directory(directory: Path, logs: Sequence[str] = ()) -> None:
     """Raise CommandError unless `directory` is a data directory with all these logs."""
     if not is_data_directory(directory):
-        raise CommandError(f"{directory} is not a data directory", Exit.NOT_FOUND)
+        raise CommandError(f"{directory} is not a data directory; for a broker elsewhere, {WHERE}", Exit.NOT_FOUND)
     if logs:
         view_of(directory, logs)
 
@@ -32,11 +34,10 @@ def view_of(directory: Path, logs: Sequence[str]) -> DirectoryView:
     """Return what is in a data directory. Raises CommandError unless it has all these logs."""
     check_directory(directory)
     view = look_at(directory)
-    known = sorted(view.logs)
-    missing = [name for name in logs if name not in known]
+    missing = [name for name in logs if name not in view.logs]
     if missing:
-        held = f"it has {', '.join(known)}" if known else "it has none"
-        raise CommandError(f"{directory} has no log {', '.join(map(repr, missing))}; {held}", Exit.NOT_FOUND)
+        text = f"{directory} has no log {', '.join(map(repr, missing))}; it has {listed(view.logs)}"
+        raise CommandError(text + topic_hint(*missing), Exit.NOT_FOUND)
     return view
 
 
@@ -156,6 +157,18 @@ def offsets_between(log: RecoveredLog, start: From, until: From, topic_filter: s
     """Return the offsets that a log has between two positions."""
     end = min(offset_of(log, until), log.end)
     return range(min(max(first_offset(log, start, topic_filter, end), log.state.log_start), end), end)
+
+
+def warn_of_missing_offsets(logs: Iterable[RecoveredLog], start: From, until: From) -> None:
+    """Warn if --from or --until is an offset beyond all these logs: it may be a time, such as 20261225.
+
+    This is no error, because the memory of a running broker may have that offset.
+    """
+    end = max((log.end for log in logs), default=0)
+    for option, position in ("--from", start), ("--until", until):
+        if position.kind is FromKind.OFFSET and position.value > end:
+            fault = f"{option} {position.value} is an offset, and the stored messages end before offset {end}"
+            say(f"highway: {fault}; write a day as 2026-12-25, and Unix milliseconds after @", err=True)
 
 
 def selected_messages(log: RecoveredLog, selection: Selection, on_lost: Callable[[Lost], None]) -> Iterator[Columns]:

@@ -17,7 +17,7 @@ from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
 from highway.cli.cluster import readable_directory
 from highway.cli.config_search import broker_options
-from highway.cli.data_directory import choose_log, offsets_between, selected_messages, view_of
+from highway.cli.data_directory import choose_log, offsets_between, selected_messages, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_names import log_or_topic_argument
 from highway.cli.positions import POSITION, parse_position
@@ -239,6 +239,7 @@ def export_records(
 def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, time_field: str | None) -> Progress:
     """Return the range of a new export. It doesn't include records that arrive while it runs."""
     first, last = parse_position(start), parse_position("latest" if until is None else until)
+    warn_of_missing_offsets([log], first, last)
     committed = search = offsets_between(log, first, last, topic)
     period = Period.between(first, last)
     if period != Period() and first.kind is not FromKind.LAST:  # the last n records are counted from the end

@@ -1,8 +1,28 @@
 """A noun with the verbs below it, such as `highway ban`."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import click
+
+# The options that nearly all commands have, and whether each takes a value.
+_COMMON_OPTIONS = {"-c": True, "--config": True, "--data-dir": True, "--json": False}
+
+
+def command_first(args: list[str], parameters: Iterable[click.Parameter] = ()) -> list[str]:
+    """Return `args` with the name of the command before the options that precede it: common ones, and `parameters`."""
+    options = (one for one in parameters if isinstance(one, click.Option))
+    takes_value = _COMMON_OPTIONS | {name: not one.is_flag for one in options for name in one.opts}
+    index = 0
+    while index < len(args):
+        word = args[index]
+        if not word.startswith("-"):
+            return [word, *args[:index], *args[index + 1 :]]
+        name = word.partition("=")[0] if word.startswith("--") else word[:2]
+        if name not in takes_value:
+            break
+        index += 2 if takes_value[name] and word == name else 1
+    return args
 
 
 class Noun(click.Group):
@@ -17,6 +37,7 @@ class Noun(click.Group):
             self.subcommand_metavar = "[COMMAND] [ARGS]..."
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        args = command_first(args, () if self.listing is None else self.commands[self.listing].params)
         has_verb = bool(args) and (not args[0].startswith("-") or args[0] == "--help")
         if self.listing is not None and not has_verb and not ctx.resilient_parsing:  # completion offers the verbs
             args = [self.listing, *args]

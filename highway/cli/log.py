@@ -102,8 +102,8 @@ def gaps(name: str | None, data_dir: Path) -> None:
         raise CommandError(f"{data_dir} has no readable checkpoint; run `highway log verify`", Exit.DAMAGED)
     states = {state.name: state for state in checkpoints[0].logs}
     if name is not None and name not in states:
-        raise CommandError(f"{data_dir} has no log {name!r}; it has {', '.join(sorted(states))}", Exit.NOT_FOUND)
-    names = sorted(states) if name is None else [name]
+        check_directory(data_dir, [name])  # the log may be newer than the checkpoint
+    names = [log_name for log_name in sorted(states) if name in (None, log_name)]
     found = [{"log": log_name, **gap._asdict()} for log_name in names for gap in states[log_name].gaps]
     print_objects(found, _gap_row)
 

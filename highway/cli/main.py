@@ -11,6 +11,7 @@ import click
 from highway import __version__, speedups
 from highway.cli.config_search import RULE, UNUSED_OPTION
 from highway.cli.exits import Exit, exit_code_of
+from highway.cli.groups import command_first
 from highway.cli.help_texts import EXIT_CODES, complete_help
 from highway.cli.terminal import say, say_lines
 from highway.errors import ConfigError, HighwayError
@@ -45,6 +46,9 @@ def _join_family(command: click.Command, name: str) -> None:
 
 class _Commands(click.Group):
     """Imports each command only when it is used, so that `highway fetch` doesn't load the whole broker."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, command_first(args))
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's signature
         return _COMMANDS

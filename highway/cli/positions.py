@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from highway.cli.terminal import say
 from highway.clock import SystemClock
 from highway.errors import MqttError
+from highway.log_lines import rfc3339
 
 if TYPE_CHECKING:
     from highway.broker.extensions.replay_requests import From
@@ -16,6 +19,8 @@ FORMS = (
     "FROM is earliest, latest, an offset (1234), the last n messages (-100), an age (90s, 15m, 2h, 7d), a day in UTC "
     "(2026-12-25), a time (2026-12-25T18:00:00Z), or @ and Unix milliseconds."
 )
+# As milliseconds, a day without dashes and Unix seconds are times early in 1970.
+_NOT_MILLISECONDS = re.compile(r"@[1-9][0-9]{7,9}")
 
 
 def parse_position(text: str) -> From:
@@ -31,6 +36,8 @@ def _checked(value: Any) -> str:
         position = parse_position(value)
     except MqttError as error:
         raise click.BadParameter(error.detail) from error
+    if _NOT_MILLISECONDS.fullmatch(value):
+        say(f"highway: {value} is {rfc3339(position.value)}, because a number after @ is Unix milliseconds", err=True)
     return f"@{position.value}" if "+" in value else str(value)
 
 

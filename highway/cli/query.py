@@ -20,7 +20,7 @@ from highway.broker.extensions.replay_requests import From
 from highway.cli.admin_socket import check_topic_filter
 from highway.cli.cluster import readable_directory
 from highway.cli.config_search import broker_options
-from highway.cli.data_directory import offsets_between, selected_messages, view_of
+from highway.cli.data_directory import offsets_between, selected_messages, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
 from highway.cli.positions import POSITION, parse_position
@@ -56,6 +56,7 @@ class _Logs:
         logs = view_of(click.get_current_context().with_resource(readable), names).logs
         configured = descriptions_of(data_dir)
         self._logs = {name: logs[name] for name in names or sorted(logs)}
+        warn_of_missing_offsets(self._logs.values(), start, until)
         self.descriptions = {
             name: configured.get(entry_of(name), UNDESCRIBED).timed_by(time_field) for name in self._logs
         }

@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from highway.cli.admin_socket import ask
-from highway.cli.config_search import broker_options
+from highway.cli.config_search import broker_options, warn_of_other_file
 from highway.cli.tables import json_option, print_object, remark
 
 
@@ -21,7 +21,7 @@ from highway.cli.tables import json_option, print_object, remark
 def reload(data_dir: Path, *, allow_trim: bool) -> None:
     """Reload the configuration files of the running broker: all changes or none.
 
-    The broker reads its files and reports errors in them, or applies the changes. Only clients whose listener or user
+    The broker reads the files that it was started with, whatever -c names, and reports errors in them, or applies the changes. Only clients whose listener or user
     was removed, or whose certificate is no longer valid, are disconnected.
     `highway config diff` prints the changes without making them. SIGHUP and `systemctl
     reload` do the same as this command.
@@ -31,6 +31,7 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
     entry is missing.
     """
     plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")
+    warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing has changed")
     if plan["changes"]:
         remark("the new configuration is in force")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.config_search import config_option, unused_file_hint
+from highway.cli.config_search import DEFAULT_DATA_DIR, config_option, other_data_directory, unused_file_hint
 from highway.config import Settings, Source
 from highway.config.last_run import find_source
 from highway.config.other_log import describe_unmatched
@@ -50,6 +50,9 @@ def serve(
     log_handler.configure(settings.file.logging.format, settings.file.logging.level)
     if source.path != config_file:
         log_handler.announce(f"using {source}, which this data directory last ran with")
+        if data_dir is None and DEFAULT_DATA_DIR.exists() and (other := other_data_directory()):
+            fault = f"{source} names {other}, so {DEFAULT_DATA_DIR} isn't used"
+            log_handler.announce(f"warning: {fault}; to use it, add: --data-dir {DEFAULT_DATA_DIR}", logging.WARNING)
     elif hint := unused_file_hint(source):
         log_handler.announce(hint)
     for warning in settings.warnings:

@@ -98,6 +98,6 @@ def age(time_ms: int | None) -> str:
 @contextmanager
 def progress(what: str, total: int, *, hidden: bool = False) -> Iterator[Callable[[int], None]]:
     """Show a progress bar on a terminal, unless `hidden`. Yields a function that advances it."""
-    stream = sys.stderr
-    with click.progressbar(length=total, label=what, file=stream, hidden=hidden or not stream.isatty()) as bar:
+    stream, label = sys.stderr, printable(what)  # the name of a log may contain a topic
+    with click.progressbar(length=total, label=label, file=stream, hidden=hidden or not stream.isatty()) as bar:
         yield bar.update

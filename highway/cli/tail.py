@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin_socket import ask, in_path
+from highway.cli.admin_socket import ask, in_path, looks_like_topic
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_names import is_topic, log_or_topic_argument, nothing_found, several_logs
@@ -131,7 +131,7 @@ def _check_topic(follower: _Follower, topic_filter: str, start: str, logs: list[
         raise several_logs(topic_filter, ends, "each has its own offsets")
     if follower.has_messages(ends):
         return
-    if not set(topic_filter) & set("/+#"):
+    if not looks_like_topic(topic_filter):
         raise nothing_found(topic_filter, logs)
     remark(f"highway: no stored message matches {topic_filter!r}; waiting for one")
 

@@ -18,6 +18,10 @@ LOGS = [
     LogSettings("control", Durability.BALANCED),
 ]
 PER_APPEND = 5
+NO_DATA_DIRECTORY = (
+    "is not a data directory; for a broker elsewhere, name its configuration with -c FILE, or its data directory with "
+    "--data-dir"
+)
 
 
 class NoTimers:

@@ -134,7 +134,8 @@ def test_sessions_without_a_subcommand_is_a_list(admin, highway):
 
 def test_an_unknown_log_is_an_error_that_lists_the_existing_ones(admin):
     ran = admin("retention", "plan", "a/b")
-    assert (ran.code, ran.err) == (Exit.NOT_FOUND, "Error: there is no log 'a/b'; existing logs: a, other\n")
+    assert ran.code == Exit.NOT_FOUND
+    assert ran.err.startswith("Error: there is no log 'a/b'; existing logs: a, other; name a log, not a topic")
 
 
 def test_the_data_directory_is_taken_from_the_configuration(highway, broker):
@@ -205,7 +206,7 @@ def test_client_ids_are_escaped_in_paths_and_on_terminals(admin, broker):
 
 @pytest.mark.parametrize("words", [["status"], ["topics"], ["sessions", "list"], ["sessions", "drop", "x"]])
 def test_a_missing_broker_has_exit_code_1(words, highway, tmp_path):
-    hint = "; name its configuration with -c FILE, or its data directory with --data-dir\n"
+    hint = "; start it, or name its configuration with -c FILE, or its data directory with --data-dir\n"
     assert highway(*words) == (1, "", f"Error: no broker runs on highway-data: No such file or directory{hint}")
     (tmp_path / "highway-data").mkdir()
     assert highway(*words) == (1, "", f"Error: no broker runs on highway-data{hint}")

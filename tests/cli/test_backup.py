@@ -13,7 +13,17 @@ from crc32c import crc32c
 from highway.cli.exits import Exit
 from highway.storage.checking import verification
 from highway.storage.disk.filesystem import FileSystem
-from tests.cli.data_directory import LOGS, RunningStorage, append, flip, killed, open_storage, payload, stopped
+from tests.cli.data_directory import (
+    LOGS,
+    NO_DATA_DIRECTORY,
+    RunningStorage,
+    append,
+    flip,
+    killed,
+    open_storage,
+    payload,
+    stopped,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -303,7 +313,7 @@ def test_a_directory_without_a_backup_has_exit_code_3(command, highway, tmp_path
 
 
 def test_a_missing_data_directory_has_exit_code_3(highway):
-    assert highway("backup", "create", "b") == (Exit.NOT_FOUND, "", "Error: highway-data is not a data directory\n")
+    assert highway("backup", "create", "b") == (Exit.NOT_FOUND, "", f"Error: highway-data {NO_DATA_DIRECTORY}\n")
 
 
 def test_a_full_disk_leaves_no_partial_backup(highway, data, tmp_path, monkeypatch):

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import shutil
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -17,7 +19,9 @@ from highway.cli.groups import Noun
 from highway.cli.positions import POSITION
 from highway.config import Source
 from highway.config.last_run import record_run
-from tests.cli.data_directory import stopped
+from highway.storage import DISK, LogSettings
+from highway.storage.checkpoint.checkpoint import CheckpointSlots
+from tests.cli.data_directory import LOGS, open_storage, stopped
 from tests.cli.test_main import COMMANDS, LEAVES
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.publisher import publish_all
@@ -71,6 +75,8 @@ def test_every_command_takes_c_and_leaves_the_search_to_one_module(given, highwa
     for words in LEAVES:
         if name_of(words) in WITHOUT_CONFIGURATION or (words[1:] == ("bench", "disk") and not given):
             continue
+        if words[1:] == ("backup", "restore") and not given:  # it makes a new directory
+            continue
         with pytest.raises(SearchedError) as searched:
             highway(*example_of(words), *given)
         assert searched.value.args == (Path("site.yaml") if given else None,), words
@@ -121,6 +127,66 @@ def test_a_backup_is_not_restored_to_the_directory_that_is_in_use(highway, tmp_p
     assert (tmp_path / "highway-data").is_dir()
 
 
+OTHER_DIRECTORY = "highway: using highway-data, but highway.yaml names data; to use that, add: -c highway.yaml\n"
+
+
+def test_a_restore_says_that_the_configuration_names_another_directory(highway, tmp_path):
+    ran_with(tmp_path / "highway.yaml", "data_dir: data")
+    highway("backup", "create", "saved")
+    shutil.rmtree(tmp_path / "data")
+    assert highway("backup", "restore", "saved")[::2] == (0, OTHER_DIRECTORY)
+    assert highway("backup", "restore", "saved", "elsewhere")[::2] == (0, "")
+    assert highway("backup", "restore", "saved", "-c", "highway.yaml")[::2] == (0, "")
+
+
+@pytest.fixture
+def two_directories(tmp_path):
+    """Leave ./highway-data behind, as a new `data_dir` in the file does."""
+    ran_with(tmp_path / "highway.yaml", "data_dir: highway-data")
+    ran_with(tmp_path / "highway.yaml", "data_dir: data")
+
+
+@pytest.mark.usefixtures("two_directories")
+@pytest.mark.parametrize(
+    "words", [["backup", "create", "saved", "--json"], ["export", "csv", "control"], ["log", "verify"], ["status"]]
+)
+def test_commands_say_that_the_configuration_names_another_directory(words, highway, monkeypatch, tmp_path):
+    assert highway(*words).err.startswith(OTHER_DIRECTORY)
+    assert OTHER_DIRECTORY not in highway(*words, "-c", "highway.yaml").err
+    assert OTHER_DIRECTORY not in highway(*words, "--data-dir", "highway-data").err
+    with monkeypatch.context() as patched:
+        patched.setenv("HIGHWAY__DATA_DIR", "highway-data")
+        assert OTHER_DIRECTORY not in highway(*words).err
+    (tmp_path / "highway.yaml").write_text("data_dir: ./highway-data")
+    assert "highway.yaml names" not in highway(*words).err
+
+
+@pytest.mark.usefixtures("two_directories")
+def test_a_directory_whose_broker_runs_is_used_without_a_word(highway):
+    with socket.socket(socket.AF_UNIX) as admin_socket:
+        admin_socket.bind("highway-data/admin.sock")
+        assert highway("log", "verify").err == OTHER_DIRECTORY, "a killed broker leaves its socket behind"
+        admin_socket.listen()
+        assert highway("log", "verify").err == ""
+
+
+@pytest.mark.usefixtures("two_directories")
+def test_serve_says_that_it_leaves_the_usual_directory_unused(highway, monkeypatch):
+    monkeypatch.setattr("highway.server.daemon.run", lambda *_: 0)
+    warning = "warning: highway.yaml names data, so highway-data isn't used; to use it, add: --data-dir highway-data"
+    assert warning in highway("serve").err
+    assert "isn't used" not in highway("serve", "--data-dir", "highway-data").err
+    assert "isn't used" not in highway("serve", "-c", "highway.yaml").err
+
+
+def test_a_comparison_of_two_files_names_the_options_that_it_does_not_use(highway, tmp_path):
+    (tmp_path / "a.yaml").write_text("data_dir: data")
+    compare = ["config", "diff", "--against", "a.yaml"]
+    assert "-c has no effect" in highway(*compare, "a.yaml", "-c", "b.yaml").err
+    assert "--data-dir has no effect" in highway(*compare, "-c", "a.yaml", "--data-dir", "data").err
+    assert "no effect" not in highway(*compare, "-c", "a.yaml").err
+
+
 def test_two_configurations_are_refused(highway):
     ran = highway("config", "check", "a.yaml", "-c", "b.yaml")
     assert ran.code == Exit.USAGE
@@ -137,6 +203,52 @@ def test_every_position_may_be_a_date_or_a_time_without_at():
     assert POSITION("2026-12-25T01:00:00+01:00") == "@1798156800000", "a topic filter can't have that +"
     with pytest.raises(click.BadParameter, match="with its zone"):
         POSITION("2026-12-25 10:00")
+
+
+def test_unix_seconds_are_not_taken_for_1970_without_a_word(capsys):
+    assert POSITION("@1798156800") == "@1798156800"
+    assert "@1798156800 is 1970-01-21T19:29:16.800Z" in capsys.readouterr().err
+    for text in ("@0", "@1798156800000", "1798156800"):
+        assert (POSITION(text), capsys.readouterr().err) == (text, "")
+
+
+@pytest.mark.parametrize("option", ["--from", "--until"])
+@pytest.mark.parametrize(
+    "reader", [["export", "csv", "control"], ["log", "dump", "control"], ["query", "select topic from readings"]]
+)
+def test_a_date_without_dashes_is_not_taken_for_an_offset_without_a_word(reader, option, highway, tmp_path):
+    if reader[0] == "query":
+        pytest.importorskip("duckdb")
+    stopped(tmp_path / "highway-data")
+    ran = highway(*reader, option, "20261225")
+    assert ran.code == 0
+    assert f"{option} 20261225 is an offset, and the stored messages end before offset 100" in ran.err
+    assert "2026-12-25" in ran.err
+    assert "is an offset" not in highway(*reader, option, "100").err
+
+
+@pytest.mark.parametrize(
+    "words", [["log", "gaps"], ["log", "inspect"], ["log", "verify"], ["log", "compact", "--apply"]]
+)
+def test_a_command_for_the_files_of_a_log_refuses_a_topic(words, highway, tmp_path):
+    stopped(tmp_path / "highway-data")
+    ran = highway(*words, "highway/A0/control")
+    assert (ran.code, ran.out) == (Exit.NOT_FOUND, "")
+    assert "name a log, not a topic" in ran.err
+
+
+def test_an_error_names_only_some_of_many_logs(highway, tmp_path):
+    open_storage(tmp_path / "highway-data", [LogSettings(f"log{number}") for number in range(12)]).close()
+    for verb in ("gaps", "verify"):
+        assert highway("log", verb, "nope").err.endswith(" and 2 more\n")
+
+
+def test_gaps_knows_a_log_that_no_checkpoint_has_yet(highway, monkeypatch, tmp_path):
+    open_storage(tmp_path / "highway-data", LOGS[:1]).close()
+    earlier = CheckpointSlots(DISK, tmp_path / "highway-data").load()
+    stopped(tmp_path / "highway-data")
+    monkeypatch.setattr("highway.cli.log.CheckpointSlots", lambda *_: SimpleNamespace(load=lambda: earlier))
+    assert highway("log", "gaps", "control") == (0, "", "nothing to list\n")
 
 
 @pytest.fixture(scope="module")
@@ -170,6 +282,37 @@ def test_a_noun_alone_lists(admin):
             alone, named = admin(words[1]), admin(words[1], group.listing)
             assert (alone.code, alone.out.split()[:1]) == (0, named.out.split()[:1]), words
     assert admin("log").out.split()[0] == "LOG"
+
+
+def test_options_may_stand_before_the_verb(broker, highway):
+    file = broker.config
+    highway("pub", "-p", broker.port, "-r", "-t", "lamp", "-m", "on")
+    assert '"topic": "lamp"' in highway("retained", "--json", "-c", file, "list").out
+    assert highway("retained", "-c", file, "lsit").code == Exit.USAGE
+    assert highway("retained", f"--config={file}", "rm", "lamp", "--apply").out == "1 retained message deleted\n"
+    assert highway("retention", "--before", "7d", "--data-dir", broker.data, "plan", "heat").code == 0
+    assert highway("config", "-c", file, "check").out.startswith(f"{file}: valid")
+    assert highway("-c", file, "config", "check").out.startswith(f"{file}: valid")
+    assert highway("-c", file, "log").out.startswith("LOG")
+    assert highway("-c", file, "sub", "-t", "plant/a/heat", "--from", "0", "-C", "1").out == "plant/a/heat 0\n"
+    assert highway("ban", "-c").code == highway("-c", file).code == Exit.USAGE
+
+
+@pytest.mark.parametrize("words", [["reload"], ["config", "diff"]])
+def test_the_broker_is_not_thought_to_read_the_file_of_c(words, broker, highway, tmp_path):
+    (tmp_path / "new.yaml").write_text(f"data_dir: {broker.data}")
+    ran = highway(*words, "-c", "new.yaml")
+    assert ran.code == 0
+    assert f"the broker reads {broker.config}, not new.yaml" in ran.err
+    (tmp_path / "link.yaml").symlink_to(broker.config)
+    assert "the broker reads" not in highway(*words, "-c", "link.yaml", "--data-dir", broker.data).err
+
+
+@pytest.mark.parametrize("words", [["plan"], ["trim", "--before", "latest", "--apply"]])
+def test_retention_refuses_a_topic(words, admin):
+    ran = admin("retention", *words, "plant/a/heat")
+    assert (ran.code, ran.out) == (Exit.NOT_FOUND, "")
+    assert "name a log, not a topic" in ran.err
 
 
 def test_bans_are_listed_below_a_heading(admin):

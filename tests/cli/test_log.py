@@ -10,6 +10,7 @@ from highway.storage.disk.layout import encode_format
 from highway.storage.segment.format import SegmentHeader
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import Segment
+from tests.cli.data_directory import NO_DATA_DIRECTORY
 from tests.harness.records import encode_records
 
 
@@ -62,7 +63,7 @@ def test_a_damaged_frame_is_left_out(highway, data):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--data-dir", "nowhere"], "Error: nowhere is not a data directory\n"),
+        (["--data-dir", "nowhere"], f"Error: nowhere {NO_DATA_DIRECTORY}\n"),
         (["nope"], "Error: highway-data has no log 'nope'; it has control, telemetry\n"),
     ],
 )

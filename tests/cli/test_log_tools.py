@@ -10,7 +10,18 @@ import pytest
 
 from highway.cli.exits import Exit
 from highway.storage.checking import verification
-from tests.cli.data_directory import LOGS, RunningStorage, append, fill, flip, killed, open_storage, payload, stopped
+from tests.cli.data_directory import (
+    LOGS,
+    NO_DATA_DIRECTORY,
+    RunningStorage,
+    append,
+    fill,
+    flip,
+    killed,
+    open_storage,
+    payload,
+    stopped,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -192,7 +203,7 @@ def test_verify_finds_no_damage_while_the_broker_is_busy(highway, tmp_path):
     ],
 )
 def test_a_missing_data_directory_has_exit_code_3(words, highway):
-    assert highway(*words) == (Exit.NOT_FOUND, "", "Error: nowhere is not a data directory\n")
+    assert highway(*words) == (Exit.NOT_FOUND, "", f"Error: nowhere {NO_DATA_DIRECTORY}\n")
 
 
 @pytest.mark.parametrize("command", ["verify", "dump", "gaps"])

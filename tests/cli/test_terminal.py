@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from highway.cli.main import run
+from highway.cli.tables import progress
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
 
@@ -56,6 +57,14 @@ def test_a_terminal_gets_only_text(broker, monkeypatch, words, lines):
     assert "\\u202e" in shown or "\\x1b[2J" in shown
     assert shown.replace("\n", "").isprintable()
     assert lines in (None, len(shown.splitlines()))
+
+
+def test_the_name_of_a_log_is_escaped_in_a_progress_bar(monkeypatch):
+    terminal = Terminal(io.BytesIO(), "utf-8", write_through=True)
+    monkeypatch.setattr(sys, "stderr", terminal)
+    with progress(f"exporting each/{TOPIC}", 1):
+        pass
+    assert "exporting each/plant/\\u202epress" in terminal.buffer.getvalue().decode()
 
 
 def test_a_pipe_gets_the_exact_bytes(broker):
