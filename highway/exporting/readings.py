@@ -1,7 +1,7 @@
 """Turn messages into readings: a time and values. History, dashboard, export, queries and sinks all use this module.
 
-A field is a path of keys and list indexes, joined by dots: `gps.lat`, `axles.0`. `.` is the whole payload.
-docs/readings.md has the rules for users.
+A field is a path of keys and list indexes, joined by dots: `gps.lat`, `axles.0`. `.` is the whole payload, and
+`value` also finds a bare payload such as `21.5`. docs/readings.md has the rules for users.
 
 Messages are decoded as columns. While the payloads are plain JSON, no Python function is called for each of them.
 """
@@ -57,7 +57,7 @@ class Column(NamedTuple):
     @property
     def field(self) -> str:
         """The path as a user writes it."""
-        return "value" if self.path == BARE_OR_VALUE else ".".join(self.path) or WHOLE
+        return ".".join(_keys_of(self.path)) or WHOLE
 
     @property
     def option(self) -> str:
@@ -68,6 +68,11 @@ class Column(NamedTuple):
 def path_of(field: str) -> FieldPath:
     """Return the parts of a field."""
     return () if field == WHOLE else tuple(field.split("."))
+
+
+def _keys_of(path: FieldPath) -> FieldPath:
+    """Return the keys that lead to a value in a JSON object."""
+    return ("value",) if path == BARE_OR_VALUE else path
 
 
 # Payloads.
@@ -191,9 +196,8 @@ def main_field(content: Any, stored_ms: int, description: Description = UNDESCRI
 def described_path(column: Column, description: Description) -> FieldPath:
     """Return where the values of a column are. Its field may be a name from the description."""
     described = description.field(column.field)
-    if described is None or described.name != column.field:
-        return column.path
-    return BARE_OR_VALUE if described.path == "value" else path_of(described.path)
+    path = column.path if described is None or described.name != column.field else path_of(described.path)
+    return BARE_OR_VALUE if path == ("value",) else path
 
 
 def described_columns(chosen: Sequence[Column], description: Description) -> list[Column]:
@@ -220,7 +224,7 @@ class FieldReader:
 
     def sent_unit(self, content: Any) -> str | None:
         """Return the unit that a SenML pack gives the value."""
-        found = senml.by_name(content).get(".".join(self._path)) if isinstance(content, list) else None
+        found = senml.by_name(content).get(".".join(_keys_of(self._path))) if isinstance(content, list) else None
         return None if found is None else found.unit
 
     def level(self, found: Any) -> int | float | None:
@@ -343,7 +347,7 @@ def _values_at(contents: list[Any], path: FieldPath) -> list[Any]:
     """Return the value of a field in each payload. Mostly all of them are objects with these keys."""
     try:
         values = contents
-        for key in path:
+        for key in _keys_of(path):
             values = [value[key] for value in values]
     except (KeyError, TypeError):
         return [value_at(content, path) for content in contents]

@@ -133,6 +133,16 @@ def test_any_statement_is_right_or_names_the_option_that_makes_it_right(site, lo
     assert json.loads(ran.out)["top"] == max(number for _, number in truth[log])
 
 
+def test_the_field_value_includes_bare_payloads_for_all_readers(site):
+    broker, _ = site
+    publish_all(broker.port, "tank/level", [b"83.5", b'{"value": 82.5}', b'{"rssi": -70}'])
+    words, expected = ["--topic=tank/level", "--data-dir", broker.data], [83.5, 82.5, None]
+    for command in (["query", "select value from readings", "--json"], ["export", "jsonl", "other", "--field=value"]):
+        assert [json.loads(line)["value"] for line in highway(*command, *words).out.splitlines()] == expected
+    points = request(broker.data / "admin.sock", "/api/v1/history?topic=tank/level&field=value&points=all").json()
+    assert [point["value"] for point in points] == expected[:2]
+
+
 def test_an_interrupted_export_continues_between_two_messages(site, tmp_path, monkeypatch):
     def save_and_fail(*arguments):
         save(*arguments)

@@ -7,11 +7,12 @@ import json
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from highway.broker.descriptions import UNDESCRIBED, DescribedField, Description
 from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, Trail
 from highway.broker.extensions.replay_requests import user_property
 from highway.exporting.csv_text import encode_rows
 from highway.exporting.export import encode_jsonl
-from highway.exporting.readings import Decoder, as_columns
+from highway.exporting.readings import Decoder, FieldReader, as_columns
 from highway.exporting.rows import parse_columns
 from highway.exporting.values import CONVERTERS
 from highway.storage.segment.records import RecordBatch, encode_record
@@ -31,6 +32,11 @@ def records(*payloads, flags=0, properties=b""):
         (b"21.5", ".", 21.5),
         (b" +021.50\r\n\0", ".:float", 21.5),
         (b"ON", ".", "ON"),
+        (b"21.5", "value", 21.5),
+        (b"21.5", "level=value:float", 21.5),
+        (b'{"value":21.5}', "value", 21.5),
+        (b'{"$value":1}', "value", None),
+        (b'[{"n":"value","v":21.5}]', "value", 21.5),
         (b"OFF", ".:boolean", False),
         (b'{"t":"21.5"}', "t:float", 21.5),
         (b'{"t":"007"}', "t", "007"),
@@ -79,6 +85,13 @@ def test_the_time_is_that_of_the_field_or_else_that_of_the_gateway(value, expect
     found = records(json.dumps({"meta": {"ts": value}}).encode(), properties=Trail(1, GATEWAY_MS).encode())
     assert decoder.decode(as_columns(found)).times == [expected]
     assert decoder.unconverted["time"] == (expected == GATEWAY_MS)
+
+
+@pytest.mark.parametrize(
+    "description", [UNDESCRIBED, Description(fields=(DescribedField("value", "value", "float", None),))]
+)
+def test_a_senml_record_called_value_has_its_unit(description):
+    assert FieldReader("value", description).sent_unit([{"n": "value", "u": "Cel", "v": 21.5}]) == "Cel"
 
 
 def test_senml_has_its_time_in_the_field_bt():
