@@ -160,7 +160,10 @@ def _convert(draft: Draft, plugin: Plugin, users: frozenset[str]) -> list[Rule]:
         report.error(Line(path, number, ""), error)
     patterns = [rule["topic"] for rule in converted.rules if "user" not in rule and not rule.get("anonymous")]
     if patterns:
-        what = "a name with `/` gets no rights from %c or %u; a client id with `+` or `#` keeps the patterns without %c"
+        what = (
+            "patterns with %c or %u give no rights if that client id or user name has a `/`; "
+            "a client whose id has `+` or `#` still gets the rights of the patterns without %c"
+        )
         report.note(line, what)
     for topic in filter(_NAME_IN_LEVEL.search, patterns):
         report.note(line, f"{topic!r} has a name within a level, as in mosquitto 2.0; for 2.1 it was no name")

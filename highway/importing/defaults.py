@@ -26,7 +26,6 @@ _DIFFERENCES = (
         "a queue doesn't end at 1,000 messages; a full log drops the oldest; see `retention_bytes`",
     ),
     ("check_retain_source", "a retained message is delivered also after its publisher has lost the right to the topic"),
-    ("auto_id_prefix", "the id that a client without one gets doesn't begin with `auto-`"),
     ("", OWNERS),
     (
         "",
@@ -39,7 +38,7 @@ _DIFFERENCES = (
         "",
         (
             "`$SYS` has only some of the topics of mosquitto, and clients can't publish below $CONTROL, $replay, $log, $fetch, "
-            "$range, $gap and $end"
+            "$range, $gap, $end and $highway/alarms"
         ),
     ),
     (

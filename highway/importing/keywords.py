@@ -71,7 +71,9 @@ LEFT_OUT = _by_keyword(
         "tls_engine tls_engine_kpass_sha1 tls_keyform": "keys are files in PEM form",
         "disable_client_cert_date_checks": "expired certificates are refused",
         "max_qos retain_available": "clients may use QoS 2 and retained messages",
-        "allow_zero_length_clientid auto_id_prefix listener_auto_id_prefix": "Highway names clients without an id",
+        "allow_zero_length_clientid auto_id_prefix listener_auto_id_prefix": (
+            "a client without an id gets one that begins with `auto-`"
+        ),
         "allow_duplicate_messages": "a client gets one copy of a message for overlapping subscriptions",
         "upgrade_outgoing_qos": "a message is never sent with a higher QoS than it was published with",
         "check_retain_source": "the right to publish is checked once, when the message arrives",

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from highway.broker.access.authorisation import ALARMS, RESERVED
+from highway.broker.connections.connect import ASSIGNED_PREFIX
 from highway.config import Source
 from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
@@ -271,3 +273,22 @@ def test_the_authorities_of_a_container_are_those_of_this_system():
 def test_a_default_that_differs_is_listed(queues):
     _, notes = imported("queue_qos0_messages true" * queues)
     assert any("QoS 0 now wait for offline sessions" in note for note in notes) is not queues
+
+
+def test_ids_that_begin_with_auto_are_no_difference():
+    _, notes = imported("")
+    assert ASSIGNED_PREFIX == "auto-"  # as in mosquitto
+    assert [note for note in notes if "auto-" in note] == []
+
+
+def test_another_prefix_for_ids_is_listed_with_that_of_highway():
+    _, notes = imported("auto_id_prefix site-")
+    (note,) = [note for note in notes if "auto_id_prefix" in note]
+    assert f"begins with `{ASSIGNED_PREFIX}`" in note
+
+
+@pytest.mark.parametrize("prefix", sorted({*RESERVED, ALARMS} - {b"$SYS/", b"$share/"}))  # mosquitto reserves these too
+def test_each_topic_on_which_clients_can_no_longer_publish_is_listed(prefix):
+    _, notes = imported("")
+    (note,) = [note for note in notes if "can't publish below" in note]
+    assert prefix.decode().removesuffix("/") in note
