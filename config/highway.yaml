@@ -116,8 +116,8 @@ limits:
   # CONNECTs from one IP address. Further ones wait, at most for `connect_timeout`. The default keeps the CONNECTs of
   # one address from taking the whole core.
   connect_rate_per_address: 60000/m
-  # CONNECTs with one client id, because two devices with the same id disconnect each other again and again. Further
-  # ones wait, at most for `connect_timeout`.
+  # CONNECTs with one client id. Further ones wait, at most for `connect_timeout`. This slows down two devices with
+  # the same id, which disconnect each other again and again.
   reconnect_rate: 300/m
   # Largest packet. A client that announces a larger one is disconnected before the packet is read.
   max_packet: 1MiB
@@ -130,23 +130,22 @@ limits:
   publish_rate: unlimited
   # Bytes that one client sends, for example `1MiB/s`. Further ones wait in the network.
   publish_bytes: unlimited
-  # Topics of one client that were not in use before. Further ones wait in the network. With the default, a gateway
-  # can bring 200,000 at once, and a client that invents names uses a tenth of a core.
+  # New topics that one client publishes on. Further ones wait in the network. The default lets a gateway bring
+  # 200,000 at once, and slows down a client that invents names.
   new_topics: 200000/m
   # Unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads them as
   # negative numbers.
   receive_maximum: 65535
   # Longest keep alive of an MQTT 5 client, in whole seconds. A client that asks for more, or for none, gets this.
   max_keep_alive: unlimited
-  # Unacknowledged QoS 1 and 2 messages to one client. With 100, a client that catches up often waits for the broker,
-  # and gets half as many messages a second.
+  # Unacknowledged QoS 1 and 2 messages to one client. With a lower number, a client catches up more slowly.
   max_inflight: 1000
-  # Stored messages sent to one client, for example `10MiB/s`, also for shared subscriptions, and over HTTP to one
-  # address. Live messages don't count.
+  # Rate of stored messages to one client, for example `10MiB/s`. It also applies to shared subscriptions, and to each
+  # address over HTTP. Live messages don't count.
   catchup_bytes: unlimited
-  # Unsent bytes for one subscriber. Beyond it, further messages are read from the log when the client is ready. A
-  # slow client takes at most four times this. It also limits the unacknowledged messages of a session that are in no
-  # log: retained messages, replies to `$fetch`, `$SYS` topics.
+  # Unsent bytes for one subscriber. The broker reads further messages from the log when the client is ready. A slow
+  # client takes at most four times this. The size also limits a session's unacknowledged messages that are in no log:
+  # retained messages, replies to `$fetch`, and `$SYS` topics.
   write_buffer: 256KiB
   # How long received packets may wait while many clients are active, so that the broker handles them together and
   # needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits.
@@ -154,12 +153,12 @@ limits:
   # Subscriptions of one session. The same number of requests to the log (`$replay/-100/...`, `$fetch`, `$range`) may
   # wait for their answer.
   max_subscriptions: 10000
-  # Persistent sessions, a few KiB each while the client is offline. A further one is refused, unless another one
-  # gives way: see `max_idle_sessions_per_user`.
+  # Persistent sessions, a few KiB each while the client is offline. The broker refuses a further one, unless
+  # `max_idle_sessions_per_user` lets it end another one.
   max_sessions: 250000
-  # Offline sessions that one user keeps when `max_sessions` is reached; until then, it may have any number. For each
-  # new session, a user with more loses the one that has been offline longest, and the broker logs a warning. So a
-  # device that invents client ids can't lock others out.
+  # Offline sessions that one user keeps once `max_sessions` is reached. If a user has more, each new session ends the
+  # one of that user that has been offline longest, and the broker logs a warning. So a device that invents client ids
+  # can't lock others out.
   max_idle_sessions_per_user: 10000
   # How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. Keep it
   # longer than the retention of your logs, so that no client loses its position while its messages are still there.
@@ -173,9 +172,9 @@ limits:
   # A message beyond this is stored and delivered, but not retained, and the older retained message of its topic is
   # deleted.
   max_retained_bytes: 128MiB
-  # Memory for what all clients together hold beyond the usual: large wills, wills without a session, many or long
-  # subscriptions, and the like. One user gets half of it at most, and more is refused. Packets that have arrived in
-  # part may take as much again; then the connection that has sent nothing for longest is closed.
+  # Memory for the large wills, wills without a session, many or long subscriptions and the like of all clients
+  # together. One user gets half of it at most, and more is refused. Packets that have arrived in part may take as
+  # much again. If they need more, the broker closes the connection that has been silent longest.
   max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it

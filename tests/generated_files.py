@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[1]
 SHIPPED = ROOT / "config" / "highway.yaml"
 METRICS_PAGE = ROOT / "docs" / "metrics.md"
 
+_SECRET = "SecretFileSection"  # several keys have this section, and the page shows it once
 _HEAD = """# Configuration
 
 This page lists all keys with their defaults. [highway.yaml](../config/highway.yaml) and [topics.yaml](../config/topics.yaml)
@@ -66,6 +67,8 @@ def reference() -> str:
                 properties = {key: value for key, value in properties.items() if key not in LogKeys.model_fields}
                 note = " An entry can also have every key of [defaults](#defaults)."
             parts += [f"\n## {title}\n\n{section['description']}{note}\n", _table(properties, schema["$defs"])]
+    secret = schema["$defs"][_SECRET]
+    parts += [f"\n## Secrets\n\n{secret['description']}\n", _table(secret["properties"], schema["$defs"])]
     return "\n".join(parts) + "\n"
 
 
@@ -73,6 +76,8 @@ def _sections(path: str, key: dict[str, Any], definitions: dict[str, Any]) -> li
     """Return (title, section) for all sections that the value of a key can contain."""
     found: list[tuple[str, dict[str, Any]]] = []
     for name in _references(key):
+        if name == _SECRET:
+            continue
         section = definitions[name]
         found.append((path, section))
         for inner, value in section["properties"].items():
@@ -95,6 +100,8 @@ def _table(properties: dict[str, Any], definitions: dict[str, Any]) -> str:
     for name, key in properties.items():
         (section, *_) = [definitions[found] for found in _references(key)] or [{}]
         meaning = (key.get("description") or section.get("description", "")).replace("|", "\\|").replace("<", "\\<")
+        if _SECRET in _references(key):
+            meaning += " Write it as a [secret](#secrets)."
         default = key.get("default")
         shown = "" if default in (None, []) else f"`{str(default).lower() if isinstance(default, bool) else default}`"
         choices = f" One of {', '.join(f'`{choice}`' for choice in key['enum'])}." if "enum" in key else ""

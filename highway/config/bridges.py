@@ -182,18 +182,18 @@ class BridgeSection(Section):
     """A connection to another broker. It forwards stored messages, and continues after an outage where it stopped."""
 
     addresses: list[Annotated[str, AfterValidator(_check_broker_address)]] = Field(min_length=1)
-    """HOST:PORT of the other broker. The bridge tries them in order, the first one first."""
+    """List of HOST:PORT of the other broker. The bridge tries them in this order."""
     topics: list[BridgeTopic] = Field(min_length=1)
     """What to forward: entries with `from` and `to`, or `topic` lines of mosquitto."""
     client_id: str | None = Field(None, max_length=200)
-    """Default: name of the bridge and id of the data directory."""
+    """Client id on the other broker. Default: the name of the bridge and the id of the data directory."""
     username: str | None = None
     """User name on the other broker."""
     password: SecretFileSection | None = None
     """Password on the other broker, read again at every connect."""
     tls: BridgeTlsSection | None = None
     transport: Literal["tcp", "websocket"] = "tcp"
-    """WebSocket uses the path /mqtt."""
+    """How the bridge connects. WebSocket uses the path /mqtt."""
     protocol: Literal["3.1.1", 5] = 5
     """Version of MQTT. Exactly once needs 5."""
     bind: Host | None = None
@@ -201,11 +201,11 @@ class BridgeSection(Section):
     keepalive: Annotated[int, duration("1s", "12h")] = 60_000
     """Interval of pings while nothing else is sent."""
     start: Literal["stored", "earliest", "latest"] = "stored"
-    """stored: continue where the bridge stopped; a new one starts with new messages. earliest: a new one starts with
-    the oldest stored message. latest: after each connect, send only new messages."""
+    """Where the bridge starts to send. stored: where it stopped, or with new messages if the bridge is new. earliest:
+    the same, but a new bridge starts with the oldest stored message. latest: with new messages, after each connect."""
     clean_session: bool = False
-    """Whether the other broker keeps nothing for the bridge during an outage. Each connect then fetches only its
-    retained messages, and those that are new."""
+    """true: the other broker keeps no messages for the bridge during an outage. After each connect, the bridge gets
+    only retained and new messages."""
     resubscribe: bool = False
     """Whether each connect fetches the other broker's retained messages again. mosquitto keeps no message with QoS 0 for
     an absent bridge, so a value that changes during an outage would otherwise stay old here."""
@@ -214,7 +214,7 @@ class BridgeSection(Section):
     max_inflight: int = Field(2000, ge=1, le=65_000)
     """Messages that may wait for an acknowledgement."""
     rate_limit: Annotated[Rate | None, byte_rate("10GiB/s")] = None
-    """The most to send to the other broker."""
+    """Highest rate at which the bridge sends, for example `64KiB/s`."""
     schedule: list[
         Annotated[str, matching(_PERIOD, "is not a period of a day: write HH:MM-HH:MM, such as 22:00-06:00")]
     ] = Field([])
@@ -228,13 +228,13 @@ class BridgeSection(Section):
     on_refused: Literal["skip", "stop"] = "skip"
     """If the receiving broker can never take a message: set it aside for `highway bridge retry`, or stop the bridge."""
     retain: Literal["keep", "drop"] = "keep"
-    """Whether retained messages are retained there, too."""
+    """Whether a retained message is retained on the receiving broker too."""
     max_hops: int = Field(1, ge=1, le=100)
     """Bridges that a message may cross. It prevents loops."""
     notifications: Literal["both", "local", "off"] = "both"
     """Which brokers get the state of the bridge, 1 or 0, on $SYS/broker/connection/NAME/state."""
     state_topic: _StateTopic | None = None
-    """Topic of the state on the other broker, for those that allow none below $SYS."""
+    """Topic of the state on the other broker. Set it if that broker allows no topic below $SYS."""
     local_state_topic: _StateTopic | None = None
     """Topic of the state on this broker. With it, the state is a message with QoS 1 on both brokers, which offline
     sessions get too. The bridge doesn't forward this topic."""
@@ -326,8 +326,8 @@ def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
     """Yield (index of a topic, warning) for alarms that keep their name, on which a Highway takes no messages."""
     for number, topic in enumerate(section.topics):
         if any(rule.rename(rule.topic_filter).startswith(ALARMS) for rule in _rules(topic)):
-            what = f"a Highway refuses messages on {ALARMS.decode()}#, so that nobody can forge its alarms"
-            yield number, f'{what}: give them a prefix, such as `to: "site7/%t"`'
+            what = f"a Highway refuses messages on {ALARMS.decode()}#, because only the broker itself publishes alarms"
+            yield number, f'{what}; give them a prefix, such as `to: "site7/%t"`'
 
 
 def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:

@@ -78,11 +78,12 @@ class DescriptionKeys(Section):
     """Field of the payload with the time of the reading. Default: when it was first stored."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
     """How `time_field` is written: s, ms, us or ns since 1970, iso8601, or a pattern such as "%d.%m.%Y %H:%M:%S".
-    Default: any of the first five."""
+    Default: the broker recognises all forms but a pattern."""
     time_zone: Annotated[str, AfterValidator(_check_zone)] | None = None
     """Zone of a `time_field` that names none, such as Europe/Berlin. Default: UTC."""
     readings: PayloadField | None = None
-    """For several readings in one message: the field with their list, . if the payload is the list, or senml."""
+    """Where a message with several readings has them: the name of the field with their list, `.` if the payload is the
+    list, or `senml`."""
 
     def description(self) -> Description:
         """Return the keys as the readers of payloads take them."""

@@ -63,15 +63,17 @@ class TlsSection(Section):
     keyfile: FilePath | None = None
     """Private key of the certificate. Default: it is in certfile."""
     cafile: FilePath | None = None
-    """Certificates of the authorities that clients' certificates have to come from. A reload disconnects other clients."""
+    """Certificates of the authorities that sign the certificates of clients. A reload disconnects the clients of an
+    authority that was removed."""
     require_certificate: bool = False
     """Refuse clients without a certificate from cafile."""
     crlfile: FilePath | None = None
-    """Lists of revoked certificates, one of each authority that signs clients. A reload disconnects revoked clients."""
+    """Lists of revoked certificates, one from each authority in cafile that signs clients. A reload disconnects revoked
+    clients."""
     login: Literal["either", "certificate", "password"] | None = None
-    """What proves the user name. certificate: its common name; user name and password are ignored. password: a
-    certificate names no user, so with require_certificate a client needs both. Default: either, the password if the client
-    sends one."""
+    """Where the user name comes from. certificate: from its common name; a user name and password are ignored.
+    password: from the login; with require_certificate, a client needs a certificate too. either (the default): from the
+    login if the client sends a password, otherwise from the certificate."""
 
     @property
     def files(self) -> list[Path]:
@@ -235,8 +237,8 @@ class AuthSection(Section):
     """Who may connect, and what they may do."""
 
     anonymous: bool = False
-    """Whether clients may connect without a user name. The default applies once the configuration has a section `auth`.
-    Without that section it is `true`, as in the file that `highway config init` writes."""
+    """Whether clients may connect without a user name. A configuration without a section `auth` lets them connect, and
+    so does the file that `highway config init` writes."""
     password_file: str | None = Field(None, min_length=1)
     """Users and hashes of their passwords, in mosquitto's format."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
@@ -249,11 +251,11 @@ class AuthSection(Section):
     """Access rules. The first that matches decides; without a match, the client is refused. Default: everything is
     allowed."""
     acl_denied: Literal["drop", "close"] = "drop"
-    """What happens to a message without a right to publish before MQTT 5: it is acknowledged and dropped, or the
-    connection is closed. MQTT 5 clients get an error."""
+    """What happens if a client before MQTT 5 publishes without the right. drop: the message is acknowledged and
+    dropped. close: the connection is closed. MQTT 5 clients get an error."""
     acl_wide_subscriptions: Literal["refuse", "filter"] = "refuse"
-    """What happens to a subscription that no rule allows as a whole. With filter it is granted, and the messages that no
-    rule allows are skipped for good, as in mosquitto. Replays always need a rule for their whole filter."""
+    """What happens to a subscription that no rule allows as a whole. filter: the broker grants it, and skips the
+    messages that no rule allows, as mosquitto does. Replays always need a rule for their whole filter."""
     acl_denied_will: Literal["refuse", "drop"] = "refuse"
     """What happens to a client that may not publish its will: it is refused, or it connects without the will."""
 
@@ -280,8 +282,8 @@ class LimitsSection(Section):
     """CONNECTs from one IP address. Further ones wait, at most for `connect_timeout`. The default keeps the
     CONNECTs of one address from taking the whole core."""
     reconnect_rate: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.reconnect_rate
-    """CONNECTs with one client id, because two devices with the same id disconnect each other again and again. Further
-    ones wait, at most for `connect_timeout`."""
+    """CONNECTs with one client id. Further ones wait, at most for `connect_timeout`. This slows down two devices with
+    the same id, which disconnect each other again and again."""
     max_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_packet_bytes
     """Largest packet. A client that announces a larger one is disconnected before the packet is read."""
     max_topic_bytes: Annotated[int, size("1B", "65535B")] = _BROKER.max_topic_bytes
@@ -294,23 +296,22 @@ class LimitsSection(Section):
     publish_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.publish_bytes
     """Bytes that one client sends, for example `1MiB/s`. Further ones wait in the network."""
     new_topics: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.new_topics
-    """Topics of one client that were not in use before. Further ones wait in the network. With the default, a gateway
-    can bring 200,000 at once, and a client that invents names uses a tenth of a core."""
+    """New topics that one client publishes on. Further ones wait in the network. The default lets a gateway bring
+    200,000 at once, and slows down a client that invents names."""
     receive_maximum: int = Field(_BROKER.receive_maximum, ge=1, le=65_535)
     """Unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads them as
     negative numbers."""
     max_keep_alive: Annotated[int | None, duration("1s", "65535s", unlimited=True)] = _BROKER.max_keep_alive_ms
     """Longest keep alive of an MQTT 5 client, in whole seconds. A client that asks for more, or for none, gets this."""
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
-    """Unacknowledged QoS 1 and 2 messages to one client. With 100, a client that catches up often waits for the broker,
-    and gets half as many messages a second."""
+    """Unacknowledged QoS 1 and 2 messages to one client. With a lower number, a client catches up more slowly."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
-    """Stored messages sent to one client, for example `10MiB/s`, also for shared subscriptions, and over HTTP to one
-    address. Live messages don't count."""
+    """Rate of stored messages to one client, for example `10MiB/s`. It also applies to shared subscriptions, and to
+    each address over HTTP. Live messages don't count."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
-    """Unsent bytes for one subscriber. Beyond it, further messages are read from the log when the client is ready. A
-    slow client takes at most four times this. It also limits the unacknowledged messages of a session that are in no
-    log: retained messages, replies to `$fetch`, `$SYS` topics."""
+    """Unsent bytes for one subscriber. The broker reads further messages from the log when the client is ready. A slow
+    client takes at most four times this. The size also limits a session's unacknowledged messages that are in no log:
+    retained messages, replies to `$fetch`, and `$SYS` topics."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long received packets may wait while many clients are active, so that the broker handles them together and
     needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits."""
@@ -318,12 +319,12 @@ class LimitsSection(Section):
     """Subscriptions of one session. The same number of requests to the log (`$replay/-100/...`,
     `$fetch`, `$range`) may wait for their answer."""
     max_sessions: int = Field(_BROKER.max_sessions, ge=1, le=100_000_000)
-    """Persistent sessions, a few KiB each while the client is offline. A further one is refused, unless another one
-    gives way: see `max_idle_sessions_per_user`."""
+    """Persistent sessions, a few KiB each while the client is offline. The broker refuses a further one, unless
+    `max_idle_sessions_per_user` lets it end another one."""
     max_idle_sessions_per_user: int = Field(_BROKER.max_idle_sessions_per_user, ge=1, le=100_000_000)
-    """Offline sessions that one user keeps when `max_sessions` is reached; until then, it may have any number. For each
-    new session, a user with more loses the one that has been offline longest, and the broker logs a warning. So a device
-    that invents client ids can't lock others out."""
+    """Offline sessions that one user keeps once `max_sessions` is reached. If a user has more, each new session ends
+    the one of that user that has been offline longest, and the broker logs a warning. So a device that invents client
+    ids can't lock others out."""
     session_expiry: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _BROKER.session_expiry_ms
     """How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. Keep it
     longer than the retention of your logs, so that no client loses its position while its messages are still there."""
@@ -337,9 +338,9 @@ class LimitsSection(Section):
     A message beyond this is stored and delivered, but not retained, and the older retained message of its topic is
     deleted."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
-    """Memory for what all clients together hold beyond the usual: large wills, wills without a session, many or long
-    subscriptions, and the like. One user gets half of it at most, and more is refused. Packets that have arrived in part
-    may take as much again; then the connection that has sent nothing for longest is closed."""
+    """Memory for the large wills, wills without a session, many or long subscriptions and the like of all clients
+    together. One user gets half of it at most, and more is refused. Packets that have arrived in part may take as much
+    again. If they need more, the broker closes the connection that has been silent longest."""
 
 
 class LoggingSection(Section):
@@ -368,7 +369,7 @@ class LogKeys(Section):
     retention: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _LOG.retention_ms
     """Messages older than this are deleted, a whole segment at a time."""
     retention_bytes: Annotated[int | None, size("64KiB", "1024TiB", unlimited=True)] = _LOG.retention_bytes
-    """The oldest messages of a log larger than this on disk are deleted."""
+    """If a log takes more disk space than this, its oldest messages are deleted."""
     segment_bytes: Annotated[int, size("64KiB", "4GiB")] = _LOG.segment_bytes
     """Size at which a segment file is sealed; retention deletes sealed segments."""
     flush_interval: Annotated[int, duration("1ms", "1m")] = _LOG.flush_interval_ms
@@ -388,8 +389,8 @@ class LogKeys(Section):
     on_corruption: Literal["gap", "refuse"] = _LOG.on_corruption
     """Report damaged messages as a gap, or refuse to serve the log until it is restored or repaired."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
-    """delete: by age and size; compact: the newest message of each topic is kept, and retention is unlimited unless the
-    entry sets it."""
+    """delete: messages are deleted by age and size. compact: the newest message of each topic is kept, and retention is
+    unlimited unless the entry sets it."""
     per_topic: bool = _LOG.per_topic
     """Each topic that matches has a log of its own, named <log>/<topic>."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
@@ -475,7 +476,7 @@ class ConfigFile(Section):
     insecure: bool = False
     """Permit connections from other machines without a password."""
     http: HttpSection | None = None
-    """Serve the dashboard and the HTTP API over TCP. Default: not."""
+    """Serve the dashboard and the HTTP API over TCP. Without this key, the broker opens no HTTP port."""
     logging: LoggingSection = Field(default_factory=LoggingSection)
     reload: ReloadSection = Field(default_factory=ReloadSection)
     limits: LimitsSection = Field(default_factory=LimitsSection)

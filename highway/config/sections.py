@@ -229,7 +229,7 @@ def _path_of_secret(name: str, info: ValidationInfo) -> str:
 
 
 class SecretFileSection(Section):
-    """A secret that is read from a file."""
+    """A secret that is read from a file, as in `password: {file: db.password}`."""
 
     file: Annotated[str, Field(min_length=1), AfterValidator(_path_of_secret)]
     """Path, relative to the folder of this file, or a name in $CREDENTIALS_DIRECTORY."""

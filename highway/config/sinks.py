@@ -51,8 +51,8 @@ class ColumnSection(Section):
     """A value in JSON payloads that becomes a column."""
 
     type: ValueType | None = None
-    """float, integer, boolean or text. A value that doesn't convert counts as missing. text accepts all, and writes
-    numbers and lists as JSON. Default: the type in `fields` of the topic entry."""
+    """Type of the column. A value that doesn't convert counts as missing. text takes every value, and writes numbers
+    and lists as JSON. Default: the type in `fields` of the topic entry."""
     field: PayloadField | None = None
     """A name in `fields` of the topic entry, or a field of the payload: gps.lat, axles.0, or . for a bare value.
     Default: the name of the column."""
@@ -94,13 +94,13 @@ class InfluxdbSection(Section):
     token: SecretFileSection | None = None
     """API token, or USER:PASSWORD for InfluxDB 1. It is read again at every connect."""
     measurement: str | None = Field(None, min_length=1)
-    """Default: the name of the log."""
+    """Name of the measurement. Default: the name of the log."""
     tags: list[str] = Field([])
     """Columns to write as tags. The topic is always a tag."""
 
 
 class SinkSection(Section):
-    """A database or directory that gets the messages of some topics. Exactly one of the last three keys names it."""
+    """A target for the messages of some topics. It needs exactly one of `parquet`, `postgresql` and `influxdb`."""
 
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
