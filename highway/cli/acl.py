@@ -9,8 +9,8 @@ from highway.broker.access.authorisation import Right, deciding_rule
 from highway.cli.admin_socket import check_topic_filter
 from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
-from highway.cli.groups import Noun
-from highway.cli.tables import json_option, print_object
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_object
 from highway.cli.terminal import print_data, say
 from highway.config import Settings
 from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from highway.cli.cluster import cluster_of, move_to_cluster, readable_directory, scratch_directory
+from highway.cli.cluster_copy import cluster_of, move_to_cluster, readable_directory, scratch_directory
 from highway.cli.config_search import (
     DEFAULT_DATA_DIR,
     broker_options,
@@ -20,8 +20,8 @@ from highway.cli.config_search import (
 )
 from highway.cli.data_directory import check_directory, finding_fields, finding_lines, verification_fields
 from highway.cli.exits import CommandError, Exit
-from highway.cli.groups import Noun
-from highway.cli.tables import json_option, print_object, progress, remark
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_object, progress, remark
 from highway.config.last_run import copy_last_run
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.manifest import Manifest

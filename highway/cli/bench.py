@@ -9,10 +9,8 @@ from typing import Any
 import click
 
 from highway.cli.admin_socket import check_topic_filter, check_topic_name
-from highway.cli.client import Connection, connection_options, explained
 from highway.cli.config_search import config_option, find_data_directory
 from highway.cli.disk_benchmark import Disk, measure_disk
-from highway.cli.groups import Noun
 from highway.cli.load_generator import (
     Ingest,
     Measured,
@@ -21,8 +19,10 @@ from highway.cli.load_generator import (
     quantile,
     replay as measure_replay,
 )
+from highway.cli.mqtt_client import Connection, connection_options, explained
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_object
 from highway.cli.positions import POSITION
-from highway.cli.tables import json_option, print_object
 
 # Faster than any medium can sync. The data goes to memory, to a cache with a battery, or the disk ignores syncs.
 _IMPLAUSIBLE_MS = 0.05

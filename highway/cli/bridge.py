@@ -8,9 +8,9 @@ import click
 from highway.cli.admin_socket import ask, check_topic_name, in_path, listed
 from highway.cli.config_search import broker_options, config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
-from highway.cli.groups import Noun
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, number, print_object, print_objects, remark, size, span, table
 from highway.cli.positions import POSITION
-from highway.cli.tables import json_option, number, print_object, print_objects, remark, size, span, table
 from highway.log_lines import counted
 
 

@@ -15,9 +15,9 @@ from highway.cli.config_search import (
     warn_of_other_file,
 )
 from highway.cli.exits import CommandError, Exit
-from highway.cli.groups import Noun
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_object, remark, wants_json
 from highway.cli.reload import print_plan
-from highway.cli.tables import json_option, print_object, remark, wants_json
 from highway.cli.terminal import print_data, say
 from highway.config import Source
 from highway.config.other_log import describe_unmatched

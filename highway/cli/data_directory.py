@@ -10,7 +10,7 @@ from typing import Any
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.cli.admin_socket import WHERE, listed, topic_hint
 from highway.cli.exits import CommandError, Exit
-from highway.cli.log_names import is_topic, nothing_found, several_logs
+from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
 from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches

@@ -7,7 +7,7 @@ import click
 from highway.cli.admin_socket import ask, check_topic_filter
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
-from highway.cli.tables import Row, age, json_option, number, print_object, print_objects, span, wants_json
+from highway.cli.output import Row, age, json_option, number, print_object, print_objects, span, wants_json
 from highway.cli.terminal import say
 from highway.log_lines import counted
 

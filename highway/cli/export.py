@@ -15,13 +15,13 @@ import click
 from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
-from highway.cli.cluster import readable_directory
+from highway.cli.cluster_copy import readable_directory
 from highway.cli.config_search import broker_options
 from highway.cli.data_directory import choose_log, offsets_between, selected_messages, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
-from highway.cli.log_names import log_or_topic_argument
+from highway.cli.log_or_topic import log_or_topic_argument
+from highway.cli.output import json_option, print_object, progress, remark, wants_json
 from highway.cli.positions import POSITION, parse_position
-from highway.cli.tables import json_option, print_object, progress, remark, wants_json
 from highway.cli.terminal import say, shown_data
 from highway.config.last_run import descriptions_of
 from highway.errors import HighwayError

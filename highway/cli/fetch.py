@@ -5,10 +5,10 @@ import json
 import click
 
 from highway.cli.admin_socket import check_topic_name
-from highway.cli.client import Client, Connection, connection_options
 from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
-from highway.cli.tables import json_option, wants_json
+from highway.cli.mqtt_client import Client, Connection, connection_options
+from highway.cli.output import json_option, wants_json
 from highway.cli.terminal import print_data, say
 
 

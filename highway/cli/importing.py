@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
-from highway.cli.groups import Noun
-from highway.cli.tables import json_option, print_object, remark
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_object, remark
 from highway.log_lines import counted
 
 _folder = click.Path(path_type=Path, file_okay=False)

@@ -10,7 +10,7 @@ import click
 from highway.cli.config_search import broker_options
 from highway.cli.data_directory import view_of
 from highway.cli.exits import Exit
-from highway.cli.tables import json_option, number, print_objects, remark, size, wants_json
+from highway.cli.output import json_option, number, print_objects, remark, size, wants_json
 from highway.log_lines import rfc3339
 from highway.storage.checking.directory_view import DirectoryView
 from highway.storage.checking.log_check import SegmentCheck, check_segment

@@ -16,7 +16,7 @@ from functools import lru_cache
 from math import inf
 from typing import Any, TypeVar
 
-from highway.cli.client import Connection
+from highway.cli.mqtt_client import Connection
 from highway.errors import HighwayError
 from highway.mqtt import PINGREQ, V5, V311, ConnectPacket, SubscribePacket, Subscription, encode_publish
 

@@ -19,10 +19,10 @@ from highway.cli.data_directory import (
 )
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import export_records, range_options
-from highway.cli.groups import Noun
 from highway.cli.inspect import inspect
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, number, print_object, print_objects, progress, wants_json
 from highway.cli.status import topics
-from highway.cli.tables import json_option, number, print_object, print_objects, progress, wants_json
 from highway.cli.terminal import say, shown_data, shown_lines
 from highway.exporting.export import TextOutput, encode_jsonl
 from highway.log_lines import counted, rfc3339

@@ -11,8 +11,8 @@ import click
 from highway import __version__, speedups
 from highway.cli.config_search import RULE, UNUSED_OPTION
 from highway.cli.exits import Exit, exit_code_of
-from highway.cli.groups import command_first
 from highway.cli.help_texts import EXIT_CODES, complete_help
+from highway.cli.nouns import command_first
 from highway.cli.terminal import say, say_lines
 from highway.errors import ConfigError, HighwayError
 from highway.log_lines import counted

@@ -8,7 +8,7 @@ import click
 
 from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
-from highway.cli.tables import json_option, print_object, progress
+from highway.cli.output import json_option, print_object, progress
 from highway.config import Source
 from highway.migration import migrate as run_migration
 

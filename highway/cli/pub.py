@@ -10,9 +10,9 @@ from pathlib import Path
 import click
 
 from highway.cli.admin_socket import check_topic_name
-from highway.cli.client import Client, Connection, connection_options
 from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
+from highway.cli.mqtt_client import Client, Connection, connection_options
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
 
 _CHUNK_BYTES = 65_536

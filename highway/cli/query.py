@@ -18,13 +18,13 @@ import click
 from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import From
 from highway.cli.admin_socket import check_topic_filter
-from highway.cli.cluster import readable_directory
+from highway.cli.cluster_copy import readable_directory
 from highway.cli.config_search import broker_options
 from highway.cli.data_directory import offsets_between, selected_messages, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
+from highway.cli.output import json_option, table, wants_json
 from highway.cli.positions import POSITION, parse_position
-from highway.cli.tables import json_option, table, wants_json
 from highway.cli.terminal import print_data, say
 from highway.config.last_run import descriptions_of
 from highway.config.units import parse_size

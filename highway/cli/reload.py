@@ -7,7 +7,7 @@ import click
 
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options, warn_of_other_file
-from highway.cli.tables import json_option, print_object, remark
+from highway.cli.output import json_option, print_object, remark
 
 
 @click.command()

@@ -8,8 +8,8 @@ import click
 from highway.cli.admin_socket import ask, check_topic_filter
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
-from highway.cli.groups import Noun
-from highway.cli.tables import Row, age, json_option, print_object, print_objects, size
+from highway.cli.nouns import Noun
+from highway.cli.output import Row, age, json_option, print_object, print_objects, size
 from highway.log_lines import counted
 
 _PAGE_ROWS = "5000"

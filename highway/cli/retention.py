@@ -9,9 +9,9 @@ import click
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
-from highway.cli.groups import Noun
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, number, print_objects, size
 from highway.cli.positions import POSITION
-from highway.cli.tables import json_option, number, print_objects, size
 from highway.cli.terminal import say
 
 _NOTHING = "nothing to delete"

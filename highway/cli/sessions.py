@@ -8,9 +8,9 @@ import click
 
 from highway.cli.admin_socket import ask, in_path
 from highway.cli.config_search import broker_options
-from highway.cli.groups import Noun
+from highway.cli.nouns import Noun
+from highway.cli.output import age, json_option, number, print_object, print_objects, span, table
 from highway.cli.positions import POSITION
-from highway.cli.tables import age, json_option, number, print_object, print_objects, span, table
 from highway.clock import SystemClock
 from highway.log_lines import counted, rfc3339
 

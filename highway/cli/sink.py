@@ -5,7 +5,7 @@ import copy
 import click
 
 from highway.cli.bridge import bridge
-from highway.cli.groups import Noun
+from highway.cli.nouns import Noun
 
 
 @click.group(cls=Noun)

@@ -8,7 +8,7 @@ import click
 from highway import speedups
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
-from highway.cli.tables import age, json_option, number, print_object, print_objects, size, span
+from highway.cli.output import age, json_option, number, print_object, print_objects, size, span
 from highway.log_lines import counted
 
 

@@ -11,10 +11,10 @@ import click
 from paho.mqtt.client import MQTTMessage
 
 from highway.cli.admin_socket import check_topic_filter
-from highway.cli.client import Client, Connection, connection_options
 from highway.cli.exits import CommandError, Exit
+from highway.cli.mqtt_client import Client, Connection, connection_options
+from highway.cli.output import json_option, wants_json
 from highway.cli.positions import POSITION
-from highway.cli.tables import json_option, wants_json
 from highway.cli.terminal import shown_lines
 
 

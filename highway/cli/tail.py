@@ -14,9 +14,9 @@ import click
 from highway.cli.admin_socket import ask, in_path, looks_like_topic
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
-from highway.cli.log_names import is_topic, log_or_topic_argument, nothing_found, several_logs
+from highway.cli.log_or_topic import is_topic, log_or_topic_argument, nothing_found, several_logs
+from highway.cli.output import Row, json_option, print_object, remark
 from highway.cli.positions import POSITION
-from highway.cli.tables import Row, json_option, print_object, remark
 from highway.log_lines import rfc3339
 
 # Delay before the next request when the log had no new records.

@@ -12,9 +12,9 @@ import click
 
 from highway.cli.config_search import config_option, find_configuration, unused_file_hint
 from highway.cli.exits import CommandError, Exit
-from highway.cli.groups import Noun
 from highway.cli.name_lists import read_names
-from highway.cli.tables import json_option, print_object
+from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_object
 from highway.cli.terminal import say
 from highway.config.passwords import (
     GENERATED_PREFIX,

@@ -18,12 +18,12 @@ from highway.config.text_files import TextFileError, read_text
 from highway.errors import ConfigError, TargetNotEmptyError
 from highway.importing.binary_database import read_database
 from highway.importing.conf_file import ConfFile
+from highway.importing.data_directory import Imported, store_state
 from highway.importing.database import Database
 from highway.importing.draft import Draft, yaml_lines
 from highway.importing.lines import Line, Report
 from highway.importing.plugins import Kind
 from highway.importing.sqlite_database import read_sqlite_database
-from highway.importing.state import Imported, store_state
 from highway.importing.translation import translate
 from highway.log_lines import counted, printable
 from highway.storage import DISK, replace_file

@@ -17,8 +17,8 @@ import time
 from types import TracebackType
 from typing import Self
 
-from highway.cli.client import Connection
 from highway.cli.load_generator import LoadClient
+from highway.cli.mqtt_client import Connection
 from tests.harness import packets
 from tests.harness.broker_process import ROOT
 

@@ -10,10 +10,10 @@ import pytest
 
 from highway.cli import load_generator as load
 from highway.cli.bench import _disk_verdict
-from highway.cli.client import Connection
 from highway.cli.disk_benchmark import Disk
 from highway.cli.exits import Exit
 from highway.cli.load_generator import Ingest, LoadError, PacketCounter, fanout, ingest, quantile, readings
+from highway.cli.mqtt_client import Connection
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority

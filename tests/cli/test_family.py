@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from highway.cli import client, config_search, main
+from highway.cli import config_search, main, mqtt_client
 from highway.cli.exits import Exit
-from highway.cli.groups import Noun
+from highway.cli.nouns import Noun
 from highway.cli.positions import POSITION
 from highway.config import Source
 from highway.config.last_run import record_run
@@ -387,7 +387,7 @@ def test_clients_use_the_listener_of_the_configuration_unless_the_usual_port_ans
     monkeypatch.setattr("highway.cli.sub.Client", connect)
     with socket.socket() as usual:
         usual.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(client, "_PORT", usual.getsockname()[1])
+        monkeypatch.setattr(mqtt_client, "_PORT", usual.getsockname()[1])
         assert (port_of(), port_of("-c", "-i", "me"), port_of("-p", "6")) == (5, 5, 6)
         usual.listen()
         assert (port_of(), port_of("-c", "highway.yaml")) == (usual.getsockname()[1], 5)

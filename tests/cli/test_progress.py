@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 
-from highway.cli.tables import progress
+from highway.cli.output import progress
 from tests.cli.data_directory import stopped
 
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from highway.cli.main import run
-from highway.cli.tables import progress
+from highway.cli.output import progress
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
 

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from highway.importing import bridges, defaults, state
+from highway.importing import bridges, data_directory, defaults
 from highway.mqtt.topics import matches
 from tests.importing.sites import HAS_FILE_PLUGINS, generate
 from tests.importing.worlds import World
@@ -105,7 +105,7 @@ class Comparison:
         if crossed and flags[0] == flags[1]:
             yield bridges.OWN_QOS
         if flags[0] == flags[1] and [qos for qos, _ in new] == [max(1, qos) for qos, _ in old]:
-            yield f"{name!r} {state.AS_RESENT}"
+            yield f"{name!r} {data_directory.AS_RESENT}"
         was_away = name in message.offline or (message.retain and name in self._persistent)  # a bridge fetches it again
         if len(new) > len(old) and was_away and 0 in (message.qos, *lines, *own):
             yield defaults.QOS_0_WAITS

@@ -7,7 +7,7 @@ import pytest
 
 from highway.broker.logs.feed import gaps_between
 from highway.callbacks import result_of
-from highway.cli.tables import progress
+from highway.cli.output import progress
 from highway.migration import _copy_logs
 from highway.storage import RETENTION, SKIPPED
 from tests.jetstream.harness import JetStreamHarness

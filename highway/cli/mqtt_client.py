@@ -23,7 +23,7 @@ from paho.mqtt.properties import Properties
 
 from highway.cli.config_search import find_configuration, may_find_file
 from highway.cli.exits import CommandError, Exit
-from highway.cli.tables import remark
+from highway.cli.output import remark
 from highway.errors import ConfigError
 
 if TYPE_CHECKING:

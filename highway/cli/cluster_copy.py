@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.tables import progress
+from highway.cli.output import progress
 from highway.config import Settings, Source
 from highway.config.last_run import LAST_GOOD
 from highway.errors import ConfigError
