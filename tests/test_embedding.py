@@ -19,6 +19,7 @@ from highway.errors import ConfigError, HighwayError
 from tests.harness.broker_process import wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 
 def test_the_fixture_of_the_guide_works():
@@ -96,5 +97,5 @@ def test_a_new_program_finds_the_errors_and_may_turn_warnings_into_errors():
         "    print(connection.getresponse().status)\n"
         "    connection.close()\n"
     )
-    output = subprocess.check_output([sys.executable, "-W", "error", "-c", program], timeout=60)
+    output = subprocess.check_output([sys.executable, "-W", "error", "-c", program], timeout=PATIENCE_S)
     assert output.split() == [b"ConfigError", b"200"]

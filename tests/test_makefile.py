@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.harness.timing import PATIENCE_S
+
 PROJECT = Path(__file__).parent.parent
 
 
@@ -63,4 +65,4 @@ def test_killing_the_job_of_make_run_kills_the_broker(tmp_path):
     job = f"make -C {PROJECT} run VENV={folder.parent}"
     script = f"set -m; {job} & until [ -e {tmp_path}/ready ]; do sleep 0.1; done; kill -9 %1"
     # `run` returns when the broker has ended, too, because that has the same standard output.
-    subprocess.run(["bash", "-c", script], check=True, capture_output=True, timeout=30)
+    subprocess.run(["bash", "-c", script], check=True, capture_output=True, timeout=PATIENCE_S)

@@ -108,7 +108,7 @@ class Campaign:
             return [(record.topic, int(record.payload)) for record in records if record.topic != "commands/ready"]
 
         if self.commands:
-            wait_until(lambda: len(stored()) >= self.commands, timeout=60, every=0.2, what="the last command")
+            wait_until(lambda: len(stored()) >= self.commands, every=0.2, what="the last command")
             expected = [(f"commands/{number % COMMAND_TOPICS}", number) for number in range(self.commands)]
             assert stored() == expected, "commands are missing, repeated, or out of order"
 

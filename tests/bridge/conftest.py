@@ -16,6 +16,7 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.raw_client import close_all
+from tests.harness.timing import PATIENCE_S
 
 TOPICS = [{"topic": "plant/#", "log": "plant"}]
 # Short times, so that a test need not wait for a bridge.
@@ -42,7 +43,7 @@ class Forwarding:
         found: dict[str, Any] = answer.json()
         return found
 
-    def wait_for(self, condition: Callable[[dict[str, Any]], object], *, timeout: float = 20.0) -> dict[str, Any]:
+    def wait_for(self, condition: Callable[[dict[str, Any]], object], *, timeout: float = PATIENCE_S) -> dict[str, Any]:
         """Wait until the state of the bridge fulfils a condition, and return it."""
         found: dict[str, Any] = {}
 
@@ -59,7 +60,7 @@ class Forwarding:
     def wait_until_connected(self) -> None:
         self.wait_for(lambda status: status["state"] == "connected")
 
-    def wait_until_sent(self, *, timeout: float = 30.0) -> dict[str, Any]:
+    def wait_until_sent(self, *, timeout: float = PATIENCE_S) -> dict[str, Any]:
         """Wait until the other broker has acknowledged everything."""
         return self.wait_for(
             lambda status: status["state"] == "connected" and not status["lag_records"], timeout=timeout

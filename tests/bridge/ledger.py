@@ -32,6 +32,7 @@ from tests.harness.fork_server import ForkServer
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 
 DURABILITIES = ("FAST", "BALANCED", "SAFE")
 # plant/<durability on the gateway>/<durability at the centre>. The last one makes the gateway sync all before it.
@@ -104,7 +105,7 @@ class Ledger:
             self.proxy = stack.enter_context(FaultProxy(self.central.process.port))
             self.gateway = self.new_gateway()
             stack.enter_context(self.gateway.process)
-            wait_until(self.is_subscribed, timeout=60, every=0.1)
+            wait_until(self.is_subscribed, every=0.1)
             self.command_all()
             self.wait_for_commands(self.gateway)  # so it has a bookmark
             faults = [
@@ -155,7 +156,7 @@ class Ledger:
     def stored_commands(self, gateway):
         return [(record.topic, int(record.payload)) for record in read_log(gateway.process.port, "commands/#")]
 
-    def wait_for_commands(self, gateway, timeout=60):
+    def wait_for_commands(self, gateway, timeout=PATIENCE_S):
         def has_all():
             return len(self.stored_commands(gateway)) >= len(self.commands) - len(self.too_large)
 
@@ -226,7 +227,7 @@ class Ledger:
             self.publish_on(TOPICS[-2], 2)
             self.publish_on(TOPICS[-1], 2)
         self.publish_on(TOPICS[-1], MIN_BACKLOG + 1)
-        self.gateway.wait_for(lambda status: 0 < status["waiting"] == status["lag_records"], timeout=60)
+        self.gateway.wait_for(lambda status: 0 < status["waiting"] == status["lag_records"])
         if self.random.random() < 0.5:
             self.gateway.process.restart()
         self.set_rules()
@@ -238,12 +239,12 @@ class Ledger:
         saved = save(self.gateway.process)
         self.proxy.flow()
         self.publish()
-        self.gateway.wait_until_sent(timeout=60)
+        self.gateway.wait_until_sent()
         restore_in_place(self.gateway.process, saved)
 
     def restore_centre(self):
         """Go back to a copy with readings that the sinks have written since."""
-        self.gateway.wait_until_sent(timeout=60)
+        self.gateway.wait_until_sent()
         saved = save(self.central.process)
         self.wait_for_sinks()
         self.command_all()  # later ones get their offsets
@@ -293,7 +294,7 @@ class Ledger:
         with copy.process:
             self.command_all()
             self.wait_for_commands(copy)
-            copy.wait_until_sent(timeout=60)
+            copy.wait_until_sent()
         shutil.rmtree(copy.process.directory)
         self.command_all()
         self.gateway.process.start()
@@ -313,13 +314,13 @@ class Ledger:
         at_once("CREATE TABLE saved_{0} AS TABLE {0};")
         self.central.command("resume", "up")
         self.publish()
-        self.gateway.wait_until_sent(timeout=60)
+        self.gateway.wait_until_sent()
         self.wait_for_sinks()
         at_once("TRUNCATE {0}; INSERT INTO {0} TABLE saved_{0}; DROP TABLE saved_{0};")
 
     def distant_link(self):
         """Carry readings and a firmware over a link with 4 s of round trip and 5 kB/s. `ack_timeout` is 1 s."""
-        self.gateway.wait_until_sent(timeout=60)
+        self.gateway.wait_until_sent()
         self.proxy.slow_down(5000)
         self.proxy.delay(4)
         if self.random.random() < 0.5:
@@ -349,7 +350,7 @@ class Ledger:
         self.proxy.flow()
         # What is stored while the clock is wrong may be harmed, so it must arrive before the clock is right again.
         self.wait_for_commands(self.gateway)
-        self.gateway.wait_until_sent(timeout=60)
+        self.gateway.wait_until_sent()
         process.stop()
         process.program = usual
         process.start()
@@ -357,7 +358,7 @@ class Ledger:
     # The accounts.
 
     def check(self):
-        status = self.gateway.wait_until_sent(timeout=60)
+        status = self.gateway.wait_until_sent()
         assert status["lost"] == 0
         self.check_retry_of_commands()
         self.wait_for_sinks()

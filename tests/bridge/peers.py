@@ -50,7 +50,7 @@ def running(make, directory, port, more=""):
             return False
 
         try:
-            wait_until(listens, timeout=60, every=0.05)
+            wait_until(listens, every=0.05)
             yield
         finally:
             process.kill()

@@ -13,6 +13,7 @@ from highway.bridge.traffic import Traffic
 from highway.config.bridges import BridgeSection
 from highway.mqtt import PINGREQ, V5, ConnectPacket
 from tests.harness import packets
+from tests.harness.timing import PATIENCE_S
 
 TIMEOUT_S = 30
 
@@ -99,14 +100,15 @@ def test_the_time_limit_is_above_the_round_trip():
 def test_bytes_count_as_delivered_when_the_other_end_has_them():
     async def run():
         with socket.create_server(("127.0.0.1", 0)) as server:
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)  # or the kernel may take all bytes
             _, writer = await asyncio.open_connection(*server.getsockname())
             traffic, far = Traffic(writer.transport), server.accept()[0]
             writer.write(bytes(20_000_000))
             traffic.written += 20_000_000
-            before = traffic.delivered()
+            before, received = traffic.delivered(), 0
             far.setblocking(False)
-            for _ in range(200):
-                await asyncio.get_running_loop().sock_recv(far, 65_536)
+            while received < 8_000_000:
+                received += len(await asyncio.get_running_loop().sock_recv(far, 65_536))
             assert before < traffic.delivered() < traffic.written
             writer.transport.abort()
             far.close()
@@ -134,7 +136,7 @@ def test_each_attempt_to_connect_that_timed_out_gives_the_next_one_more_time():
                     connection.abort("done")
                     return errors
 
-    errors = asyncio.run(asyncio.wait_for(run(), 30))
+    errors = asyncio.run(asyncio.wait_for(run(), PATIENCE_S))
     assert errors == [f"no answer within {0.1 * 2**number:g} s" for number in range(len(errors))]
 
 

@@ -23,6 +23,7 @@ from tests.harness.log_reader import read_log
 from tests.harness.packets5 import option
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 
 WEEK_MS = 7 * 86_400_000
 
@@ -324,7 +325,7 @@ def test_no_message_of_a_copied_gateway_is_taken_for_a_repetition(new_pair: Call
     publish(pair.gateway, "plant/a", b"0")
     pair.wait_until_sent()
     pair.gateway.stop()
-    subprocess.run(["cp", "-a", str(pair.gateway.directory), str(tmp_path / "copy")], check=True, timeout=60)
+    subprocess.run(["cp", "-a", str(pair.gateway.directory), str(tmp_path / "copy")], check=True, timeout=PATIENCE_S)
     publish(pair.gateway.start(), "plant/a", b"original")
     pair.wait_until_sent()
     pair.gateway.stop()

@@ -17,6 +17,7 @@ from highway.mqtt import V5, PubackPacket, PublishPacket, publish_first_byte
 from tests.bridge.in_process import new_inbound
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
+from tests.harness.timing import PATIENCE_S
 
 CENTRE = Peer(highway="first", is_current=True)
 
@@ -60,7 +61,7 @@ async def forward(gateway, positions, link):
         RemoteValues(positions, "up", []),
         Pace(2000, 30),
     )
-    await asyncio.wait_for(outbound.run(), 20)
+    await asyncio.wait_for(outbound.run(), PATIENCE_S)
 
 
 def test_a_seek_sets_aside_what_an_earlier_release_may_have_skipped(tmp_path_factory):

@@ -15,6 +15,7 @@ from tests.broker.harness import SMALL, BrokerHarness
 from tests.harness import packets
 from tests.harness.fake_broker import FakeBroker
 from tests.harness.fault_proxy import FaultProxy
+from tests.harness.timing import PATIENCE_S
 
 HOURS = 7 * 24
 READINGS = 20  # in an hour
@@ -30,7 +31,7 @@ def test_after_a_week_without_a_link_the_newest_messages_arrive_and_the_others_a
     published: list[bytes] = []
 
     async def wait_until(condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(PATIENCE_S):
             while not condition():
                 harness.settle()
                 await asyncio.sleep(0.001)

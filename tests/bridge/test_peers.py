@@ -15,6 +15,7 @@ from tests.harness.certificates import Authority
 from tests.harness.fake_broker import FakeBroker
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 
 def subscriber(port, *topic_filters, qos=0):
@@ -89,7 +90,7 @@ def test_a_link_that_breaks_within_a_large_message_is_no_refusal(new_gateway):
         proxy.max_bytes = 2000
         gateway = new_gateway(proxy.port, protocol="3.1.1", backoff="10ms")
         publish(gateway, b"first", bytes(3000), b"last")
-        wait_until(lambda: proxy.connections > 20, timeout=30)
+        wait_until(lambda: proxy.connections > 20)
         proxy.max_bytes = 4000  # enough for the message, but not for the pings
         assert gateway.wait_until_sent()["skipped"] == 0
         assert list(dict.fromkeys(other.received)) == [b"first", bytes(3000), b"last"]
@@ -166,7 +167,7 @@ def test_the_bridge_pings_while_it_only_receives_and_while_it_does_not_read(is_p
         connection.abort("done")
         writer.close()
 
-    asyncio.run(asyncio.wait_for(run(), 20))
+    asyncio.run(asyncio.wait_for(run(), PATIENCE_S))
 
 
 def test_the_bridge_names_its_protocol_in_the_tls_handshake(new_gateway, tmp_path):
@@ -176,7 +177,7 @@ def test_the_bridge_names_its_protocol_in_the_tls_handshake(new_gateway, tmp_pat
     context.load_cert_chain(files.certfile, files.keyfile)
     context.set_alpn_protocols(["x-amzn-mqtt-ca"])
     with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(20)
+        server.settimeout(PATIENCE_S)
         new_gateway(server.getsockname()[1], tls={"cafile": str(authority.cafile), "alpn": "x-amzn-mqtt-ca"})
         with context.wrap_socket(server.accept()[0], server_side=True) as connection:
             assert connection.selected_alpn_protocol() == "x-amzn-mqtt-ca"

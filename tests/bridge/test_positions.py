@@ -28,6 +28,7 @@ from highway.mqtt import V5
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
+from tests.harness.timing import PATIENCE_S
 
 
 @pytest.fixture
@@ -114,7 +115,7 @@ def test_a_rewind_during_a_slow_read_skips_no_message(harness: BrokerHarness, mo
         return (await reading)[0][0]
 
     monkeypatch.setattr("highway.forwarding.sources.batch_at", slow_batch)
-    assert asyncio.run(asyncio.wait_for(read(), 5)) == 2
+    assert asyncio.run(asyncio.wait_for(read(), PATIENCE_S)) == 2
 
 
 def test_a_bridge_can_be_closed_after_the_disk_has_failed(harness: BrokerHarness):
@@ -155,7 +156,7 @@ def test_nothing_is_read_after_a_message_that_must_stop_the_bridge(harness: Brok
     async def send() -> list[int]:
         outbound = await new_outbound(harness, SimpleNamespace(version=V5))
         outbound.stopped = "offset 0 of log a: packet too large"
-        await asyncio.wait_for(outbound.run(), 5)
+        await asyncio.wait_for(outbound.run(), PATIENCE_S)
         return [reader.next_offset for reader in outbound._positions.tracks[0].ranges]
 
     assert asyncio.run(send()) == [0]

@@ -17,6 +17,7 @@ from tests.broker.harness import HARNESSES, BrokerHarness
 from tests.harness import packets, packets5
 from tests.harness.clock import ManualClock
 from tests.harness.fake_broker import FakeBroker
+from tests.harness.timing import PATIENCE_S
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
@@ -145,7 +146,7 @@ class Gateway:
         return set(central.received)
 
     async def _wait_until(self, condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(PATIENCE_S):
             while not condition():
                 self.harness.settle()
                 await asyncio.sleep(0.001)

@@ -15,6 +15,7 @@ from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.clock import ManualClock
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 
 HOUR_MS = 3_600_000
 
@@ -27,7 +28,7 @@ def test_a_reading_gets_its_true_time_at_the_centre_from_its_age(tmp_path: Path)
         bridge = Bridge(harness.broker, "up", section, "up-directory")
         harness.connect("sensor").send(packets.publish("plant/a", b"1", qos=1, packet_id=1))
         harness.advance(HOUR_MS / 1000)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(PATIENCE_S):
             while not bridge.counters.acknowledged:
                 harness.settle()
                 await asyncio.sleep(0.001)

@@ -12,6 +12,7 @@ from websockets.typing import Subprotocol
 from highway.bridge.connection import ConnectionFailedError, connect
 from highway.config.bridges import BridgeSection
 from highway.mqtt import V5, ConnectPacket
+from tests.harness.timing import PATIENCE_S
 from tests.harness.web_socket import BINARY, CLOSE, CONTINUATION, PING, TEXT, frame
 
 CONNACK = b"\x20\x03\x00\x00\x00"
@@ -50,7 +51,7 @@ def test_the_connection_ends_although_the_server_keeps_tcp_open(last: bytes, why
             )
             connection, _ = await connect(address, section, ConnectPacket(V5, "client"))
             with pytest.raises(ConnectionFailedError, match=why):
-                await asyncio.wait_for(anext(connection.packets), 5)
+                await asyncio.wait_for(anext(connection.packets), PATIENCE_S)
             connection.close()
 
     asyncio.run(run())

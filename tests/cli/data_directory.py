@@ -9,6 +9,7 @@ import time
 
 from highway.clock import SystemClock
 from highway.storage import Durability, LogSettings, Storage, StorageSettings
+from tests.harness.timing import PATIENCE_S
 
 SETTINGS = StorageSettings(
     journal_file_bytes=64 * 1024, checkpoint_bytes=128 * 1024, checkpoint_interval_ms=200, reaper_interval_ms=300
@@ -113,7 +114,7 @@ class RunningStorage:
 
     def __enter__(self):
         self._thread.start()
-        assert self._ready.wait(10)
+        assert self._ready.wait(PATIENCE_S)
         return self
 
     def wait_for(self, count):
@@ -126,5 +127,5 @@ class RunningStorage:
 
     def __exit__(self, *_):
         self._stop.set()
-        self._thread.join(30)
+        self._thread.join(PATIENCE_S)
         assert not self._thread.is_alive()

@@ -24,8 +24,8 @@ from paho.mqtt import client as paho, enums as paho_enums
 
 from tests.clients.conftest import CLIENTS
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
+from tests.harness.timing import PATIENCE_S
 
-TIMEOUT_S = 20.0
 EXAMPLES = ROOT / "examples"
 
 
@@ -53,13 +53,13 @@ class Client:
 
     def subscribe(self, *filters: tuple[str, int]) -> None:
         self.client.subscribe(list(filters))
-        assert self.granted.get(timeout=TIMEOUT_S) == [qos for _, qos in filters]
+        assert self.granted.get(timeout=PATIENCE_S) == [qos for _, qos in filters]
 
     def publish(self, topic: str, payload: str, qos: int = 1, *, retain: bool = False) -> None:
-        self.client.publish(topic, payload, qos, retain).wait_for_publish(TIMEOUT_S)
+        self.client.publish(topic, payload, qos, retain).wait_for_publish(PATIENCE_S)
 
     def take(self) -> paho.MQTTMessage:
-        return self.received.get(timeout=TIMEOUT_S)
+        return self.received.get(timeout=PATIENCE_S)
 
     def take_until(self, topic: str, payload: bytes) -> paho.MQTTMessage:
         """Wait for a message with this topic and payload, and return it. Others before it are skipped."""
@@ -184,7 +184,7 @@ def test_the_flow_of_the_example_shows_old_and_new_readings(
     with node_red(mqtt_js, broker.port, tmp_path / "node-red", flow):
         log = tmp_path / "node-red" / "log"
         for speed in (81, 82):
-            wait_until(lambda text=f"speed_kmh: {speed}": text in log.read_text(), timeout=60, what="the reading")
+            wait_until(lambda text=f"speed_kmh: {speed}": text in log.read_text(), what="the reading")
             sensor.publish("highway/A1/telemetry", '{"speed_kmh": 82}')
         assert "topic: 'highway/A1/telemetry'" in log.read_text()
     sensor.leave()
@@ -244,7 +244,7 @@ def test_home_assistant_finds_its_devices_again_after_the_broker_was_killed(brok
     commands: queue.Queue[bytes] = queue.Queue()
     with device(broker.port, commands) as (sensor, switch):
         sensor.set_availability(True)
-        switch.write_config().wait_for_publish(TIMEOUT_S)
+        switch.write_config().wait_for_publish(PATIENCE_S)
         watch = Client(broker.port, "watch")
         watch.subscribe((sensor.config_topic, 1), (sensor.availability_topic, 1))
         watch.take_until(sensor.availability_topic, b"online")
@@ -264,7 +264,7 @@ def test_home_assistant_finds_its_devices_again_after_the_broker_was_killed(brok
         sensor.set_availability(True)
         home.take_until(hall["availability_topic"], b"online")
         home.publish(lamp["command_topic"], "ON")
-        assert commands.get(timeout=TIMEOUT_S) == b"ON"
+        assert commands.get(timeout=PATIENCE_S) == b"ON"
         switch.on()
         home.take_until(lamp["state_topic"], b"ON")
 

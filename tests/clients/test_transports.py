@@ -28,11 +28,11 @@ from tests.clients.conftest import Endpoint
 from tests.harness.broker_process import wait_until
 from tests.harness.mosquitto import mosquitto_pub, mosquitto_sub, needs_mosquitto
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 TRANSPORTS = ["tcp", "tls", "ws", "wss"]
 SOCKETS = ["tcp", "tls"]  # for clients without WebSocket support
 VERSIONS = [4, 5]
-TIMEOUT_S = 20.0
 QOS = [0, 1, 2]
 LARGE = bytes(range(256)) * 300
 
@@ -81,12 +81,12 @@ def test_paho_works_over_each_transport(endpoints: dict[str, Endpoint], transpor
     client.loop_start()
     try:
         wait_until(client.is_connected, what="CONNACK")
-        client.publish(f"{base}/kept", b"retained", 1, retain=True).wait_for_publish(TIMEOUT_S)
+        client.publish(f"{base}/kept", b"retained", 1, retain=True).wait_for_publish(PATIENCE_S)
         client.subscribe(f"{base}/#", 2)
-        got = [received.get(timeout=TIMEOUT_S)]
+        got = [received.get(timeout=PATIENCE_S)]
         for topic, payload, qos in messages(base):
             client.publish(topic, payload, qos)
-        check(got + [received.get(timeout=TIMEOUT_S) for _ in messages(base)], base)
+        check(got + [received.get(timeout=PATIENCE_S) for _ in messages(base)], base)
         assert received.empty()
     finally:
         client.disconnect()
@@ -120,7 +120,7 @@ def test_aiomqtt_works_over_each_transport(endpoints: dict[str, Endpoint], trans
                     break
         return got
 
-    check(asyncio.run(asyncio.wait_for(exchange(), TIMEOUT_S)), base)
+    check(asyncio.run(asyncio.wait_for(exchange(), PATIENCE_S)), base)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -148,7 +148,7 @@ def test_gmqtt_works_over_each_transport(endpoints: dict[str, Endpoint], transpo
             await client.disconnect()
         return got
 
-    check(asyncio.run(asyncio.wait_for(exchange(), TIMEOUT_S)), base)
+    check(asyncio.run(asyncio.wait_for(exchange(), PATIENCE_S)), base)
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -169,13 +169,13 @@ def test_amqtt_works_over_each_transport(endpoints: dict[str, Endpoint], transpo
             await client.disconnect()
 
     async def deliver(client: AmqttClient) -> ReceivedMessage:
-        message = await client.deliver_message(timeout_duration=TIMEOUT_S)
+        message = await client.deliver_message(timeout_duration=PATIENCE_S)
         assert message is not None
         packet = message.publish_packet
         assert packet is not None
         return ReceivedMessage(message.topic, bytes(message.data), packet.qos, packet.retain_flag)
 
-    check(asyncio.run(asyncio.wait_for(exchange(), 2 * TIMEOUT_S)), base)
+    check(asyncio.run(asyncio.wait_for(exchange(), 2 * PATIENCE_S)), base)
 
 
 @needs_mosquitto
@@ -221,7 +221,7 @@ def test_paho_c_receives_many_packets_that_are_sent_together(endpoints: dict[str
     command = ["paho_c_sub", "-c", url, "-i", f"{base}/sub", "-k", "60", "-q", "1", "-t", f"{base}/+"]
     with subprocess.Popen([*command, "--cafile", endpoint.cafile], stdout=subprocess.PIPE) as subscriber:
         assert subscriber.stdout is not None
-        watchdog = threading.Timer(TIMEOUT_S, subscriber.kill)
+        watchdog = threading.Timer(PATIENCE_S, subscriber.kill)
         watchdog.start()
         lines = (line for line in subscriber.stdout if b"\t" in line)  # "LENGTH TOPIC\tPAYLOAD"
         received = sorted(line.split()[-1] for line in islice(lines, len(payloads)))
@@ -262,7 +262,7 @@ def test_mosquitto_rr_works_over_each_transport(endpoints: dict[str, Endpoint], 
 
     secure = ["--cafile", endpoint.cafile] if endpoint.tls else []
     protocol = "5" if version == 5 else "311"
-    assert asyncio.run(asyncio.wait_for(answer(), TIMEOUT_S)) == b"noon\n"
+    assert asyncio.run(asyncio.wait_for(answer(), PATIENCE_S)) == b"noon\n"
 
 
 def run_js(program: str, script: str, endpoint: Endpoint, *words: str) -> list[dict[str, Any]]:
@@ -272,7 +272,7 @@ def run_js(program: str, script: str, endpoint: Endpoint, *words: str) -> list[d
         check=False,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE_S,
     )
     assert done.returncode == 0, done.stderr
     return [json.loads(line) for line in done.stdout.splitlines()]

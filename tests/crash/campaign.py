@@ -33,6 +33,7 @@ from tests.harness.log_checker import LogCheckers
 from tests.harness.log_reader import LogReader, delivered_records, log_range
 from tests.harness.publisher import Publisher
 from tests.harness.raw_client import RawClient, close_all
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["MODES", "Campaign", "KillCampaign", "PowerCutCampaign"]
 
@@ -239,7 +240,6 @@ class Campaign:
         began = time.monotonic()
         wait_until(
             lambda: time.monotonic() - began >= duration and all(publisher.acked for publisher in publishers),
-            timeout=30,
             what="traffic",
         )
         if time.monotonic() - began > SLACK_SECONDS:
@@ -305,7 +305,7 @@ class PowerCutCampaign(Campaign):
     def crash(self) -> None:
         assert self.broker.process is not None
         self.disk.cut(self.broker.process.pid, self.random)
-        self.broker.wait(10)
+        self.broker.wait(PATIENCE_S)
         self.disk.restore()
 
 

@@ -9,6 +9,7 @@ from tests.harness import packets
 from tests.harness.log_checker import LogChecker
 from tests.harness.log_reader import StoredRecord
 from tests.harness.raw_client import PUBCOMP, PUBREC, RawClient
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["Gateway"]
 
@@ -80,7 +81,7 @@ class Gateway:
         """Handle what the broker sent before its connection ended, and close the client."""
         if self._client is None or self._thread is None:
             return
-        self._thread.join(10)
+        self._thread.join(PATIENCE_S)
         assert not self._thread.is_alive(), "the connection is still open although the broker has ended"
         self._client.close()
         self._client = None

@@ -27,6 +27,8 @@ from typing import Self
 
 import pytest
 
+from tests.harness.timing import PATIENCE_S
+
 __all__ = ["LoopDisk", "loop_disk_missing", "run", "wait_stopped"]
 
 _SHUTDOWN = 0x8004587D  # FS_IOC_SHUTDOWN
@@ -54,7 +56,7 @@ def loop_disk_missing() -> str:
 def run(*command: str) -> str:
     """Run a command and return its output."""
     done = subprocess.run(
-        command, check=False, capture_output=True, text=True, env={**os.environ, "PATH": _PATH}, timeout=60
+        command, check=False, capture_output=True, text=True, env={**os.environ, "PATH": _PATH}, timeout=PATIENCE_S
     )
     assert done.returncode == 0, f"{' '.join(command)}: {done.stderr.strip()}"
     return done.stdout.strip()

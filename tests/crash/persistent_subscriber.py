@@ -13,10 +13,10 @@ from tests.harness import packets
 from tests.harness.log_checker import LogChecker
 from tests.harness.log_reader import StoredRecord
 from tests.harness.raw_client import PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, RawClient
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["PersistentSubscriber"]
 
-_CATCH_UP_SECONDS = 30.0
 _REMEMBERED_CHECKS = 50  # a crash may move the position back, but not further than this
 
 
@@ -99,14 +99,14 @@ class PersistentSubscriber:
         """Receive what the broker sent before its connection ended, and close the client."""
         assert self._client is not None
         assert self._thread is not None
-        self._thread.join(10)
+        self._thread.join(PATIENCE_S)
         assert not self._thread.is_alive(), "the connection is still open although the broker has ended"
         self._client.close()
         self._client = None
 
     def check(self, records: list[StoredRecord], end_marker: StoredRecord, checker: LogChecker) -> None:
         """Wait for the end marker, disconnect, and compare the messages since the last check with the log's records."""
-        deadline = time.monotonic() + _CATCH_UP_SECONDS
+        deadline = time.monotonic() + PATIENCE_S
         with self._changed:
             while end_marker.payload not in self._new and time.monotonic() < deadline:
                 self._changed.wait(0.1)

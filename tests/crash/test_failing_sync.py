@@ -17,9 +17,9 @@ from tests.crash.campaign import FLUSH_SECONDS, SLACK_SECONDS, Campaign
 from tests.crash.strace import attached, needs_strace
 from tests.harness.broker_process import wait_until
 from tests.harness.publisher import Publisher, publish_all
+from tests.harness.timing import PATIENCE_S
 
 FAILURES = 5
-END_SECONDS = 20.0
 
 ONLY_THE_JOURNAL_SYNCS = {"checkpoint_interval": "1h", "reaper_interval": "1h", "checkpoint_bytes": "1GiB"}
 PUBACK_WRITTEN = re.compile(r'\bwrite\(\d+<[^>]*>, "@\\2')
@@ -63,15 +63,15 @@ class FailingSyncCampaign(Campaign):
 
     def crash(self) -> None:
         """Check the outcome that belongs to the file. Which thread has its n-th sync first is a matter of chance."""
-        wait_until(self._has_outcome, timeout=END_SECONDS, every=0.05, what="a failed sync that stops its log or all")
+        wait_until(self._has_outcome, every=0.05, what="a failed sync that stops its log or all")
         if SHARED in failed_logs(self._calls()):
-            assert self.broker.wait(END_SECONDS) == EXIT_DISK_FAILED
+            assert self.broker.wait(PATIENCE_S) == EXIT_DISK_FAILED
             self.exits += 1
         else:
             self.broker.kill()
         assert (self.broker.data / "POISON").exists()
         assert self._strace is not None
-        self._strace.wait(10)
+        self._strace.wait(PATIENCE_S)
         self.pubacks_after.append(pubacks_after_failure(self._calls()))
 
     def _calls(self) -> list[str]:

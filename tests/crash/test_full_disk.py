@@ -79,13 +79,13 @@ def is_refused_twice(filler: Filler) -> bool:
 
 def fill(fillers: list[Filler]) -> None:
     for filler in fillers:
-        wait_until(partial(is_refused_twice, filler), timeout=60, what="a full disk")
+        wait_until(partial(is_refused_twice, filler), what="a full disk")
 
 
 def receive_all(client: RawClient, acked: list[bytes]) -> None:
     """Receive every acknowledged message in order. Unacknowledged ones may be among them."""
     for payload in acked:
-        while client.message(timeout=10).payload != payload:
+        while client.message().payload != payload:
             pass
 
 
@@ -115,7 +115,7 @@ def test_a_full_disk_stops_only_publishers_and_only_until_there_is_space(disk: L
     fill(fillers)  # a checkpoint may have freed some space
     (disk.mount_point / "filler").unlink()
     for filler in fillers:
-        wait_until(filler.publish, timeout=15, what=f"publishing to {filler.topic}")
+        wait_until(filler.publish, what=f"publishing to {filler.topic}")
         for _ in range(20):
             assert filler.publish()
     check_all_stored(broker, fillers)
@@ -145,7 +145,7 @@ def test_a_broker_starts_on_a_full_disk_and_serves_readers(disk: LoopDisk, broke
     (disk.mount_point / "filler").unlink()
     (disk.mount_point / "rest").unlink()
     for filler in fillers:
-        wait_until(filler.publish, timeout=15, what=f"publishing to {filler.topic}")
+        wait_until(filler.publish, what=f"publishing to {filler.topic}")
     broker.restart()
     check_all_stored(broker, fillers)
 
@@ -155,7 +155,7 @@ def test_retention_runs_at_once_when_the_disk_is_full(tmp_path: Path, disk: Loop
     broker = CrashBroker(tmp_path, data=disk.mount_point / "data", topics=[entry], storage={"reaper_interval": "1h"})
     with broker:
         filler = Filler(broker, "a/x")
-        wait_until(lambda: not filler.publish(), timeout=60, what="a full disk")
-        wait_until(filler.publish, timeout=15, what="space freed by retention")
+        wait_until(lambda: not filler.publish(), what="a full disk")
+        wait_until(filler.publish, what="space freed by retention")
         for _ in range(20):
             assert filler.publish()

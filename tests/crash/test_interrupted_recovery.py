@@ -12,7 +12,8 @@ import psutil
 
 from tests.crash.campaign import KillCampaign
 from tests.crash.strace import attached, needs_strace
-from tests.harness.broker_process import START_SECONDS, BrokerProcess, wait_until
+from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.timing import PATIENCE_S
 
 KILLS = 20
 # The system calls of a start that change the disk. strace counts the calls of each thread separately.
@@ -49,10 +50,10 @@ class InterruptedRecoveryCampaign(KillCampaign):
         with attached(pid, "-e", f"trace={call}", "-e", f"inject={call}:signal=KILL:when={nth}"):
             os.kill(pid, signal.SIGCONT)
             with contextlib.suppress(AssertionError):  # raised if the broker was killed first
-                broker.wait_for_line("^highway: ready", since=mark, timeout=START_SECONDS)
+                broker.wait_for_line("^highway: ready", since=mark)
                 broker.kill()
                 return False
-            assert broker.wait(10) == -signal.SIGKILL
+            assert broker.wait(PATIENCE_S) == -signal.SIGKILL
         return True
 
     def _crash_while_starting(self) -> None:

@@ -61,7 +61,7 @@ def test_recovery_does_not_read_the_segments(broker: CrashBroker) -> None:
     publishers = [Publisher(broker.port, f"{name}/{half}", checkers) for name in NAMES[:2] for half in "ab"]
     for publisher in publishers:
         publisher.start()
-    wait_until(lambda: all(publisher.acked > 2000 for publisher in publishers), timeout=30, what="traffic")
+    wait_until(lambda: all(publisher.acked > 2000 for publisher in publishers), what="traffic")
     killed_at = time.monotonic()
     broker.kill()
     for publisher in publishers:

@@ -26,13 +26,13 @@ def test_a_stopped_log_shows_in_readyz_while_the_others_go_on(tmp_path):
         (directory,) = broker.data.glob("logs/a-*")
         directory.rename(tmp_path / "aside")
         publish_all(broker.port, "a/1", [b"second"])
-        wait_until(is_stopped, timeout=30, what="the log to stop")
+        wait_until(is_stopped, what="the log to stop")
         with RawClient.connected(broker.port, "refused") as client:
             client.socket.sendall(packets.publish("a/1", b"refused", qos=1, packet_id=1))
-            assert client.expect_closed(within=10) == []
+            assert client.expect_closed() == []
         publish_all(broker.port, "b/1", [b"other"])
         (tmp_path / "aside").rename(directory)
-        wait_until(lambda: not is_stopped(), timeout=30, what="the log to continue")
+        wait_until(lambda: not is_stopped(), what="the log to continue")
         assert [record.payload for record in read_log(broker.port, "a/#")] == [b"first", b"second"]
         assert not broker.lines("Traceback")
     finally:

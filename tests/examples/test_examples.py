@@ -19,6 +19,7 @@ from tests.harness.http import request
 from tests.harness.log_reader import log_range, read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import close_all
+from tests.harness.timing import PATIENCE_S
 
 EXAMPLES = ROOT / "examples"
 NODE_MODULES = ROOT / "tests" / "clients" / "node_modules"
@@ -55,7 +56,7 @@ class Example:
         self.process.kill()
         self.process.wait()
 
-    def finish(self, *, timeout: float = 60.0) -> None:
+    def finish(self, *, timeout: float = PATIENCE_S) -> None:
         """Wait until the program ends successfully."""
         assert self.process.wait(timeout) == 0, self.errors()
 
@@ -160,9 +161,7 @@ def test_a_gateway_that_resends_everything_stores_each_line_once(
     gateway = start("gateway.py", tmp_path / "lines")
     for _ in range(3):
         stored = log_range(broker.port, TOPIC)["high_watermark"]
-        wait_until(
-            lambda end=stored: log_range(broker.port, TOPIC)["high_watermark"] > end, timeout=60, what="progress"
-        )
+        wait_until(lambda end=stored: log_range(broker.port, TOPIC)["high_watermark"] > end, what="progress")
         assert gateway.process.poll() is None, f"the gateway ended before the broker was killed: {gateway.errors()}"
         broker.restart()
     gateway.finish()
@@ -183,7 +182,7 @@ def test_readings_are_exported_to_csv(broker: BrokerProcess) -> None:
     publish_all(broker.port, TOPIC, [b"no JSON", b"\xff", b"[1]"])
     url = next(line.split()[-1] for line in broker.lines("HTTP on"))
     words = [sys.executable, str(EXAMPLES / "readings_to_csv.py"), url, "telemetry", "1h"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=True)
     rows = list(csv.DictReader(io.StringIO(done.stdout)))
     assert [(row["offset"], row["topic"], row["field"], row["value"]) for row in rows] == [
         (str(offset), TOPIC, "speed_kmh", str(80 + 2 * offset)) for offset in range(3)
@@ -200,7 +199,7 @@ def test_unacknowledged_messages_of_a_killed_worker_go_to_others(
     wait_until(lambda: len(workers[0].lines()) >= 10, what="ten jobs done")
     workers[0].kill()
     everything = {f"job-{number}" for number in range(300)}
-    wait_until(lambda: {line.split()[1] for worker in workers for line in worker.lines()} == everything, timeout=30)
+    wait_until(lambda: {line.split()[1] for worker in workers for line in worker.lines()} == everything)
     for worker in workers[1:]:
         assert len(worker.lines()) > 50, "the workers did not share the messages"
         assert worker.process.poll() is None

@@ -7,6 +7,7 @@ import pytest
 
 from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
 
 
 @pytest.fixture
@@ -32,13 +33,13 @@ def test_the_sensors_get_their_commands_from_a_broker_that_was_killed(broker, fl
     broker.kill()
     print(file=fleet.stdin, flush=True)  # the sensors return before the broker does
     broker.start()
-    output, _ = fleet.communicate(timeout=60)
+    output, _ = fleet.communicate(timeout=PATIENCE_S)
     assert output.endswith("OK: each sensor got its 5 commands in order, and nothing else; 0 came twice\n")
     assert fleet.returncode == 0
 
 
 def test_the_sensors_notice_a_message_that_is_not_theirs(broker, fleet):
     publish_all(broker.port, "highway/sensor-7/control", [b"stray"])
-    output, _ = fleet.communicate("\n", timeout=60)
+    output, _ = fleet.communicate("\n", timeout=PATIENCE_S)
     assert "FAILED for 1 of 60 sensors: sensor-7 got" in output
     assert fleet.returncode == 1

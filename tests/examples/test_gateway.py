@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tests.harness.broker_process import PROGRAM, ROOT, free_port, wait_until
 from tests.harness.commands import highway
+from tests.harness.timing import PATIENCE_S
 
 FOLDER = ROOT / "examples" / "gateway"
 PORTS = ("1883", "1884", "1885")
@@ -57,7 +58,7 @@ def test_the_walk_through_works_as_written(tmp_path: Path) -> None:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=PATIENCE_S,
             check=False,
         )
         return done.stdout.strip()
@@ -70,7 +71,7 @@ def test_the_walk_through_works_as_written(tmp_path: Path) -> None:
     def wait_for_bridge(state: str) -> None:
         with contextlib.chdir(tmp_path):
             listed = ("bridge", "list", "-c", "gateway.yaml")
-            wait_until(lambda: state in highway(*listed).out.decode(), timeout=30, every=0.2)
+            wait_until(lambda: state in highway(*listed).out.decode(), every=0.2)
 
     try:
         wait_for_bridge(" connected ")
@@ -86,4 +87,4 @@ def test_the_walk_through_works_as_written(tmp_path: Path) -> None:
         for server in reversed(servers):
             server.terminate()
         for server in servers:
-            server.communicate(timeout=30)
+            server.communicate(timeout=PATIENCE_S)

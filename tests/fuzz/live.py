@@ -32,6 +32,7 @@ from tests.fuzz.attacks import ATTACKS, MAX_PING_P99_S, PING_EVERY_S, Attacker
 from tests.fuzz.streams import StreamMaker, pieces
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["Outcome", "fuzz"]
 
@@ -186,7 +187,7 @@ class _Run:
             if time.monotonic() >= self.end and self.out.connections > MIN_CONNECTIONS:
                 time.sleep(0.2)  # at the full rate, a broker with little processor time would fall further behind
             data, count = maker.stream()
-            sock = socket.create_connection(("127.0.0.1", self.broker.port), timeout=10)
+            sock = socket.create_connection(("127.0.0.1", self.broker.port), timeout=PATIENCE_S)
             with self.lock:
                 self.out.packets += count
                 self.out.connections += 1
@@ -237,7 +238,7 @@ class _Run:
             used_before = self.processor_s()
             payload = b"%d" % self.out.honest
             writer.publish("honest/a", payload, qos=1)
-            message = reader.message(timeout=20)
+            message = reader.message()
             if message.payload != payload:
                 raise AssertionError(f"{message} came instead of {payload!r}")
             took = time.monotonic() - begin
@@ -254,7 +255,7 @@ class _Run:
         with self.client("reader-pings") as client:
             while not self.is_over():
                 begin = time.monotonic()
-                client.ping(timeout=20)
+                client.ping()
                 self.out.pings_s.append(time.monotonic() - begin)
                 time.sleep(PING_EVERY_S)  # keeps the rate of the pings
 
@@ -282,7 +283,7 @@ class _Run:
             end = b"%b end %d" % (self.secret, time.monotonic_ns())  # an earlier end is stored, and comes again
             keeper.publish("secret/end", end, qos=1)
             found = []
-            while (message := keeper.message(timeout=60)).payload != end:
+            while (message := keeper.message()).payload != end:
                 found.append(message)
             foreign = [message for message in found if self.secret not in message.payload]
             if foreign:

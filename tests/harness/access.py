@@ -85,7 +85,7 @@ def serving(command: list[Any], port: int) -> Iterator[subprocess.Popen[bytes]]:
                 return probe.connect_ex(("127.0.0.1", port)) == 0
 
         try:
-            wait_until(listens, timeout=60)
+            wait_until(listens)
             yield process
         finally:
             process.kill()

@@ -22,13 +22,12 @@ from typing import Any, Self
 import psutil
 
 from tests.harness.fork_server import ForkedProcess, ForkServer
+from tests.harness.http import request
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S, Stopwatch
 
 __all__ = ["BrokerProcess", "free_port", "wait_until"]
 
-START_SECONDS = 60.0  # Highway promises 5 seconds, but a test machine may be busy
-STOP_SECONDS = 10.0
-KILL_SECONDS = 60.0  # a killed process ends only when the disk has finished its sync
 ROOT = Path(__file__).parents[2]
 PROGRAM = [sys.executable, "-m", "highway"]
 
@@ -66,7 +65,7 @@ def free_port() -> int:
 
 
 def wait_until(
-    condition: Callable[[], object], *, timeout: float = 10.0, every: float = 0.01, what: str = "the condition"
+    condition: Callable[[], object], *, timeout: float = PATIENCE_S, every: float = 0.01, what: str = "the condition"
 ) -> None:
     """Check `condition` every so many seconds until it is true; raise AssertionError after `timeout` seconds."""
     deadline = time.monotonic() + timeout
@@ -102,10 +101,27 @@ class BrokerProcess:
             "data_dir": str(self.data),
             "listeners": {"local": {"bind": "127.0.0.1", "port": self.port}},
             **settings,
+            # A slow machine fails no login, and a test that expects a closed connection doesn't get it from this limit.
+            "limits": {"connect_timeout": "10m", **settings.get("limits", {})},
             # Small files, because the tests create many data directories.
             "storage": {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB", **settings.get("storage", {})},
         }
         self.config.write_text(json.dumps(whole, indent=1))
+
+    @contextlib.contextmanager
+    def limited(self, **limits: Any) -> Iterator[None]:
+        """Give the running broker other limits for a while."""
+        before = json.loads(self.config.read_text())
+        self._reload_with({**before, "limits": {**before["limits"], **limits}})
+        try:
+            yield
+        finally:
+            self._reload_with(before)
+
+    def _reload_with(self, settings: dict[str, Any]) -> None:
+        self.config.write_text(json.dumps(settings, indent=1))
+        answer = request(self.data / "admin.sock", "/api/v1/reload", method="POST")
+        assert answer.status == 200, answer.body
 
     def spawn(self, *, stopped: bool = False) -> None:
         """Start the process without waiting. With `stopped`, a forked process waits for SIGCONT before it does anything."""
@@ -135,7 +151,7 @@ class BrokerProcess:
         mark = len(self.stderr)
         self.spawn()
         try:
-            self.wait_for_line(r"^highway: ready", since=mark, timeout=START_SECONDS)
+            self.wait_for_line(r"^highway: ready", since=mark)
         except AssertionError:
             self.kill()
             raise
@@ -151,7 +167,7 @@ class BrokerProcess:
         with self._changed:
             self._changed.notify_all()
 
-    def wait_for_line(self, pattern: str, *, since: int = 0, timeout: float = 10.0) -> str:
+    def wait_for_line(self, pattern: str, *, since: int = 0, timeout: float = PATIENCE_S) -> str:
         """Wait for a line on stderr that matches the pattern, from line `since` on, and return it."""
         deadline = time.monotonic() + timeout
         with self._changed:
@@ -176,19 +192,16 @@ class BrokerProcess:
         """Kill the broker with SIGKILL."""
         assert self.process is not None
         self.process.kill()
-        self._wait_for_exit(KILL_SECONDS)
+        self.wait()
 
     def stop(self) -> int:
         """Stop the broker with SIGTERM and return its exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
-        return self._wait_for_exit(STOP_SECONDS)
+        return self.wait()
 
-    def wait(self, timeout: float = START_SECONDS) -> int:
-        """Wait until the broker exits by itself and return its exit code."""
-        return self._wait_for_exit(timeout)
-
-    def _wait_for_exit(self, timeout: float) -> int:
+    def wait(self, timeout: float = PATIENCE_S) -> int:
+        """Wait until the broker exits, and return its exit code."""
         assert self.process is not None
         try:
             code = self.process.wait(timeout)
@@ -198,7 +211,7 @@ class BrokerProcess:
             raise AssertionError(f"did not end within {timeout} s; stderr:\n" + "\n".join(self.stderr[-50:])) from None
         finally:
             if self._reader is not None:
-                self._reader.join(5.0)
+                self._reader.join(PATIENCE_S)
             self.process = None
         return code
 
@@ -209,6 +222,16 @@ class BrokerProcess:
 
     def client(self, client_id: str, *, clean: bool = True, **settings: object) -> RawClient:
         return RawClient.connected(self.port, client_id, clean=clean, **settings)
+
+    def stopwatch(self) -> Stopwatch:
+        assert self.process is not None
+        return Stopwatch(self.process.pid)
+
+    def timed(self, action: Callable[[], object]) -> float:
+        """Return how many seconds an action with this broker would take on an idle machine."""
+        stopwatch = self.stopwatch()
+        action()
+        return stopwatch.seconds()
 
     def rss_bytes(self) -> int:
         assert self.process is not None

@@ -19,6 +19,7 @@ import pytest
 
 from tests.harness import http
 from tests.harness.broker_process import free_port, wait_until
+from tests.harness.timing import PATIENCE_S
 
 
 class _Database(ABC):
@@ -51,7 +52,7 @@ class _Database(ABC):
     def start(self) -> Self:
         self._process = self._run(*self._command())
         try:
-            wait_until(self.is_ready, timeout=20.0, what="the start of the database")
+            wait_until(self.is_ready, what="the start of the database")
         except AssertionError as error:
             raise AssertionError((self.directory / "stderr").read_text()[-3000:]) from error
         return self
@@ -102,7 +103,7 @@ class Postgresql(_Database):
             for path in (self.directory, self.password):
                 os.chown(path, account.pw_uid, account.pw_gid)
         options = ("-U", "highway", "-A", "scram-sha-256", f"--pwfile={self.password}", "--no-sync", "-E", "UTF8")
-        assert self._run(self._binaries / "initdb", "-D", self._data, *options).wait(60) == 0
+        assert self._run(self._binaries / "initdb", "-D", self._data, *options).wait(PATIENCE_S) == 0
         self.url = f"postgresql://highway@127.0.0.1:{self.port}/postgres"
 
     def _command(self) -> list[object]:

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from tests.harness import packets, packets5
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["FakeBroker"]
 
@@ -47,7 +48,7 @@ class FakeBroker:
         if self._open is not None:
             with contextlib.suppress(OSError):
                 self._open.shutdown(socket.SHUT_RDWR)
-        self._thread.join(10)
+        self._thread.join(PATIENCE_S)
 
     def _run(self) -> None:
         with contextlib.suppress(OSError):

@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Callable
 from types import TracebackType
 from typing import Self
 
+from tests.harness.timing import PATIENCE_S
+
 __all__ = ["FaultProxy"]
 
 _RESET = struct.pack("ii", 1, 0)
@@ -59,7 +61,7 @@ class FaultProxy:
     ) -> None:
         asyncio.run_coroutine_threadsafe(self._stop(), self._loop).result(10)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(10)
+        self._thread.join(PATIENCE_S)
         self._loop.close()
 
     async def _stop(self) -> None:
@@ -155,7 +157,7 @@ class FaultProxy:
     def _call(self, function: Callable[[], object]) -> None:
         done = threading.Event()
         self._loop.call_soon_threadsafe(lambda: (function(), done.set()))
-        assert done.wait(10)
+        assert done.wait(PATIENCE_S)
 
     # Faults.
 

@@ -21,6 +21,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from tests.harness.timing import PATIENCE_S
+
 __all__ = ["ForkServer", "ForkedProcess"]
 
 _REQUEST_BYTES = 1 << 17
@@ -122,7 +124,7 @@ class ForkServer:
     def close(self) -> None:
         if self._control is not None and self._process is not None:
             self._control.close()
-            self._process.wait(10)
+            self._process.wait(PATIENCE_S)
 
     def __enter__(self) -> Self:
         return self

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
+from tests.harness.timing import PATIENCE_S
+
 __all__ = ["Events", "Response", "request"]
 
 
@@ -35,7 +37,7 @@ def request(
     *,
     method: str = "GET",
     headers: dict[str, str] | None = None,
-    timeout: float = 30.0,
+    timeout: float = PATIENCE_S,
     body: bytes | None = None,
 ) -> Response:
     """Send a request to a Unix socket (a path) or a local TCP port; `path` is sent unchanged."""
@@ -67,7 +69,7 @@ class Events:
     """A stream of server-sent events, each as (name, value). The stream is open when the constructor returns."""
 
     def __init__(self, port: int, path: str) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", port), timeout=20)
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
         self._lines = self._socket.makefile("r", encoding="utf-8")
         self._socket.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
         assert "200" in self._lines.readline()

@@ -13,7 +13,6 @@ from tests.harness.raw_client import PUBLISH, RawClient
 
 __all__ = ["LogReader", "StoredRecord", "delivered_records", "log_range", "parse_log_topic", "read_log"]
 
-_READ_SECONDS = 30.0  # for each record, as a test machine may be busy
 
 _serial = itertools.count()
 
@@ -44,7 +43,7 @@ class LogReader:
 
     def __iter__(self) -> Iterator[StoredRecord]:
         while True:
-            message = self._client.message(timeout=_READ_SECONDS)
+            message = self._client.message()
             if message.topic.startswith("$gap/"):
                 gap = json.loads(message.payload)
                 self.gaps.append((gap["from"], gap["to"] + 1))
@@ -89,7 +88,7 @@ def delivered_records(subscriber: RawClient) -> list[StoredRecord]:
     """Return the records that a live subscriber of `$log` topics received before its connection ended."""
     received = [
         packets.parse_publish(first_byte, body)
-        for first_byte, body in subscriber.expect_closed(within=10)
+        for first_byte, body in subscriber.expect_closed()
         if first_byte & 0xF0 == PUBLISH
     ]
     return [

@@ -16,6 +16,7 @@ import pytest
 
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["Mosquitto", "MosquittoSub", "mosquitto_pub", "mosquitto_sub", "needs_mosquitto"]
 
@@ -34,12 +35,12 @@ def mosquitto_pub(port: int, *arguments: str, stdin: str | None = None) -> None:
         check=True,
         input=stdin,
         text=True,
-        timeout=30,
+        timeout=PATIENCE_S,
         capture_output=True,
     )
 
 
-def mosquitto_sub(port: int, *arguments: str, timeout: float = 30.0) -> tuple[int, list[str], str]:
+def mosquitto_sub(port: int, *arguments: str, timeout: float = PATIENCE_S) -> tuple[int, list[str], str]:
     """Run mosquitto_sub, which needs -C, -E or -W to end; return exit code, lines of stdout, and stderr."""
     done = subprocess.run(
         ["mosquitto_sub", "-h", "127.0.0.1", "-p", str(port), *arguments],
@@ -72,7 +73,7 @@ class MosquittoSub:
                 self._lines.put(line.rstrip("\n"))
         self._lines.put(None)
 
-    def lines(self, count: int, *, timeout: float = 30.0) -> list[str]:
+    def lines(self, count: int, *, timeout: float = PATIENCE_S) -> list[str]:
         """Wait for the next `count` lines and return them."""
         deadline = time.monotonic() + timeout
         taken: list[str] = []
@@ -92,8 +93,8 @@ class MosquittoSub:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._process.terminate()
-        self._process.wait(10)
-        self._reader.join(10)
+        self._process.wait(PATIENCE_S)
+        self._reader.join(PATIENCE_S)
 
 
 class Mosquitto:
@@ -121,7 +122,7 @@ class Mosquitto:
                 clients.append(RawClient.connected(self.port, "subscriber"))
             return bool(clients)
 
-        wait_until(connect, timeout=60)
+        wait_until(connect)
         clients[0].subscribe((self._topic_filter, 1), (_SETTLED, 1))
         self._reader = threading.Thread(target=self._read, args=(clients[0],), daemon=True)
         self._reader.start()
@@ -143,7 +144,7 @@ class Mosquitto:
         """
         number = self._settled + 1
         mosquitto_pub(self.port, "-q", "1", "-t", _SETTLED, "-m", str(number))
-        wait_until(lambda: self._settled == number, timeout=60)
+        wait_until(lambda: self._settled == number)
 
     def kill(self) -> None:
         """Kill mosquitto, and read what it has already sent."""

@@ -10,6 +10,7 @@ from collections import deque
 from tests.harness import packets
 from tests.harness.log_checker import LogCheckers
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["Publisher", "publish_all"]
 
@@ -58,7 +59,7 @@ class Publisher(threading.Thread):
         ids, splitter, sent = itertools.cycle(range(1, 65536)), packets.PacketSplitter(), 0
         order: deque[int] = deque()
         connection = self._client.socket
-        connection.settimeout(30.0)  # NATS servers may need ten seconds to elect a leader
+        connection.settimeout(PATIENCE_S)  # NATS servers may need ten seconds to elect a leader
         while True:
             batch: list[bytes] = []
             while len(inflight) < self._window and not self._stopping and (self._limit is None or sent < self._limit):
@@ -94,7 +95,7 @@ class Publisher(threading.Thread):
         self._stopping = True
         self.finish()
 
-    def finish(self, timeout: float = 40.0) -> None:
+    def finish(self, timeout: float = PATIENCE_S) -> None:
         """Wait until the thread has ended, and raise its exception if it had one."""
         self.join(timeout)
         assert not self.is_alive(), f"the publisher of {self.topic} hangs after {self.acked} acknowledgements"
@@ -105,7 +106,7 @@ class Publisher(threading.Thread):
 def publish_all(port: int, topic: str, payloads: list[bytes], *, window: int = 100) -> None:
     """Publish all payloads in order and wait for every acknowledgement."""
     with RawClient.connected(port, f"publish-all-{next(_serial)}") as client:
-        client.socket.settimeout(30.0)
+        client.socket.settimeout(PATIENCE_S)
         splitter = packets.PacketSplitter()
         sent = acked = 0
         while acked < len(payloads):

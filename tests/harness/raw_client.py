@@ -13,6 +13,7 @@ from typing import Self
 
 from tests.harness import packets
 from tests.harness.packets import Message
+from tests.harness.timing import PATIENCE_S
 
 __all__ = [
     "CONNACK",
@@ -61,7 +62,7 @@ class RawClient:
         port: int | socket.socket,
         *,
         host: str = "127.0.0.1",
-        timeout: float = 10.0,
+        timeout: float = PATIENCE_S,
         receive_buffer: int | None = None,
         tls: ssl.SSLContext | None = None,
     ) -> None:
@@ -182,7 +183,7 @@ class RawClient:
             got.append(packets.packet(*found).hex())
         assert sorted(got) == sorted(expected)
 
-    def expect_closed(self, *, within: float = 5.0) -> list[tuple[int, bytes]]:
+    def expect_closed(self, *, within: float = PATIENCE_S) -> list[tuple[int, bytes]]:
         """Check that the broker closes the connection in time; return the packets before that."""
         seen: list[tuple[int, bytes]] = []
         deadline = time.monotonic() + within

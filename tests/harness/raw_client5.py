@@ -7,6 +7,7 @@ from typing import Any
 from tests.harness import packets5
 from tests.harness.packets5 import Ack, Connack, Message
 from tests.harness.raw_client import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK, UNSUBACK, RawClient
+from tests.harness.timing import PATIENCE_S
 
 __all__ = ["RawClient5"]
 
@@ -82,7 +83,7 @@ class RawClient5(RawClient):
     def expect_ack(self, kind: int) -> Ack:
         return packets5.parse_ack(kind, self.expect(kind))
 
-    def expect_disconnect(self, reason_code: int, *, within: float = 5.0) -> None:
+    def expect_disconnect(self, reason_code: int, *, within: float = PATIENCE_S) -> None:
         """Check that the broker sends a DISCONNECT with this reason code and closes the connection."""
         seen = self.expect_closed(within=within)
         assert seen, "closed without a DISCONNECT"

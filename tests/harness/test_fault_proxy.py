@@ -8,12 +8,13 @@ import socket
 import pytest
 
 from tests.harness.fault_proxy import FaultProxy
+from tests.harness.timing import PATIENCE_S
 
 
 @pytest.mark.parametrize("turns", range(8))
 def test_a_connection_that_arrives_just_before_the_end_is_closed(turns, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as target, socket.socket() as client:
-        client.settimeout(10)
+        client.settimeout(PATIENCE_S)
         with FaultProxy(target.getsockname()[1]) as proxy:
             stop = proxy._stop
 

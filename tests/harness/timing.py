@@ -1,13 +1,23 @@
-"""Measure times and work in a way that also works on a busy machine."""
+"""Wait and measure in a way that also works on a busy machine.
+
+A test waits for what must happen with `PATIENCE_S`, and with no limit of its own. It counts work with `calls_of`. Only
+to show that one client doesn't hold up another does it need a time, which it takes with `Stopwatch`.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
 from types import FrameType
 
-__all__ = ["calls_of", "shortest", "timed"]
+__all__ = ["PATIENCE_S", "Stopwatch", "calls_of"]
+
+# Only a test that fails waits so long. After 90 s, the broker would close a test client for its keep alive.
+PATIENCE_S = 60.0
 
 
 def calls_of(action: Callable[[], object]) -> int:
@@ -26,21 +36,29 @@ def calls_of(action: Callable[[], object]) -> int:
     return calls
 
 
-def timed(action: Callable[[], object]) -> float:
-    """Return how many seconds an action takes."""
-    start = time.perf_counter()
-    action()
-    return time.perf_counter() - start
+class Stopwatch:
+    """Measures the time that something would have taken on an idle machine.
 
-
-def shortest(measure: Callable[[], float], *, below: float, attempts: int = 5) -> float:
-    """Repeat a measurement until it returns less than `below`; return the shortest time.
-
-    Slow code is slow in every attempt. A single slow attempt may only have waited for another process.
+    It leaves out the time in which threads of the test or of a broker were ready to run, and had no processor. Threads
+    may wait at the same time, so on a busy machine the result is too low, and never too high. Only Linux reports it.
     """
-    found = measure()
-    for _ in range(attempts - 1):
-        if found < below:
-            break
-        found = min(found, measure())
-    return found
+
+    def __init__(self, broker_pid: int) -> None:
+        self._pids = os.getpid(), broker_pid
+        self._waits = _waits_s(self._pids)
+        self._start = time.monotonic()
+
+    def seconds(self) -> float:
+        elapsed = time.monotonic() - self._start
+        waited = sum(seconds - self._waits.get(thread, 0.0) for thread, seconds in _waits_s(self._pids).items())
+        return max(0.0, elapsed - waited)
+
+
+def _waits_s(pids: Iterable[int]) -> dict[Path, float]:
+    """Return how long each thread of some processes has waited for a processor."""
+    waits = {}
+    for pid in pids:
+        for thread in Path(f"/proc/{pid}/task").glob("*"):
+            with suppress(OSError):  # the thread has ended
+                waits[thread] = int((thread / "schedstat").read_text().split()[1]) / 1e9
+    return waits

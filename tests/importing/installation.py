@@ -44,7 +44,7 @@ class Installation:
 
         with subprocess.Popen(["mosquitto", "-c", self.conf], cwd=self.folder) as process:
             try:
-                wait_until(is_listening, timeout=60)
+                wait_until(is_listening)
                 yield
             finally:
                 process.terminate()

@@ -14,6 +14,7 @@ from tests.harness.certificates import Authority
 from tests.harness.mosquitto import Mosquitto
 from tests.harness.raw_client import CONNACK, PUBCOMP, PUBREC, PUBREL, RawClient
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 from tests.importing.installation import Installation, needs_broker
 
 pytestmark = needs_broker
@@ -24,7 +25,7 @@ RULES = "user office\ntopic #\npattern read commands/%u\npattern read commands/a
 def until_end(client):
     """Return the messages before the one with the payload `end`."""
     found = []
-    while (message := client.message(timeout=30)).payload != b"end":
+    while (message := client.message()).payload != b"end":
         found.append(message)
     return found
 
@@ -67,7 +68,7 @@ def test_a_site_with_users_rules_a_bridge_retained_messages_and_offline_sessions
             office.subscribe(("state/#", 0))
             assert {message.topic: message.payload for message in office.messages(5000) if message.retain} == retained
             assert office.subscribe(("$replay/earliest/#", 1)) == [0x80]
-            wait_until(lambda: len(central.received) > 100, timeout=30)
+            wait_until(lambda: len(central.received) > 100)
     finally:
         central.kill()
     assert central.received == [("site7/plant/press", name.encode()) for name in (*sensors, "end")]
@@ -177,7 +178,7 @@ def test_a_bridge_forwards_its_queue_and_not_those_of_others(tmp_path):
     try:
         with site.highway() as broker:
             broker.client("writer").publish("a/new", b"x")
-            wait_until(lambda: len(central.received) >= 4, timeout=30)
+            wait_until(lambda: len(central.received) >= 4)
     finally:
         central.kill()
     assert sorted(topic for topic, _ in central.received) == ["a/1", "a/2", "a/3", "a/new"]
@@ -224,7 +225,7 @@ def test_paho_connects_with_mqtt_5_after_an_import(tmp_path):
     client = paho.Client(paho.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
     with site.highway():
         client.connect("127.0.0.1", site.port)
-        assert client.loop(timeout=30) == paho.MQTT_ERR_SUCCESS
+        assert client.loop(timeout=PATIENCE_S) == paho.MQTT_ERR_SUCCESS
         assert client.is_connected()
         client.disconnect()
 
@@ -252,7 +253,7 @@ def test_queues_on_dollar_topics_go_to_the_log(tmp_path):
     try:
         with site.highway() as broker:
             assert broker.client("reader", clean=False).message().topic == "$own/1"
-            wait_until(lambda: central.received, timeout=30)
+            wait_until(lambda: central.received)
     finally:
         central.kill()
     assert [topic for topic, _ in central.received] == ["a/1"]

@@ -21,8 +21,6 @@ from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.sites import PROBE, PROGRAM
 
-PATIENCE_S = 60
-
 
 class Published(NamedTuple):
     """A message, and who could not get it at once."""
@@ -51,7 +49,7 @@ def running(program, conf, port):
     log = conf.with_suffix(".log")
     with log.open("a") as file, subprocess.Popen([program, "-c", conf], cwd=conf.parent, stderr=file) as process:
         try:
-            wait_until(is_listening, timeout=PATIENCE_S)
+            wait_until(is_listening)
             yield
         finally:
             process.terminate()
@@ -113,7 +111,7 @@ class World:
     # Waiting.
 
     def _receive(self, name, client):
-        message = client.message(timeout=PATIENCE_S)
+        message = client.message()
         if any(message.topic == bridge.state_topic for bridge in self._site.bridges):
             if name == PROBE:
                 self._states[message.topic] = message.payload
@@ -157,7 +155,7 @@ class World:
             sent = re.findall(rf"Sending PUBLISH to site-{name} \(d., q[12], r., m(\d+)", log)
             return not sent or re.search(rf"Received PUB(ACK|COMP) from site-{name} \(Mid: {sent[-1]}\b", log)
 
-        wait_until(is_answered, timeout=PATIENCE_S)
+        wait_until(is_answered)
 
     # Steps.
 
@@ -237,7 +235,7 @@ class World:
             with RawClient.connected(port, "last", username=PROBE, password=b"secret") as client:
                 client.subscribe(("#", 0), ("$own/#", 0), *states)
                 client.publish("sync/last", b"", qos=0)
-                while (message := client.message(timeout=PATIENCE_S)).topic != "sync/last":
+                while (message := client.message()).topic != "sync/last":
                     self.deliveries[f"retained at {name}"].append(
                         Delivery(message.topic, message.payload, 0, message.retain)
                     )

@@ -53,7 +53,7 @@ def test_a_kill_during_delivery_repeats_messages_but_loses_none(own_broker: Brok
     own_broker.kill()
     seen += [
         int(packets.parse_publish(first, body).payload)
-        for first, body in client.expect_closed(within=5)
+        for first, body in client.expect_closed()
         if first & 0xF0 == PUBLISH
     ]
     own_broker.start()

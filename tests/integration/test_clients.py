@@ -16,6 +16,7 @@ from paho.mqtt import client as paho, enums as paho_enums
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.mosquitto import MosquittoSub, mosquitto_pub, mosquitto_sub
+from tests.harness.timing import PATIENCE_S
 
 QOS = [0, 1, 2]
 
@@ -46,7 +47,7 @@ def paho_subscribe(client: paho.Client, topic_filter: str, qos: int) -> None:
     granted: queue.Queue[list[Any]] = queue.Queue()
     client.on_subscribe = lambda _client, _data, _mid, codes, _properties: granted.put(codes)
     client.subscribe(topic_filter, qos)
-    assert [code.value for code in granted.get(timeout=10)] == [qos]
+    assert [code.value for code in granted.get(timeout=PATIENCE_S)] == [qos]
 
 
 @pytest.mark.parametrize("subscribed", QOS)
@@ -57,7 +58,7 @@ def test_paho_publishes_and_subscribes_at_every_qos(broker: BrokerProcess, publi
         paho_subscribe(subscriber, topic, subscribed)
         sent = [publisher.publish(topic, b"%d" % number, published) for number in range(200)]
         sent[-1].wait_for_publish(10)
-        got = [received.get(timeout=10) for _ in range(200)]
+        got = [received.get(timeout=PATIENCE_S) for _ in range(200)]
     assert [message.payload for message in got] == [b"%d" % number for number in range(200)]
     assert {message.qos for message in got} == {min(published, subscribed)}  # [MQTT-3.8.4-6]
     assert not any(message.retain for message in got)
@@ -72,7 +73,7 @@ def test_a_persistent_paho_session_gets_missed_messages(broker: BrokerProcess) -
         for message in sent:
             message.wait_for_publish(10)
     with paho_client(broker, "paho-away", clean=False) as (client, received):
-        got = [received.get(timeout=10) for _ in range(500)]
+        got = [received.get(timeout=PATIENCE_S) for _ in range(500)]
     numbers = [int(message.payload) for message in got]
     # paho delivers a QoS 2 message when its PUBREL arrives, so only messages of the same QoS are in order.
     assert [number for number in numbers if number % 2] == list(range(1, 500, 2))
@@ -84,17 +85,17 @@ def test_paho_wills_are_published_and_retained(broker: BrokerProcess) -> None:
         paho_subscribe(watcher, "paho/st", 1)
         with paho_client(broker, "paho-dies", topic="paho/st", payload=b"off", qos=1, retain=True) as (dying, _):
             dying.publish("paho/st", b"on", 1, retain=True).wait_for_publish(10)
-            on = received.get(timeout=10)
+            on = received.get(timeout=PATIENCE_S)
             assert (on.payload, on.retain) == (b"on", False)
             sock = dying.socket()
             assert sock is not None
             dying.loop_stop()
             sock.close()
-        off = received.get(timeout=10)
+        off = received.get(timeout=PATIENCE_S)
         assert (off.payload, off.retain) == (b"off", False)
     with paho_client(broker, "paho-late") as (late, received):
         paho_subscribe(late, "paho/+", 1)
-        kept = received.get(timeout=10)
+        kept = received.get(timeout=PATIENCE_S)
         assert (kept.payload, kept.retain) == (b"off", True)
 
 
@@ -201,7 +202,7 @@ def test_a_silent_client_is_disconnected_after_one_and_a_half_keep_alives(broker
         watcher.subscribe(("ka/#", 1))
         start = time.monotonic()
         client = broker.client("silent", keep_alive=1, will=("ka/silent", b"gone", 1, False))
-        client.expect_closed(within=10)
+        client.expect_closed()
         assert time.monotonic() - start >= 1.45
         assert watcher.message().payload == b"gone"
 
@@ -260,7 +261,7 @@ def test_sys_topics_are_retained_and_change(broker: BrokerProcess) -> None:
         client.subscribe(("$SYS/broker/#", 0))
         seen: dict[str, bytes] = {}
         while not {"$SYS/broker/uptime", "$SYS/broker/clients/connected", "$SYS/broker/messages/received"} <= set(seen):
-            message = client.message(timeout=15)
+            message = client.message()
             seen[message.topic] = message.payload
         assert seen["$SYS/broker/uptime"].endswith(b" seconds")
         assert int(seen["$SYS/broker/clients/connected"]) >= 0

@@ -15,6 +15,7 @@ import pytest
 from highway.cli.exits import Exit
 from tests.harness import commands
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
+from tests.harness.timing import PATIENCE_S
 
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
 
@@ -95,7 +96,7 @@ def test_a_replay_continues_with_live_messages(broker, subscriber):
     process, printed = subscriber("-t", "fast/live", "--from", "earliest", "-q", "1", "-C", "2")
     wait_until(lambda: printed() == b"before\n", what="the stored message")
     highway(broker, "pub", "-t", "fast/live", "-m", "after")
-    assert process.wait(10) == 0
+    assert process.wait(PATIENCE_S) == 0
     assert printed() == b"before\nafter\n"
 
 
@@ -104,7 +105,7 @@ def test_an_interrupt_ends_a_subscription(broker, subscriber):
     process, printed = subscriber("-t", "fast/end", "--from", "earliest")
     wait_until(lambda: printed() == b"seen\n", what="the stored message")
     process.send_signal(signal.SIGINT)
-    assert process.wait(10) == 0
+    assert process.wait(PATIENCE_S) == 0
     assert printed() == b"seen\n"
 
 
@@ -185,7 +186,7 @@ def test_a_broken_connection_is_an_error(own_broker, end):
         while highway(broker, "fetch", "safe/x", "0").code != 0:
             assert time.monotonic() < deadline
         end(broker)
-        _, err = process.communicate(b"second\n", timeout=20)
+        _, err = process.communicate(b"second\n", timeout=PATIENCE_S)
         assert process.returncode == Exit.FAILURE
         assert b"lost the connection" in err
         assert b"Traceback" not in err
@@ -215,7 +216,7 @@ def test_a_broker_runs_and_stops_without_standard_streams(own_broker):
 def test_a_second_broker_on_the_same_directory_is_refused(own_broker):
     with own_broker as broker:
         words = [sys.executable, "-m", "highway", "serve", "-c", str(broker.config), "--listen", "127.0.0.1:0"]
-        ran = subprocess.run(words, capture_output=True, text=True, timeout=30, check=False, env=ENVIRONMENT)
+        ran = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=False, env=ENVIRONMENT)
         assert ran.returncode == Exit.REFUSED
         assert str(broker.process.pid) in ran.stderr
         assert "Traceback" not in ran.stderr

@@ -134,7 +134,7 @@ def test_the_scrub_finds_damage_while_the_broker_runs(tmp_path: Path) -> None:
             byte = file.read(1)
             file.seek(-1, os.SEEK_CUR)
             file.write(bytes([byte[0] ^ 0x10]))
-        broker.wait_for_line(f"log safe: offsets [0-9]+ to [0-9]+ are lost: .*{segment.name}", timeout=20)
+        broker.wait_for_line(f"log safe: offsets [0-9]+ to [0-9]+ are lost: .*{segment.name}")
         ready = request(broker.data / "admin.sock", "/readyz").body.decode()
         assert ready.startswith("ready\n")
         assert "degraded: Log safe:" in ready

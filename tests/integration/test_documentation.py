@@ -15,6 +15,7 @@ from highway import __version__
 from highway.broker.sys_topics import Counters, sys_messages
 from highway.clock import SystemClock
 from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.timing import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
@@ -116,7 +117,9 @@ def run_command(command: str, expected: list[str], environment: dict[str, str], 
     """Run `command` in a folder and compare its output. mosquitto_sub ends after the last line that is expected."""
     ending = f" -C {len(expected)} -W 20" if expected and command.startswith("mosquitto_sub") else ""
     words = ["bash", "-c", command + ending]
-    shown = subprocess.run(words, cwd=folder, env=environment, check=False, capture_output=True, text=True, timeout=60)
+    shown = subprocess.run(
+        words, cwd=folder, env=environment, check=False, capture_output=True, text=True, timeout=PATIENCE_S
+    )
     assert shown.stdout.splitlines() == expected, f"{command}: {shown.stderr}"
 
 

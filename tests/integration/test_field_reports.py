@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import select
-import socket
 import struct
 import threading
 import time
@@ -20,7 +19,7 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.log_reader import log_range, read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import PUBLISH, SUBACK, RawClient
-from tests.harness.timing import timed
+from tests.harness.timing import PATIENCE_S
 
 THOROUGH = os.environ.get("HIGHWAY_TEST_THOROUGH") == "1"
 
@@ -53,11 +52,12 @@ def test_report_3_keep_alive_zero_huge_and_the_half_second(broker: BrokerProcess
     keep_alive = 15 if THOROUGH else 3
     slow = broker.client("keep-alive-slow", keep_alive=keep_alive)
     time.sleep(0.5)
-    last_heard = time.monotonic()
+    last_heard, stopwatch = time.monotonic(), broker.stopwatch()
     slow.ping()
-    strict.expect_closed(within=10)
+    strict.expect_closed()
     assert time.monotonic() - start >= 2.95
-    slow.expect_closed(within=keep_alive * 1.5 + 5)
+    slow.expect_closed()
+    assert stopwatch.seconds() < keep_alive * 1.5 + 5
     assert time.monotonic() - last_heard >= keep_alive * 1.5 - 0.05
     huge.ping()
     never.send("c000")
@@ -168,13 +168,13 @@ def test_report_11_leading_wildcards_do_not_match_dollar_topics(broker: BrokerPr
             assert not message.topic.startswith("$")
         assert [m for m in client.waiting_messages() if m.topic.startswith("$")] == []
         client.subscribe(("$SYS/#", 0))
-        assert client.message(timeout=15).topic.startswith("$SYS/")
+        assert client.message().topic.startswith("$SYS/")
 
 
 def test_report_11_sys_topics_are_not_stored_and_clients_can_not_publish_to_them(broker: BrokerProcess) -> None:
     with broker.client("sys-reader") as client:
         client.subscribe(("$SYS/broker/uptime", 0), ("$SYS/broker/forged", 0))
-        assert client.message(timeout=15).payload.endswith(b"seconds")
+        assert client.message().payload.endswith(b"seconds")
         with broker.client("sys-writer") as forger:
             forger.send(packets.publish("$SYS/broker/forged", b"forged", retain=True))
             forger.send(packets.publish("$SYS/broker/uptime", b"forged", qos=1, packet_id=1, retain=True))
@@ -258,16 +258,16 @@ def test_report_19_a_session_can_be_taken_over_from_a_connection_that_does_not_r
     stuck.subscribe(("wedge/#", 1))
     payload = bytes(100_000)
     publish_all(broker.port, "wedge/x", [payload] * 200)
-    start = time.monotonic()
+    stopwatch = broker.stopwatch()
     second = broker.client("w", clean=False)
     assert second.session_present
     third = RawClient(broker.port)
     third.send(packets.connect("w", clean=False))
     stuck.reset()
     third.expect_bytes("20020100")
-    assert time.monotonic() - start < 8
-    second.expect_closed(within=5)
-    assert len(third.messages(200, timeout=20)) == 200
+    assert stopwatch.seconds() < 8
+    second.expect_closed()
+    assert len(third.messages(200)) == 200
     third.disconnect()
 
 
@@ -364,14 +364,14 @@ def test_report_33_a_subscriber_that_stops_reading_does_not_delay_others(own_bro
 
     def read() -> None:
         while received[0] < count:
-            received[0] += len(reader.messages(1000, timeout=60))
+            received[0] += len(reader.messages(1000))
 
     thread = threading.Thread(target=read, daemon=True)
     thread.start()
     publish_all(own_broker.port, "r33/x", [payload] * 1000)
     before = own_broker.rss_bytes()
     publish_all(own_broker.port, "r33/x", [payload] * (count - 1000))
-    thread.join(60)
+    thread.join(PATIENCE_S)
     assert received[0] == count
     # The storage keeps a limited amount of data in memory. A queue for the slow subscriber would add the size of all
     # published messages.
@@ -381,7 +381,7 @@ def test_report_33_a_subscriber_that_stops_reading_does_not_delay_others(own_bro
     if qos == 1:
         with own_broker.client("stuck", clean=False) as back:
             assert back.session_present
-            assert len(back.messages(count, timeout=60)) == count
+            assert len(back.messages(count)) == count
 
 
 def test_report_35_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -408,7 +408,7 @@ def test_report_35_retention_releases_unacknowledged_messages(tmp_path_factory: 
 
         publish_more()
         held = holds.messages(10)
-        wait_until(lambda: publish_more() > 10, timeout=30, what="retention")
+        wait_until(lambda: publish_more() > 10, what="retention")
         for message in held:
             holds.send(packets.ack(0x40, message.packet_id))  # too late: the messages are deleted
         holds.auto_ack = True
@@ -424,7 +424,7 @@ def check_order_to_the_end(client: RawClient, at_least: int) -> int:
     """Check that all messages up to the end arrive in order; return the number of the first one."""
     numbers: list[int] = []
     while not numbers or numbers[-1] != -1:
-        numbers.append(int(client.message(timeout=20).payload.split()[0]))
+        numbers.append(int(client.message().payload.split()[0]))
     body = numbers[:-1]
     assert body == sorted(set(body))
     assert body[0] >= at_least
@@ -457,7 +457,7 @@ def test_report_71_topic_names_of_65535_levels_are_refused_at_once(broker: Broke
     mark = len(broker.stderr)
     with broker.client("deep") as client, broker.client("bystander") as bystander:
         client.send(data)
-        bystander.ping(timeout=3)  # with quadratic costs, the broker would be busy for minutes
+        assert broker.timed(bystander.ping) < 3  # with quadratic costs, the broker would be busy for minutes
         found = client.read_packet()
         if found is not None and found[0] == SUBACK:
             assert found[1][2:] == b"\x80"
@@ -467,20 +467,16 @@ def test_report_71_topic_names_of_65535_levels_are_refused_at_once(broker: Broke
 
 
 def test_report_73_silent_connections_do_not_keep_clients_out(own_broker: BrokerProcess) -> None:
-    own_broker.write_config({"limits": {"connect_timeout": "4s"}})
     own_broker.start()
-    silent = [socket.create_connection(("127.0.0.1", own_broker.port)) for _ in range(300)]
-    try:
-        clients = [own_broker.client(f"good-{number}") for number in range(20)]
-        assert select.select(silent, [], [], 0)[0] == [], "the clients had to wait until a silent connection was closed"
-        for connection in silent:
-            connection.settimeout(10)
-            assert connection.recv(1) == b"", "the broker must close it after the CONNECT timeout"
-        for client in clients:
-            client.ping()
-    finally:
-        for connection in silent:
-            connection.close()
+    silent = [RawClient(own_broker.port) for _ in range(300)]
+    clients = [own_broker.client(f"good-{number}") for number in range(20)]
+    closed = select.select([client.socket for client in silent], [], [], 0)[0]
+    assert closed == [], "the clients had to wait until a silent connection was closed"
+    with own_broker.limited(connect_timeout="1s"):
+        for client in [RawClient(own_broker.port) for _ in range(300)]:
+            assert client.expect_closed() == []
+    for client in clients:
+        client.ping()
 
 
 def test_report_69_a_subscribe_does_not_search_all_retained_messages(own_broker: BrokerProcess) -> None:
@@ -489,10 +485,10 @@ def test_report_69_a_subscribe_does_not_search_all_retained_messages(own_broker:
     with own_broker.client("retains") as client:
         for first in range(0, count, 1000):
             client.send(b"".join(packets.publish(f"r/{n}/x", b"v", retain=True) for n in range(first, first + 1000)))
-        client.ping(timeout=30)
+        client.ping()
     with own_broker.client("looks") as client:
         for topic_filter, hits in (("other/+/y", 0), ("r/7/+", 1), ("+/7/x", 1)):
-            fastest = min(timed(lambda f=topic_filter: client.subscribe((f, 0))) for _ in range(20))  # type: ignore[misc]
+            fastest = min(own_broker.timed(lambda f=topic_filter: client.subscribe((f, 0))) for _ in range(20))  # type: ignore[misc]
             assert fastest < 0.02, f"{topic_filter}: {fastest * 1000:.1f} ms"
             assert len(client.waiting_messages()) == 20 * hits
             client.unsubscribe(topic_filter)
@@ -518,7 +514,7 @@ def test_report_5_connect_and_publish_may_arrive_together(broker: BrokerProcess)
             + packets.subscribe(1, ("seg/x", 1))
             + packets.publish("seg/x", b"now", qos=1, packet_id=2)
         )
-        client.expect_bytes("200200009003000101", timeout=5)
+        client.expect_bytes("200200009003000101")
         kinds = set()
         for _ in range(2):
             found = client.read_packet()

@@ -16,6 +16,7 @@ from tests.harness.packets5 import option
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import PUBLISH, RawClient
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 
 THOROUGH = os.environ.get("HIGHWAY_TEST_THOROUGH") == "1"
 EXPIRY = {"session_expiry_interval": 300}
@@ -50,7 +51,7 @@ def test_report_3_a_keep_alive_timeout_has_a_reason_code(client5: Callable[..., 
     never, huge = client5("r3-never", keep_alive=0), client5("r3-huge", keep_alive=65535)
     start = time.monotonic()
     strict = client5("r3-strict", keep_alive=1)
-    strict.expect_disconnect(0x8D, within=10)
+    strict.expect_disconnect(0x8D)
     assert time.monotonic() - start >= 1.45
     never.ping()
     huge.ping()
@@ -201,7 +202,7 @@ def test_report_17_a_reconnect_within_the_delay_deletes_the_will(client5: Callab
         assert client5("r17d", clean_start=False, **EXPIRY).session_present
     start = time.monotonic()
     client5("r17e", will=("report/17d", b"off", 0, False), will_properties=properties, **EXPIRY).close()
-    assert watcher.message(timeout=10).payload == b"off"
+    assert watcher.message().payload == b"off"
     assert time.monotonic() - start >= 1.95
 
 
@@ -212,15 +213,15 @@ def test_report_19_a_session_can_be_taken_over_from_a_connection_that_does_not_r
     stuck.login("r19", **EXPIRY)
     stuck.subscribe(("report/19/#", 1))
     publish_all(broker.port, "report/19/x", [bytes(100_000)] * 100)
-    start = time.monotonic()
+    stopwatch = broker.stopwatch()
     second = client5("r19", clean_start=False, **EXPIRY)
     assert second.session_present
     third = client5("r19", clean_start=False, **EXPIRY)
     stuck.reset()
     assert third.session_present
-    assert time.monotonic() - start < 8
-    second.expect_disconnect(0x8E, within=5)
-    assert len(third.messages(100, timeout=20)) == 100
+    assert stopwatch.seconds() < 8
+    second.expect_disconnect(0x8E)
+    assert len(third.messages(100)) == 100
     third.leave(session_expiry_interval=0)
 
 
@@ -395,17 +396,17 @@ def test_report_33_a_subscriber_that_stops_reading_does_not_delay_others(own_bro
 
     def read() -> None:
         while received[0] < count:
-            received[0] += len(reader.messages(1000, timeout=60))
+            received[0] += len(reader.messages(1000))
 
     thread = threading.Thread(target=read, daemon=True)
     thread.start()
     publish_all(own_broker.port, "r33/x", [payload] * count)
-    thread.join(60)
+    thread.join(PATIENCE_S)
     assert received[0] == count
     stuck.reset()
     back = RawClient5.connected(own_broker.port, "stuck", clean_start=False, **EXPIRY)
     assert back.session_present
-    got = back.messages(count, timeout=60)
+    got = back.messages(count)
     assert {(m.topic, *m.identifiers, len(m.payload)) for m in got} == {("r33/x", 9, 1000)}
 
 
@@ -426,7 +427,7 @@ def test_report_35_retention_releases_unacknowledged_messages(tmp_path_factory: 
 
         publish_more()
         held = client.messages(10)
-        wait_until(lambda: publish_more() > 10, timeout=30, what="retention")
+        wait_until(lambda: publish_more() > 10, what="retention")
         client.close()
         back = RawClient5.connected(broker.port, "holds", clean_start=False, **EXPIRY, receive_maximum=10)
         assert back.session_present
@@ -435,7 +436,7 @@ def test_report_35_retention_releases_unacknowledged_messages(tmp_path_factory: 
         publish_all(broker.port, "r35/x", [b"-1 end"])
         numbers: list[int] = []
         while not numbers or numbers[-1] != -1:
-            numbers.append(int(back.message(timeout=20).payload.split()[0]))
+            numbers.append(int(back.message().payload.split()[0]))
         # Retention may also overtake a client that reads slowly.
         assert numbers[:-1] == sorted(set(numbers[:-1]))
         assert numbers[0] >= 10
@@ -475,4 +476,4 @@ def test_report_71_topic_names_of_many_levels_are_refused_at_once_with_a_reason_
         client = client5("deep5")
         client.send(data)
         client.expect_disconnect(0x81)
-        bystander.ping(timeout=3)  # with quadratic costs, the broker would be busy for minutes
+        assert broker.timed(bystander.ping) < 3  # with quadratic costs, the broker would be busy for minutes

@@ -15,6 +15,7 @@ import pytest
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 MIB = 1024 * 1024
 CONNECT_TIMEOUT_S = 6.0
@@ -67,20 +68,18 @@ def test_ten_thousand_half_open_connections_do_not_keep_clients_out(crowd: list[
         steady.ping()
         with RawClient(broker.port) as greedy:
             greedy.send("10ffffff7f" + "00044d51545404020000")  # announces a packet of 256 MiB
-            greedy.expect_closed(within=5.0)
+            assert broker.timed(greedy.expect_closed) < CONNECT_TIMEOUT_S / 2
         worst, good = 0.0, []
         for number in range(50):
-            started = time.monotonic()
+            stopwatch = broker.stopwatch()
             good.append(RawClient.connected(broker.port, f"good-{number}"))
             steady.ping()
-            worst = max(worst, time.monotonic() - started)
+            worst = max(worst, stopwatch.seconds())
         during = broker.rss_bytes()
-        deadline = begin + CONNECT_TIMEOUT_S + 30
+        deadline = time.monotonic() + PATIENCE_S
         while (gone := closed(crowd)) < len(crowd):
             assert time.monotonic() < deadline, f"{len(crowd) - gone} connections are still open"
-            started = time.monotonic()
-            steady.ping()
-            worst = max(worst, time.monotonic() - started)
+            worst = max(worst, broker.timed(steady.ping))
             time.sleep(0.05)  # the logins that are measured use processor time themselves
         took = time.monotonic() - begin
         for client in good:
@@ -99,7 +98,7 @@ def test_incomplete_logins_use_little_memory(crowd: list[socket.socket], tmp_pat
     """Each client sends 60 of the 64 KB of a CONNECT. Without a common limit, this would need 120 MB."""
     whole = packets.connect("c", will=("w", bytes(60_000), 0, False))
     greedy = crowd[:2000]
-    with BrokerProcess(tmp_path, limits={"connect_timeout": "30s"}) as broker, broker.client("steady") as steady:
+    with BrokerProcess(tmp_path) as broker, broker.client("steady") as steady:
         before = broker.rss_bytes()
         connect(greedy, broker.port)
         for sock in greedy:

@@ -47,9 +47,7 @@ def test_a_flood_from_a_client_that_does_not_read_does_not_affect_others(broker:
             thread = threading.Thread(target=flood, args=(flooding, FLOODS[kind](), 1.5))
             thread.start()
             while thread.is_alive():
-                started = time.monotonic()
-                steady.ping()
-                worst = max(worst, time.monotonic() - started)
+                worst = max(worst, broker.timed(steady.ping))
                 thread.join(0.05)
         steady.ping()
     # The flood lasts longer than a second. Others must get their turn after each read, which may have 64,000 packets.

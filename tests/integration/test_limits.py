@@ -18,7 +18,6 @@ from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
-from tests.harness.timing import timed
 
 
 @pytest.fixture
@@ -37,11 +36,11 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Br
         broker.stop()
 
 
-def pings_s(client: RawClient, until: threading.Thread) -> list[float]:
+def pings_s(broker: BrokerProcess, client: RawClient, until: threading.Thread) -> list[float]:
     """Ping until a thread ends; return the response times."""
-    took = [timed(client.ping)]
+    took = [broker.timed(client.ping)]
     while until.is_alive():
-        took.append(timed(client.ping))
+        took.append(broker.timed(client.ping))
         until.join(0.02)
     return took
 
@@ -69,20 +68,19 @@ def test_a_client_above_its_rate_waits_and_loses_no_messages(
         flood = b"".join(
             packets.publish("t", payload, qos=qos, packet_id=number + 1) for number, payload in enumerate(wanted)
         )
-        begin = time.monotonic()
+        begin, stopwatch = time.monotonic(), broker.stopwatch()
 
         def send() -> None:
             quick.send(flood)
             for _ in range(2):  # the first answer may still have belonged to the read that exceeded the rate
-                quick.ping(timeout=20)
+                quick.ping()
 
         sender = threading.Thread(target=send)
         sender.start()
-        pings = pings_s(steady, sender)
-        took = time.monotonic() - begin
+        pings = pings_s(broker, steady, sender)
+        assert time.monotonic() - begin >= seconds * 0.8
+        assert stopwatch.seconds() < seconds + 5
         assert [message.payload for message in reader.messages(count)] == wanted
-    assert seconds * 0.8 <= took < seconds + 5
-    # A single ping may have waited for another process, but not as long as the limited client.
     assert statistics.median(pings) < 0.1
     assert max(pings) < 1.5
     if limits:
@@ -156,10 +154,11 @@ def test_a_connect_above_its_size_limit_is_refused_by_its_announced_length(start
 
 def test_an_address_that_connects_too_often_waits_without_affecting_others(start: Callable[..., BrokerProcess]) -> None:
     broker = start(connect_rate_per_address="10/s")
-    begin = time.monotonic()
-    for number in range(30):
-        broker.client(f"c{number}").close()
-    assert 1.5 < time.monotonic() - begin < 10
+    begin, stopwatch = time.monotonic(), broker.stopwatch()
+    for number, client in enumerate([RawClient(broker.port) for _ in range(30)]):
+        client.login(f"c{number}")
+    assert time.monotonic() - begin > 1.5
+    assert stopwatch.seconds() < 10
     bitten = times_limited(broker, "connect_rate_per_address")
     assert bitten > 0
     with socket.create_connection(("127.0.0.1", broker.port), source_address=("127.0.0.2", 0)) as other:
@@ -170,14 +169,13 @@ def test_an_address_that_connects_too_often_waits_without_affecting_others(start
 
 
 def test_two_clients_with_one_id_do_not_take_over_the_session_forever(start: Callable[..., BrokerProcess]) -> None:
-    broker = start(reconnect_rate="10/m", connect_timeout="1s")
+    broker = start(reconnect_rate="10/h", connect_timeout="1s")
     with broker.client("steady") as steady:
         answered = 0
-        begin = time.monotonic()
-        while time.monotonic() - begin < 3.0:
+        for _ in range(12):
             twin = RawClient(broker.port)
             twin.send(packets.connect("twin", clean=False))
-            found = twin.read_packet(timeout=5.0)  # None after the CONNECT timeout
+            found = twin.read_packet()  # None after the CONNECT timeout
             answered += found is not None
             steady.ping()
         assert answered == 10

@@ -13,6 +13,7 @@ from highway.config.passwords import hash_password
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 
 PAYLOAD = b"S3CRET-PAYLOAD"
 PASSWORD = b"S3CRET-PASSWORD"
@@ -75,10 +76,10 @@ def test_payloads_and_passwords_are_never_logged(broker: BrokerProcess) -> None:
         for name, password in (("user", PASSWORD + b"-wrong"), ("nobody", PASSWORD)):
             with RawClient(broker.port) as client:
                 client.send(connect("guesses", name, password))
-                client.expect_closed(within=5)
+                client.expect_closed()
         with RawClient(broker.port) as client:
             client.send(PAYLOAD)
-            client.expect_closed(within=5)
+            client.expect_closed()
         broker.wait_for_line("guesses")
     everything = "\n".join(broker.stderr)
     assert PAYLOAD.decode() not in everything
@@ -105,7 +106,7 @@ def test_a_connection_that_does_not_speak_mqtt_is_logged_with_its_address(broker
         for _ in range(3):
             with socket.create_connection(("127.0.0.1", broker.port)) as client:
                 client.sendall(b"GET / HTTP/1.1\r\nAuthorization: Bearer S3CRET\r\n\r\n")
-                client.settimeout(5)
+                client.settimeout(PATIENCE_S)
                 while client.recv(100):
                     pass
     lines = [line for line in log_lines(broker) if str(line["message"]).startswith("closed")]

@@ -18,6 +18,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.mosquitto import MosquittoSub, mosquitto_pub
+from tests.harness.timing import PATIENCE_S
 
 QOS = [0, 1, 2]
 
@@ -52,7 +53,7 @@ class PahoClient:
 
     def subscribe(self, topic_filter: str, options: SubscribeOptions, **values: Any) -> list[int]:
         self.client.subscribe(topic_filter, options=options, properties=properties(PacketTypes.SUBSCRIBE, **values))
-        return [code.value for code in self._subscribed.get(timeout=10)]
+        return [code.value for code in self._subscribed.get(timeout=PATIENCE_S)]
 
     def publish(self, topic: str, payload: bytes, qos: int, *, retain: bool = False, **values: Any) -> int:
         sent = self.client.publish(topic, payload, qos, retain, properties(PacketTypes.PUBLISH, **values))
@@ -80,7 +81,7 @@ def test_paho_uses_the_features_of_mqtt_5(broker: BrokerProcess) -> None:
             CorrelationData=b"42",
             MessageExpiryInterval=100,
         )
-    got = [subscriber.received.get(timeout=10) for _ in QOS]
+    got = [subscriber.received.get(timeout=PATIENCE_S) for _ in QOS]
     assert [(m.topic, m.payload, m.qos) for m in got] == [("paho5/live", b"%d" % qos, qos) for qos in QOS]
     for message in got:
         assert message.properties is not None
@@ -92,7 +93,7 @@ def test_paho_uses_the_features_of_mqtt_5(broker: BrokerProcess) -> None:
     for number in range(300):
         publisher.publish("paho5/missed", b"%d" % number, 1 + number % 2)
     subscriber = PahoClient(broker.port, "paho5-sub", clean_start=False, expiry=0)
-    missed = [int(subscriber.received.get(timeout=10).payload) for _ in range(300)]
+    missed = [int(subscriber.received.get(timeout=PATIENCE_S).payload) for _ in range(300)]
     assert [number for number in missed if number % 2] == list(range(1, 300, 2))
     assert [number for number in missed if not number % 2] == list(range(0, 300, 2))
     assert subscriber.received.empty()
@@ -122,7 +123,7 @@ def test_aiomqtt_publishes_and_subscribes(broker: BrokerProcess, version: aiomqt
             await publisher.publish(f"{base}/kept", b"", qos=1, retain=True)
         return got
 
-    assert asyncio.run(asyncio.wait_for(exchange(), 20)) == [
+    assert asyncio.run(asyncio.wait_for(exchange(), PATIENCE_S)) == [
         (f"{base}/kept", b"retained", 1, True),
         *((f"{base}/live", b"%d" % qos, qos, False) for qos in QOS),
     ]
@@ -156,7 +157,7 @@ def test_gmqtt_publishes_and_subscribes(broker: BrokerProcess, version: int) -> 
         return got
 
     pairs = [("a", "1"), ("b", "2")] if version == 5 else []
-    got = asyncio.run(asyncio.wait_for(exchange(), 20))
+    got = asyncio.run(asyncio.wait_for(exchange(), PATIENCE_S))
     assert [(topic, payload, qos, [tuple(pair) for pair in found]) for topic, payload, qos, found in got] == [
         (f"{base}/live", b"%d" % qos, qos, pairs) for qos in QOS
     ]
@@ -213,12 +214,12 @@ def test_mosquitto_rr_gets_a_response(broker: BrokerProcess) -> None:
         text=True,
     )
     with asker:
-        request = answerer.received.get(timeout=20)
+        request = answerer.received.get(timeout=PATIENCE_S)
         assert request.payload == b"what time"
         assert request.properties is not None
         answerer.publish(
             request.properties.ResponseTopic, b"noon", 1, CorrelationData=request.properties.CorrelationData
         )
-        answer, _ = asker.communicate(timeout=20)
+        answer, _ = asker.communicate(timeout=PATIENCE_S)
     answerer.leave()
     assert (asker.returncode, answer.strip()) == (0, "noon")

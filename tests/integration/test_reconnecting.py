@@ -18,6 +18,7 @@ from tests.harness.log_reader import log_range, read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import PUBACK, RawClient
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 
 ROUNDS = 50
 RATE = 2000
@@ -50,7 +51,7 @@ class Counter(threading.Thread):
     def stop(self) -> int:
         """Stop publishing; return the number of published messages."""
         self._stop_now.set()
-        self.join(20)
+        self.join(PATIENCE_S)
         assert not self.is_alive()
         return self.sent
 
@@ -114,7 +115,7 @@ def test_after_50_reconnects_no_message_is_missing_and_unacknowledged_ones_were_
         last = number == ROUNDS
         end = counter.stop() if last else hearer.next + chance.randrange(1, 150)
         while hearer.next < end:
-            message = client.message(timeout=20)
+            message = client.message()
             was_next = hearer.next
             hearer.add_message(int(message.payload), message.packet_id, dup=message.dup)
             if last or hearer.next == was_next or chance.random() < 0.9:
@@ -146,7 +147,7 @@ def publish_until_deleted(broker: BrokerProcess, held: int) -> int:
         published += 200
         return int(log_range(broker.port, "short/x")["log_start_offset"]) > held
 
-    wait_until(more, timeout=30, what="retention")
+    wait_until(more, what="retention")
     return published
 
 
@@ -173,7 +174,7 @@ def test_a_returning_session_is_told_which_messages_retention_deleted(
     expected = held - unacknowledged
     # Retention may delete more while the client reads. The next message then reports another gap.
     while expected < published:
-        message = back.message(timeout=20)
+        message = back.message()
         number = int(message.payload.split()[0])
         gap = [("gap", f"{expected}-{number - 1}"), ("gap-reason", "retention")] if number > expected else []
         assert gaps_of(message) == gap
@@ -194,7 +195,7 @@ def test_a_returning_3_1_1_replay_gets_a_message_on_the_gap_topic(shrinking: Bro
     back = RawClient.connected(shrinking.port, "parked", clean=False)
     expected = held
     while expected < published:
-        message = back.message(timeout=20)
+        message = back.message()
         if message.topic == "$gap/short":
             gap = json.loads(message.payload)
             assert (gap["from"], gap["reason"]) == (expected, "retention")
@@ -228,7 +229,7 @@ class Resender(threading.Thread):
                 for _ in chunk:
                     self._client.expect(PUBACK)
                     self.acknowledged += 1
-                self._step.wait(20)
+                self._step.wait(PATIENCE_S)
         except (OSError, AssertionError, threading.BrokenBarrierError):
             self._step.abort()  # the broker was killed
 
@@ -252,11 +253,11 @@ def test_a_gateway_that_resends_everything_after_three_kills_stores_each_line_on
         senders = [Resender(own_broker.port, topic, share, step) for share in shares]
         for sender in senders:
             sender.start()
-        wait_until(lambda: sum(sender.acknowledged for sender in senders) >= until, timeout=60, what="progress")
+        wait_until(lambda: sum(sender.acknowledged for sender in senders) >= until, what="progress")
         if until < LINES:
             own_broker.restart()
         for sender in senders:
-            sender.join(20)
+            sender.join(PATIENCE_S)
 
     for share_of_it in (0.3, 0.6, 0.9):
         send(until=int(LINES * share_of_it))

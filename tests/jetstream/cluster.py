@@ -10,8 +10,6 @@ from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.fault_proxy import FaultProxy
 from tests.jetstream.server import NatsServer
 
-START_S = 60
-
 
 class Cluster:
     """A context manager; `nodes` are the number of Highway nodes and their settings beside the storage."""
@@ -73,7 +71,7 @@ class Cluster:
             found[:] = [server for server in self.servers if server.is_running and server.name in names]
             return found
 
-        wait_until(find, timeout=START_S, what=f"a leader of {stream}")
+        wait_until(find, what=f"a leader of {stream}")
         return found[0]
 
 

@@ -13,6 +13,7 @@ from highway.jetstream.access import Access
 from highway.jetstream.link import Link
 from highway.storage import LogSettings
 from tests.harness.broker_process import wait_until
+from tests.harness.timing import PATIENCE_S
 from tests.jetstream.server import NatsServer
 from tests.storage.harness import StorageHarness
 
@@ -79,7 +80,7 @@ class JetStreamHarness(StorageHarness):
                 await asyncio.sleep(0.001)
 
         if self.storage.fault is None:
-            self.complete(asyncio.wait_for(settle(), 60))
+            self.complete(asyncio.wait_for(settle(), PATIENCE_S))
 
     def complete(self, work):
         """Return the result of a coroutine. Another node runs only while this one waits for clients."""
@@ -111,7 +112,7 @@ class JetStreamHarness(StorageHarness):
         self.loop.run_until_complete(call())
 
     def run_until(self, condition):
-        wait_until(lambda: self.run(0.01) or condition(), timeout=30, every=0)
+        wait_until(lambda: self.run(0.01) or condition(), every=0)
 
     def follow(self):
         """Take what other nodes have stored."""

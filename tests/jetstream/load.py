@@ -32,7 +32,7 @@ class Load:
     def wait_for_more(self):
         """Wait until messages are acknowledged that aren't sent yet."""
         goal = len(self.sent) + 1000
-        wait_until(lambda: self.publisher.acked >= goal or not self.publisher.is_alive(), timeout=60)
+        wait_until(lambda: self.publisher.acked >= goal or not self.publisher.is_alive())
         assert self.publisher.is_alive(), (self.publisher.error, self._node.stderr[-20:])
 
     def check(self):

@@ -9,8 +9,7 @@ import time
 from pathlib import Path
 
 from tests.harness.broker_process import free_port
-
-START_S = 60
+from tests.harness.timing import PATIENCE_S
 
 
 class NatsServer:
@@ -67,7 +66,7 @@ class NatsServer:
         command = [Path(sys.executable).with_name("nats-server"), "-c", config, "-l", self.directory / "nats.log"]
         self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         ports_file = self.directory / f"nats-server_{self._process.pid}.ports"
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + PATIENCE_S
         while not ports_file.exists() or not ports_file.read_text():
             assert self._process.poll() is None, (self.directory / "nats.log").read_text()
             assert time.monotonic() < deadline, "nats-server doesn't start"

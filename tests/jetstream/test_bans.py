@@ -16,7 +16,7 @@ def test_a_ban_at_one_node_applies_to_the_others(server, tmp_path):
     with SiteBroker(tmp_path / "one", storage=storage) as one, SiteBroker(tmp_path / "two", storage=storage) as two:
         with two.client("device") as device:
             assert one.run("ban", "address", "127.0.0.0/8").code == 0
-            device.expect_closed(within=30)
+            device.expect_closed()
         assert answer(two) == 5
         assert one.run("ban", "rm", "address", "127.0.0.0/8").code == 0
         wait_until(lambda: answer(two) == 0)
@@ -38,6 +38,6 @@ def test_another_node_gives_a_client_id_only_to_a_client_with_a_claim_to_it(serv
                     assert return_code(client, client_id, **login) == 2
             sensor.ping()
             assert two.run("ban", "user", "stolen").code == 0
-            stolen.expect_closed(within=30)
+            stolen.expect_closed()
         with two.client("taken", clean=False, **users["sensor"]) as sensor:
             assert not sensor.session_present

@@ -16,6 +16,7 @@ from highway.jetstream.link import Link
 from highway.jetstream.stream import EntryStream
 from highway.storage import RETENTION, Durability, LogSettings, RecordBatch
 from highway.storage.segment.records import encode_columns, encode_record
+from tests.harness.timing import PATIENCE_S
 from tests.jetstream.harness import JetStreamHarness
 from tests.jetstream.server import NatsServer
 
@@ -337,12 +338,12 @@ def test_the_engine_closes_although_a_task_ignores_its_cancellation(node):
 
     async def ask_forever():
         with suppress(asyncio.CancelledError):
-            await asyncio.sleep(60)
-        await asyncio.sleep(60)
+            await asyncio.sleep(2 * PATIENCE_S)
+        await asyncio.sleep(2 * PATIENCE_S)
 
     node.storage.start(ask_forever())
     node.run(0)
-    node.loop.run_until_complete(asyncio.wait_for(node.storage.abort(), 5))
+    node.loop.run_until_complete(asyncio.wait_for(node.storage.abort(), PATIENCE_S))
 
 
 def test_a_start_turns_off_the_compression_of_existing_streams(node):

@@ -20,6 +20,7 @@ from highway.log_lines import hide_credentials
 from highway.storage import Durability, LogSettings
 from tests.harness.broker_process import free_port
 from tests.harness.fault_proxy import FaultProxy
+from tests.harness.timing import PATIENCE_S
 from tests.jetstream.server import NatsServer
 
 ACCOUNT = "accounts { a { jetstream { max_file: %s }, users: [{user: a, password: a}] } }\nno_auth_user: a"
@@ -71,7 +72,7 @@ def test_a_node_leaves_a_server_that_answers_but_has_no_quorum(node, lone_server
         finally:
             await link.close()
 
-    assert node.complete(asyncio.wait_for(store(), 30))
+    assert node.complete(asyncio.wait_for(store(), PATIENCE_S))
 
 
 def test_neither_a_server_without_a_quorum_nor_the_same_one_is_better(node, lone_server, monkeypatch):

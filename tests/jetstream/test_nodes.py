@@ -9,6 +9,7 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import RawClient, close_all
+from tests.harness.timing import PATIENCE_S
 from tests.jetstream.load import Load
 
 
@@ -33,23 +34,21 @@ def test_a_node_that_was_paused_does_not_store_old_messages_of_clients_that_have
     nodes = []
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
-        nodes.append(
-            BrokerProcess(tmp_path / name, storage=storage_of(server), limits={"connect_timeout": "60s"}).start()
-        )
+        nodes.append(BrokerProcess(tmp_path / name, storage=storage_of(server)).start())
     try:
         will = ("plant/state", b"offline", 0, True)
         old = RawClient.connected(nodes[0].port, "device", will=will)
         nodes[0].process.send_signal(signal.SIGSTOP)
         old.send(packets.publish("plant/state", b"old", qos=1, packet_id=1, retain=True))
         old.close()
-        with RawClient(nodes[1].port, timeout=60) as new:  # it waits until the paused node is fenced
+        with RawClient(nodes[1].port, timeout=PATIENCE_S) as new:  # it waits until the paused node is fenced
             new.send(packets.connect("device", will=will))
             assert new.read_packet() == (0x20, b"\0\0")
             new.publish("plant/state", b"new", retain=True)
             seen = len(nodes[0].stderr)
             nodes[0].process.send_signal(signal.SIGCONT)
             nodes[0].wait_for_line("the process was paused")
-            nodes[0].wait_for_line("highway: ready", since=seen, timeout=60)
+            nodes[0].wait_for_line("highway: ready", since=seen)
             assert [record.payload for record in read_log(nodes[0].port, "plant/#")] == [b"new"]
     finally:
         close_all()

@@ -65,7 +65,7 @@ def test_a_bridge_runs_on_one_node_and_continues_on_another(new_node):
         assert [bridge["state"] for bridge in ask(standby, "bridges")] == ["connected"]
         active.stop()
         publish_all(standby.port, "plant/1", [b"2"])
-        assert reader.message(timeout=30).payload == b"2"
+        assert reader.message().payload == b"2"
     assert not central.lines("taken over")
 
 
@@ -77,7 +77,7 @@ def test_a_sink_continues_on_another_node_with_what_its_killed_node_had_not_writ
     active.kill()
     with receivers.running(), standby.client("sensor") as sensor:  # its move ends the wait for the lease
         sensor.publish("a/out", b"out-2")
-        wait_until(lambda: b"out-2" in receivers.sunk, timeout=60)
+        wait_until(lambda: b"out-2" in receivers.sunk)
     assert receivers.sunk == [b"out-1", b"out-2"]
 
 
@@ -137,4 +137,4 @@ def test_a_gateway_continues_at_its_bookmark_on_another_node(new_node):
     first.stop()
     second.client("site7").close()  # ends the session
     with gateway.start().client("machine", clean=False) as machine:
-        assert [machine.message(timeout=30).payload for _ in range(2)] == [b"1", b"2"]
+        assert [machine.message().payload for _ in range(2)] == [b"1", b"2"]

@@ -45,15 +45,15 @@ def test_health_and_metrics_say_that_the_servers_do_not_answer_and_since_when(tm
         assert status()["attention"] == []
         assert metrics()[up] == "1.0"
         server.kill()
-        wait_until(lambda: metrics()[up] == "0.0", timeout=20)
-        wait_until(lambda: request(port, "/readyz").status == 503, timeout=20)
+        wait_until(lambda: metrics()[up] == "0.0")
+        wait_until(lambda: request(port, "/readyz").status == 503)
         found = status()
         assert not found["writable"]
         assert "the NATS servers have stored nothing for" in found["fault"]
         assert f"NATS server {server.monitor} has not answered for" in found["attention"][1]["text"]
-        node.wait_for_line("ERROR .* nothing is acknowledged .*; more than half of the servers must run", timeout=20)
+        node.wait_for_line("ERROR .* nothing is acknowledged .*; more than half of the servers must run")
         server.start()
-        node.wait_for_line("the NATS servers store messages again after", timeout=20)
+        node.wait_for_line("the NATS servers store messages again after")
         publish_all(node.port, "plant/1", [b"2"])
         assert request(port, "/readyz").status == 200
         assert metrics()["highway_nats_reconnects_total"] == "1.0"

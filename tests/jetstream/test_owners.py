@@ -27,7 +27,7 @@ def run_until(nodes, condition):
             node.scheduler.run()
         return condition()
 
-    wait_until(step, timeout=30, every=0)
+    wait_until(step, every=0)
 
 
 def claims_at(node):

@@ -12,6 +12,7 @@ from highway.jetstream import calls
 from highway.jetstream.errors import RefusedError
 from highway.jetstream.versions import FORMAT, format_of
 from highway.storage import LogSettings
+from tests.harness.timing import PATIENCE_S
 from tests.jetstream.harness import JetStreamHarness
 
 # What the releases up to 0.2.0 ask for before they change anything else.
@@ -95,7 +96,7 @@ def test_a_node_restores_the_settings_of_a_stream_and_stores_what_has_waited(nod
     change(node, "HW_log-a", subjects=["hw.append.log-a"], republish=None, compression="s2", max_bytes=1 << 20)
     node.append("a", b"0")
     look_and_restore(node, "HW_log-a")
-    node.complete(asyncio.wait_for(node.storage.settle(), 30))
+    node.complete(asyncio.wait_for(node.storage.settle(), PATIENCE_S))
     assert config_of(node, "HW_log-a") == before
     assert "are restored: compression, max_bytes, republish, subjects" in caplog.text
 

@@ -17,7 +17,6 @@ TOPICS = [
     {"topic": "safe/#", "log": "safe", "durability": "SAFE"},
     {"topic": "fast/#", "log": "fast", "durability": "FAST"},
 ]
-CONNECT_TIMEOUT_S = 4.0
 DASHBOARD = "https://dashboard.example.com"
 
 
@@ -62,7 +61,6 @@ def broker(
         tmp_path_factory.mktemp("broker"),
         topics=TOPICS,
         listeners={name: {"port": ports[name], **section} for name, section in listeners.items()},
-        limits={"connect_timeout": f"{CONNECT_TIMEOUT_S:g}s"},
         storage={"max_backlog_bytes": "64KiB"},  # publishers are paused early
     )
     process.port = ports["local"]

@@ -11,6 +11,7 @@ import pytest
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.log_reader import read_log
 from tests.harness.raw_client import PUBACK
+from tests.harness.timing import PATIENCE_S
 
 MIB = 1024 * 1024
 
@@ -36,7 +37,7 @@ def test_memory_stays_bounded_and_publishers_wait_while_segments_cannot_be_writt
         assert broker.rss_bytes() < before + 24 * MIB  # the journal and the segment's writer make copies
         other.ping()
         switch.unlink()
-        publisher.timeout = 10.0
+        publisher.timeout = PATIENCE_S
         publisher.expect(PUBACK)
         publisher.publish("t/1", b"last")
         stored = [record.payload[:4] for record in read_log(broker.port, "t/#")]

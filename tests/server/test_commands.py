@@ -11,13 +11,14 @@ import pytest
 from highway.cli.exits import Exit
 from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
+from tests.harness.timing import PATIENCE_S
 
 pytestmark = pytest.mark.usefixtures("broker")
 
 
 def highway(*words: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "highway", *map(str, words)]
-    return subprocess.run(command, cwd=ROOT, check=False, capture_output=True, text=True, timeout=30)
+    return subprocess.run(command, cwd=ROOT, check=False, capture_output=True, text=True, timeout=PATIENCE_S)
 
 
 def test_publish_subscribe_and_fetch(ports: dict[str, int], authority: Authority) -> None:

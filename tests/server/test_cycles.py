@@ -22,7 +22,7 @@ from tests.harness.web_socket import WebSocket, frame
 KINDS = ("local", "secure", "web", "webs", "proxied")
 PROXY_HEADER = b"PROXY TCP4 192.0.2.1 192.0.2.2 4000 1883\r\n"
 TEXT_FRAME = 1
-LIMITS = {"connect_timeout": "2s", "write_buffer": "16KiB"}
+LIMITS = {"write_buffer": "16KiB"}
 ACL = [
     {"deny": ["publish", "subscribe"], "topic": "secret/#"},
     {"allow": ["publish", "subscribe", "replay", "fetch"], "topic": "#"},
@@ -151,12 +151,13 @@ def failed_handshakes(site):
 
 
 def timeouts(site):
-    silent = [site.dial(kind) for kind in KINDS] + [site.open(kind) for kind in KINDS]
-    for kind in KINDS:
-        silent.append(site.open(kind))
-        silent[-1].login(f"silent-{kind}", keep_alive=1)
-    for client in silent:
-        client.expect_closed(within=20)
+    silent = [site.open(kind) for kind in KINDS]
+    for kind, client in zip(KINDS, silent, strict=True):
+        client.login(f"silent-{kind}", keep_alive=1)
+    with site.limited(connect_timeout="2s"):
+        silent += [site.dial(kind) for kind in KINDS] + [site.open(kind) for kind in KINDS]
+        for client in silent:
+            client.expect_closed()
 
 
 def refusals(site):

@@ -26,6 +26,7 @@ from highway.storage import LogSettings, Storage, StorageSettings
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.certificates import tls_section
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 from tests.harness.web_socket import CLOSE, WebSocket
 
 if TYPE_CHECKING:
@@ -80,7 +81,7 @@ async def serving(
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110  what is waited for has no event
             await asyncio.sleep(0.01)
 
@@ -315,7 +316,7 @@ def held_handshakes(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[handshakes
 
     def advance_later(self: handshakes.Handshake) -> None:
         begun.append(self)
-        assert may_go_on.wait(10)
+        assert may_go_on.wait(PATIENCE_S)
         advance(self)
 
     monkeypatch.setattr(handshakes, "MAX_THREADS", 1)

@@ -20,7 +20,7 @@ from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority
 from tests.harness.raw_client import CONNACK, RawClient
-from tests.harness.timing import shortest, timed
+from tests.harness.timing import PATIENCE_S
 
 USERS = {"alice": b"wonderland", "bob": b"builder", "sensor-1": b"in case it has no certificate"}
 
@@ -88,18 +88,14 @@ def test_a_wrong_password_is_answered_later_and_delays_no_correct_one(broker: Br
     with broker.client("warm", username="alice", password=USERS["alice"]):
         pass
 
-    def right_one_s() -> float:
-        with RawClient(broker.port) as guesser:
-            begin = time.monotonic()
-            guesser.send(packets.connect("guess", username="alice", password=b"guess"))
-            with broker.client("quick", username="alice", password=USERS["alice"]) as other:
-                other.ping()
-                took = time.monotonic() - begin
-            assert guesser.expect(CONNACK) == b"\0\x04"
-            assert time.monotonic() - begin >= 1
-        return took
-
-    assert shortest(right_one_s, below=1) < 1
+    with RawClient(broker.port) as guesser:
+        begin, stopwatch = time.monotonic(), broker.stopwatch()
+        guesser.send(packets.connect("guess", username="alice", password=b"guess"))
+        with broker.client("quick", username="alice", password=USERS["alice"]) as other:
+            other.ping()
+            assert stopwatch.seconds() < 1
+        assert guesser.expect(CONNACK) == b"\0\x04"
+        assert time.monotonic() - begin >= 1
 
 
 def test_a_wrong_password_does_not_affect_the_session(broker: BrokerProcess) -> None:
@@ -214,17 +210,12 @@ def test_passwords_are_not_logged(broker: BrokerProcess) -> None:
 
 def test_many_logins_do_not_block_the_event_loop(broker: BrokerProcess) -> None:
     with broker.client("beat", username="alice", password=USERS["alice"]) as beat:
-
-        def slowest_ping_s() -> float:
-            guessers = [RawClient(broker.port) for _ in range(20)]
-            for number, guesser in enumerate(guessers):
-                guesser.send(packets.connect(f"g{number}", username=f"nobody-{number}", password=b"x"))
-            slowest = max(timed(beat.ping) for _ in range(20))
-            for guesser in guessers:
-                guesser.close()
-            return slowest
-
-        assert shortest(slowest_ping_s, below=1) < 1
+        guessers = [RawClient(broker.port) for _ in range(20)]
+        for number, guesser in enumerate(guessers):
+            guesser.send(packets.connect(f"g{number}", username=f"nobody-{number}", password=b"x"))
+        assert max(broker.timed(beat.ping) for _ in range(20)) < 1
+        for guesser in guessers:
+            guesser.close()
 
 
 ATTACKER, ELSEWHERE = "192.0.2.1", "198.51.100.1"
@@ -265,7 +256,7 @@ class Hashes:
                     check(ATTACKER, user, password)
                 for address, user in logins:
                     before = self.count
-                    assert await asyncio.wait_for(check(address, user, b"right"), 30)
+                    assert await asyncio.wait_for(check(address, user, b"right"), PATIENCE_S)
                     found.append(self.count_at_login - before)
             finally:
                 checks.close()

@@ -26,7 +26,7 @@ from tests.harness.certificates import Authority
 from tests.harness.http import request
 from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
-from tests.harness.timing import shortest, timed
+from tests.harness.timing import PATIENCE_S
 
 PASSWORD_PLUGIN = "tests.harness.plugins.OnePassword"
 TOPICS = "tests.harness.plugins.Topics"
@@ -36,7 +36,7 @@ TIMEOUT_S = 1.0
 
 
 def broker_with(tmp_path: Path, plugins: dict[str, Any], **auth: Any) -> BrokerProcess:
-    settings = {"plugins": plugins, "plugin_timeout": f"{TIMEOUT_S:g}s", **auth}
+    settings = {"plugins": plugins, "plugin_timeout": "1m", **auth}
     return BrokerProcess(tmp_path, topics=[{"topic": "#", "log": "all", "durability": "FAST"}], auth=settings)
 
 
@@ -81,23 +81,18 @@ def test_the_duration_of_decisions_is_a_metric(tmp_path: Path) -> None:
 
 
 def test_a_failing_plugin_denies_the_login_and_affects_no_other_client(tmp_path: Path) -> None:
-    with broker_with(tmp_path, {PASSWORD_PLUGIN: {"word": "sesame"}}) as broker:
+    with broker_with(tmp_path, {PASSWORD_PLUGIN: {"word": "sesame"}}, plugin_timeout=f"{TIMEOUT_S:g}s") as broker:
         with broker.client("good", username="u", password=b"sesame") as good:
             good.subscribe(("t", 0))
-
-            def slowest_s() -> float:
-                bad = [RawClient(broker.port) for _ in range(5)]
-                for client, name in zip(bad, ("raises", "exits", "exits later", "hangs", "blocks"), strict=True):
-                    client.send(packets.connect(name, username=name, password=b"sesame"))
-                slowest, end = 0.0, time.monotonic() + 2.5
-                while time.monotonic() < end:
-                    slowest = max(slowest, timed(lambda: good.publish("t", b"x", qos=1)))
-                for client in bad:
-                    assert client.expect(CONNACK) == b"\0\x04"
-                    client.close()
-                return slowest
-
-            assert shortest(slowest_s, below=0.5) < 0.5
+            bad = [RawClient(broker.port) for _ in range(5)]
+            for client, name in zip(bad, ("raises", "exits", "exits later", "hangs", "blocks"), strict=True):
+                client.send(packets.connect(name, username=name, password=b"sesame"))
+            end = time.monotonic() + 2.5
+            while time.monotonic() < end:
+                assert broker.timed(lambda: good.publish("t", b"x", qos=1)) < 0.5
+            for client in bad:
+                assert client.expect(CONNACK) == b"\0\x04"
+                client.close()
         wait_until(lambda: code(broker.port, "after", username="u", password=b"sesame") == 0, what="a login")
         broker.wait_for_line("plugins refused: no answer to authenticate within 1 s")
         broker.wait_for_line("authenticate failed with ValueError")
@@ -169,21 +164,15 @@ def test_denied_topics_are_never_delivered(tmp_path: Path) -> None:
 
 def test_a_failing_topic_plugin_denies_only_the_client_it_was_asked_about(tmp_path: Path) -> None:
     plugins = {TOPICS: {"record_file": str(tmp_path / "record_file")}}
-    with broker_with(tmp_path, plugins, anonymous=True) as broker:
+    with broker_with(tmp_path, plugins, anonymous=True, plugin_timeout=f"{TIMEOUT_S:g}s") as broker:
         with broker.client("bad", username="u") as bad, broker.client("good", username="v") as good:
             good.publish("v/a", b"known", qos=1)
-            topics = iter("abcde")
-
-            def slowest_s() -> float:
-                begin, slowest = time.monotonic(), 0.0
-                bad.send(packets.publish(f"u/hangs/{next(topics)}", b"x", qos=1, packet_id=1))
-                while time.monotonic() < begin + TIMEOUT_S / 2:
-                    slowest = max(slowest, timed(lambda: good.publish("v/a", b"x", qos=1)))
-                assert bad.expect(0x40) == b"\0\x01"  # acknowledged and dropped, as 3.1.1 has no other way
-                assert time.monotonic() - begin >= TIMEOUT_S
-                return slowest
-
-            assert shortest(slowest_s, below=0.5) < 0.5
+            begin = time.monotonic()
+            bad.send(packets.publish("u/hangs/a", b"x", qos=1, packet_id=1))
+            while time.monotonic() < begin + TIMEOUT_S / 2:
+                assert broker.timed(lambda: good.publish("v/a", b"x", qos=1)) < 0.5
+            assert bad.expect(0x40) == b"\0\x01"  # acknowledged and dropped, as 3.1.1 has no other way
+            assert time.monotonic() - begin >= TIMEOUT_S
             bad.publish("u/raises", b"x", qos=1)
             assert bad.subscribe(("u/raises", 1), ("u/fine", 1)) == [0x80, 1]
         with broker.client("watch", username="u") as watch:
@@ -205,7 +194,7 @@ def test_closed_plugins_decide_nothing_and_raise_no_exception(tmp_path: Path) ->
         client = host.new_client(Login("c", "u"), "u")
         client.decide(Question(Right.SUBSCRIBE, b"u/a"), answer.set_result)
         client.disconnected()
-        return await asyncio.wait_for(answer, 5)
+        return await asyncio.wait_for(answer, PATIENCE_S)
 
     assert asyncio.run(ask()) is None
 
@@ -272,7 +261,7 @@ def test_failing_events_are_logged_and_refuse_no_login(
             client.connected()
         await asyncio.sleep(0.3)
         try:
-            return await asyncio.wait_for(host.check_login(client, login), 5)
+            return await asyncio.wait_for(host.check_login(client, login), PATIENCE_S)
         finally:
             await asyncio.to_thread(host.close)
 
@@ -406,7 +395,7 @@ def http_server(calls: list[dict[str, Any]]) -> Iterator[int]:
     finally:
         asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result(10)
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(10)
+        thread.join(PATIENCE_S)
         loop.close()
 
 

@@ -515,7 +515,7 @@ def test_reloads_under_load_lose_no_messages_and_disconnect_no_clients(broker: R
             broker.publish("keep/new/x", b"%d" % number)
         wait_until(lambda: publisher.acked >= 1000, what="a thousand messages under the reloads")
         publisher.stop()
-        received = subscriber.messages(publisher.acked + 10, timeout=30)
+        received = subscriber.messages(publisher.acked + 10)
         assert subscriber.waiting_messages() == []
         new = [message.payload for message in received if message.topic == "keep/new/x"]
         assert sorted(new) == [b"%d" % number for number in range(10)]

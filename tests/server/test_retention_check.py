@@ -34,7 +34,7 @@ def test_a_shorter_retention_is_announced_once_and_then_applies(broker):
     broker.write_config({"topics": [ENTRY | {"retention": "1s"}], "storage": {"reaper_interval": "100ms"}})
     segments = list(broker.data.glob("logs/a-*/*"))
     with broker:
-        wait_until(lambda: not all(path.exists() for path in segments), timeout=30)
+        wait_until(lambda: not all(path.exists() for path in segments))
     with broker:
         (warning,) = broker.lines("WARNING.*retention")
     assert warning.endswith("the shorter retention deletes 100 messages of the log a")

@@ -18,6 +18,7 @@ from tests.harness.certificates import Authority
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.timing import PATIENCE_S
 
 PASSWORDS = {"password_file": "passwd"}
 
@@ -163,7 +164,7 @@ def test_http_tokens_follow_a_reload_and_the_read_only_one_changes_nothing(tmp_p
     def ask(token, path="/api/v1/status", method="GET"):
         return request(port, path, method=method, headers={"Authorization": f"Bearer {token}"})
 
-    stream = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
+    stream = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
     with SiteBroker(tmp_path, http=section) as broker, contextlib.closing(stream):
         stream.request("GET", "/api/v1/events", headers={"Authorization": f"Bearer {old}"})
         events = stream.getresponse()

@@ -17,6 +17,7 @@ import pytest
 from highway.server.systemd import SystemdNotifier
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.timing import PATIENCE_S
 
 WATCHDOG_S = 0.8
 
@@ -54,7 +55,7 @@ class Listener:
     def __exit__(self, *_: object) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as last:
             last.sendto(b"", self.socket.getsockname())
-        self._thread.join(5)
+        self._thread.join(PATIENCE_S)
         self.socket.close()
 
 
@@ -131,6 +132,6 @@ def test_an_abstract_socket_gets_notifications() -> None:
     name = f"highway-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as opened:
         opened.bind(f"\0{name}")
-        opened.settimeout(5)
+        opened.settimeout(PATIENCE_S)
         SystemdNotifier({"NOTIFY_SOCKET": f"@{name}"}).notify("STOPPING=1", "STATUS=stopping")
         assert opened.recv(100) == b"STOPPING=1\nSTATUS=stopping"

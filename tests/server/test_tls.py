@@ -6,7 +6,7 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -15,7 +15,7 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.mosquitto import mosquitto_pub, mosquitto_sub
 from tests.harness.raw_client import CONNACK, RawClient
-from tests.server.conftest import CONNECT_TIMEOUT_S
+from tests.harness.timing import PATIENCE_S
 
 
 def mutual(trusting: ssl.SSLContext, authority: Authority, name: str) -> ssl.SSLContext:
@@ -127,7 +127,7 @@ def test_mosquitto_over_tls(ports: dict[str, int], authority: Authority) -> None
 
 
 def connect_plain(port: int) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", port), timeout=10)
+    return socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
 
 
 def is_closed(sock: socket.socket) -> bool:
@@ -141,29 +141,36 @@ def is_closed(sock: socket.socket) -> bool:
     return False
 
 
+@contextlib.contextmanager
+def stalling(ports: dict[str, int], listener: str) -> Iterator[list[socket.socket]]:
+    """Open connections that begin a handshake, and others that send nothing."""
+    with contextlib.ExitStack() as stack:
+        stalled = [stack.enter_context(connect_plain(ports[listener])) for _ in range(60)]
+        for sock in stalled:
+            sock.sendall(b"\x16")
+        yield stalled + [stack.enter_context(connect_plain(ports["local"])) for _ in range(60)]
+
+
 @pytest.mark.parametrize("listener", ["secure", "webs"])
 def test_stalled_handshakes_do_not_block_clients_and_time_out(
     broker: BrokerProcess, ports: dict[str, int], dial: Callable[..., RawClient], listener: str
 ) -> None:
     """Field report 73."""
-    begin = time.monotonic()
-    mark = len(broker.stderr)
-    with contextlib.ExitStack() as stack:
-        stalled = [stack.enter_context(connect_plain(ports[listener])) for _ in range(60)]
-        for sock in stalled:
-            sock.sendall(b"\x16")
-        stalled += [stack.enter_context(connect_plain(ports["local"])) for _ in range(60)]
+    good = []
+    with stalling(ports, listener) as stalled:
+        for number in range(20):
+            good.append(dial(listener))
+            good[-1].login(f"good-{number}")
+        assert not any(map(is_closed, stalled)), "they had to wait until one that stalls was closed"
+    begin, mark = time.monotonic(), len(broker.stderr)
+    with broker.limited(connect_timeout="4s"), stalling(ports, listener) as stalled:
         half = dial(listener)  # the handshake counts against the time that it has for its CONNECT
-        good = [dial(listener) for _ in range(20)]
-        for number, client in enumerate(good):
-            client.login(f"good-{number}")
-        assert not any(is_closed(sock) for sock in stalled), "they had to wait until one that stalls was closed"
-        wait_until(lambda: any(is_closed(sock) for sock in stalled), what="an end of one that stalls")
-        assert time.monotonic() - begin >= 0.75 * CONNECT_TIMEOUT_S, "closed too early"
+        wait_until(lambda: any(map(is_closed, stalled)), what="an end of one that stalls")
+        assert time.monotonic() - begin >= 3, "closed too early"
         half.expect_closed()
-        wait_until(lambda: all(is_closed(sock) for sock in stalled), what="an end of all that stall")
-        for client in good:
-            client.ping()
+        wait_until(lambda: all(map(is_closed, stalled)), what="an end of all that stall")
+    for client in good:
+        client.ping()
     broker.wait_for_line(
         f"TLS handshake failed at listener {listener}: SSL handshake is taking longer than", since=mark
     )

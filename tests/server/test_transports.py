@@ -13,6 +13,7 @@ from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.raw_client import PUBACK, RawClient
+from tests.harness.timing import PATIENCE_S
 
 KINDS = ["local", "secure", "web", "webs"]
 
@@ -48,12 +49,12 @@ def test_paho_publishes_and_subscribes(
     try:
         wait_until(client.is_connected, what="CONNACK")
         client.subscribe(f"paho/{listener}/#", 2)
-        subscribed.get(timeout=10)
+        subscribed.get(timeout=PATIENCE_S)
         payloads = [b"%d " % number * (20_000 if number == 50 else 1) for number in range(100)]
         sent = [client.publish(f"paho/{listener}/x", payload, number % 3) for number, payload in enumerate(payloads)]
         for message in sent:
             message.wait_for_publish(10)
-        got = [received.get(timeout=10) for _ in payloads]
+        got = [received.get(timeout=PATIENCE_S) for _ in payloads]
     finally:
         client.disconnect()
         client.loop_stop()
@@ -98,7 +99,7 @@ def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..
         publisher.send(b"".join(batch))
         for _ in batch:
             publisher.expect(PUBACK)
-    got = reader.messages(160, timeout=20)
+    got = reader.messages(160)
     assert [message.payload[:4] for message in got] == [b"%04d" % n for n in range(160)]
     assert {len(message.payload) for message in got} == {4 + len(payload)}
 
@@ -132,7 +133,7 @@ def test_malformed_data_closes_the_connection_and_publishes_the_will(dial: Calla
 def test_keep_alive_and_clean_end(dial: Callable[..., RawClient], kind: str) -> None:
     client = dial(kind)
     client.login("silent", keep_alive=1)
-    client.expect_closed(within=10)
+    client.expect_closed()
     client = dial(kind)
     client.login("leaves")
     client.disconnect()

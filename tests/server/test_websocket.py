@@ -18,7 +18,7 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.certificates import tls_section
 from tests.harness.raw_client import PUBACK, RawClient
 from tests.harness.web_socket import BINARY, CLOSE, CONTINUATION, PING, PONG, TEXT, WebSocket, frame, request
-from tests.server.conftest import CONNECT_TIMEOUT_S, DASHBOARD
+from tests.server.conftest import DASHBOARD
 
 
 @pytest.fixture
@@ -268,12 +268,12 @@ def test_a_client_that_does_not_wait_for_connack_is_served(dial: Callable[..., R
 
 
 def test_an_unfinished_handshake_times_out(ports: dict[str, int], broker: BrokerProcess) -> None:
-    del broker
-    start = time.monotonic()
-    raw = RawClient(ports["web"])
-    raw.send(request()[:-2])
-    raw.expect_closed(within=10)
-    assert time.monotonic() - start > 0.75 * CONNECT_TIMEOUT_S
+    with broker.limited(connect_timeout="1s"):
+        start = time.monotonic()
+        raw = RawClient(ports["web"])
+        raw.send(request()[:-2])
+        raw.expect_closed()
+    assert time.monotonic() - start > 0.75
 
 
 @pytest.mark.usefixtures("broker")

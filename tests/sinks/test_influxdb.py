@@ -20,6 +20,7 @@ from highway.sinks.rows import Row
 from highway.sinks.sink import TargetError
 from tests.bridge.campaign import publish_readings
 from tests.harness.databases import Influxdb
+from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import Sinking
 
 COLUMNS = {
@@ -58,9 +59,9 @@ def test_a_message_that_is_written_again_is_there_once(
     for process in (database, sink.process, database, sink.process):
         time.sleep(chance.uniform(0, 0.5))
         process.restart()
-    publisher.join(60)
+    publisher.join(PATIENCE_S)
     assert not publisher.is_alive()
-    sink.wait_until_sent(timeout=60)
+    sink.wait_until_sent()
     (found,) = database.query('SELECT count(speed), count(distinct(speed)) FROM "plant"')
     assert found[1:] == [count, count]
 

@@ -21,6 +21,7 @@ from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.clock import ManualClock
+from tests.harness.timing import PATIENCE_S
 
 HOUR_S = 3605.0  # and a few seconds, in which the last messages become visible
 BEGIN_MS = 1_798_027_200_000  # 2026-12-23T12:00Z
@@ -49,7 +50,7 @@ def run(harness: BrokerHarness, section: SinkSection, is_done: Callable[[Parquet
 
     async def run() -> ParquetSink:
         sink = ParquetSink(harness.broker, "up", section, "up")
-        async with asyncio.timeout(30):  # the first sink imports pyarrow
+        async with asyncio.timeout(PATIENCE_S):  # the first sink imports pyarrow
             while not is_done(sink):
                 harness.settle()
                 sink._wake.set()

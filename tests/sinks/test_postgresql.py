@@ -15,6 +15,7 @@ from tests.bridge.campaign import publish_readings
 from tests.bridge.conftest import TOPICS, restore_in_place, save
 from tests.harness.broker_process import wait_until
 from tests.harness.databases import Pgbouncer, Postgresql
+from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import Sinking
 
 COLUMNS = {"speed": {"type": "float"}, "gear": {"type": "integer"}}
@@ -49,9 +50,9 @@ def test_each_reading_is_there_exactly_once_although_both_are_killed(
         for process in (database, sink.process):
             time.sleep(chance.uniform(0, 0.5))
             process.restart()
-    publisher.join(60)
+    publisher.join(PATIENCE_S)
     assert not publisher.is_alive()
-    sink.wait_until_sent(timeout=60)
+    sink.wait_until_sent()
     found = database.query("SELECT count(*), count(DISTINCT speed), min(speed), max(speed) FROM readings")
     assert found == [(count, count, 0, count - 1)]
 

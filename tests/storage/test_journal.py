@@ -36,6 +36,7 @@ from highway.storage.journal.reader import scan_journal
 from highway.storage.recovery.replay import replay_frame
 from highway.storage.segment.records import RecordBatch
 from tests.harness.clock import ManualClock
+from tests.harness.timing import PATIENCE_S
 from tests.storage.simulated_filesystem import Crash, Failure, SimulatedFileSystem
 
 ROOT = Path("/data")
@@ -485,7 +486,7 @@ def test_the_journal_works_in_its_own_thread(tmp_path):
         journal.queue.append((0, None, [encode_put(b"%d" % entry, bytes(100))]))
         journal.want_synced(entry)
         if entry % 10 == 0:
-            while commits.get(timeout=10).synced < entry:
+            while commits.get(timeout=PATIENCE_S).synced < entry:
                 pass
     journal.stop()
     scan = scan_journal(filesystem, tmp_path, Checkpoint(journal_position=START))

@@ -8,6 +8,7 @@ from queue import SimpleQueue
 import pytest
 
 from highway.storage.disk.pool import Mailbox, Pool
+from tests.harness.timing import PATIENCE_S
 
 
 class Loop:
@@ -20,7 +21,7 @@ class Loop:
         self.callbacks.put((callback, args))
 
     def run_one(self):
-        callback, args = self.callbacks.get(timeout=10)
+        callback, args = self.callbacks.get(timeout=PATIENCE_S)
         callback(*args)
 
 
@@ -104,5 +105,5 @@ def test_a_pool_works_where_the_system_forbids_changes_of_priorities(monkeypatch
     pool = Pool(Mailbox(Loop(), inline=False), 1)
     done = threading.Event()
     pool.submit(done.set)
-    assert done.wait(10)
+    assert done.wait(PATIENCE_S)
     pool.close()

@@ -14,9 +14,10 @@ from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import Response, request
 from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
 
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
-WAIT_MS = 15_000
+WAIT_MS = PATIENCE_S * 1000
 COUNT = 3000
 TOPICS = [
     {"topic": "highway/#", "log": "road", "durability": "BALANCED"},

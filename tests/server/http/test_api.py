@@ -21,6 +21,7 @@ from highway.server.http.turns import in_turns
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.http import Response, request
 from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
 
 COUNT = 3000  # messages of log `road`
 
@@ -125,7 +126,7 @@ def test_the_rate_limit_for_records_covers_all_requests_of_an_address(tmp_path: 
 
         def ask() -> socket.socket:
             asks = stack.enter_context(socket.socket(socket.AF_UNIX))
-            asks.settimeout(10.0)
+            asks.settimeout(PATIENCE_S)
             asks.connect(str(broker.data / "admin.sock"))
             asks.sendall(b"GET /api/v1/logs/other/records HTTP/1.1\r\nHost: localhost\r\n\r\n")
             return asks

@@ -23,6 +23,7 @@ from highway.storage import RecordBatch
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
 
 
 @pytest.mark.parametrize(
@@ -109,10 +110,10 @@ def test_a_query_lets_clients_publish_and_ends_when_its_own_client_disconnects(m
     with Broker({"http": {"port": 0}}) as broker:
         with socket.create_connection(("127.0.0.1", int(broker.http_url.rpartition(":")[2]))) as asking:
             asking.sendall(b"GET /api/v1/history?topic=a HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            assert began.wait(10)
+            assert began.wait(PATIENCE_S)
             publish_all(broker.port, "a", [b"1"])
             assert not ended.is_set()
-        assert ended.wait(10)
+        assert ended.wait(PATIENCE_S)
 
 
 def test_history_has_every_message_that_a_replay_has_also_around_damage(tmp_path):

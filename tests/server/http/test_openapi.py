@@ -20,6 +20,7 @@ import highway.server.http.application  # noqa: F401  its handlers describe them
 from highway.server.http.openapi import document
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import Response, request
+from tests.harness.timing import PATIENCE_S
 
 CHECKS = [
     not_a_server_error,
@@ -50,7 +51,7 @@ def test_answers_match_the_document_for_generated_requests(path: str, broker: Br
         def probe(case: schemathesis.Case, *, known: bool) -> None:
             if known and "log" in case.path_parameters:
                 case.path_parameters["log"] = "road"
-            case.call_and_validate(checks=CHECKS, timeout=10)
+            case.call_and_validate(checks=CHECKS, timeout=PATIENCE_S)
 
         probe()
     assert not broker.lines("Traceback|ERROR")

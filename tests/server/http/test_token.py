@@ -14,6 +14,7 @@ from tests.harness import web_socket
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import request
+from tests.harness.timing import PATIENCE_S
 
 TOKEN = "a-token-of-24-characters"
 
@@ -64,7 +65,7 @@ def test_connections_without_the_token_make_room_for_others(broker: BrokerProces
     with ExitStack() as opened:
 
         def connection(request: bytes) -> socket.socket:
-            made = opened.enter_context(socket.create_connection(("127.0.0.1", http_port), timeout=10))
+            made = opened.enter_context(socket.create_connection(("127.0.0.1", http_port), timeout=PATIENCE_S))
             made.sendall(request)
             return made
 

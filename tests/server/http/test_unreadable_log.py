@@ -25,6 +25,7 @@ from highway.storage.log.reader import Loaded
 from highway.storage.segment.segment import Segment
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
+from tests.harness.timing import PATIENCE_S
 
 FRAMES, EACH = 3, 20
 
@@ -109,6 +110,6 @@ def test_events_end_while_their_log_can_not_be_read(harness: BrokerHarness, monk
         assert answer.status == 200
         monkeypatch.setattr(api_module, "batch_at", fail)
         harness.connect("late").feed(packets.publish("a", b"x", qos=1, packet_id=1))
-        assert await asyncio.wait_for(answer.read(), 5) == b": keep-alive\n\n"
+        assert await asyncio.wait_for(answer.read(), PATIENCE_S) == b": keep-alive\n\n"
 
     ask(harness, request)
