@@ -37,6 +37,7 @@ class Claim:
     is_excused: bool = False  # the broker may leave it out; each place that sets this gives the reason
     is_doubtful: bool = False  # the client can't know whether its subscription began in time
     is_withdrawn: bool = False  # at some moment, no filter matched it
+    may_be_due_later: bool = False  # than a new subscription that matches it, although it is withdrawn
     was_paused: bool = False  # it may have waited for a right, while other topics went on
     keeps_topic_order: bool = True
     # The clients whose connection ended when the broker may have given it a packet id, and not written it yet.
@@ -88,14 +89,14 @@ class Claims(dict):
 
     def withdraw(self, claim, *, is_in_flight):
         """Note that no filter matches a message any more."""
-        claim.is_withdrawn = True
+        claim.is_withdrawn, claim.may_be_due_later = True, False
         # What is in flight is completed: [MQTT-3.10.4-3]. What is buffered may still be sent: MQTT 3.10.4.
         claim.is_excused |= not is_in_flight
 
     def forget_withdrawn(self):
         """Forbid the withdrawn messages. Call this when the broker has written all that it had buffered."""
         for claim in [claim for claim in self.values() if claim.is_withdrawn]:
-            if claim.sent_with is None and not claim.begun_for:
+            if claim.sent_with is None and not claim.begun_for and not claim.may_be_due_later:
                 del self[claim.message.number]
 
     def check_reported(self, can_be_told):

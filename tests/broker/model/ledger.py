@@ -146,6 +146,8 @@ class Ledger:
                 if claim is None or (claim.is_withdrawn and self.schedule.is_early(message)):
                     claim = claims[message.number] = Claim(message, is_doubtful=True)
                     self._add_options(subscriber, claim)
+                elif claim.is_withdrawn:
+                    claim.may_be_due_later = True
                 found.append(claim)
         return found
 

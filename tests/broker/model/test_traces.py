@@ -540,3 +540,19 @@ def test_a_retained_value_of_a_former_log_waits_for_no_newer_message_with_a_long
         ("move", "crash", ("jobs/+", "settings"), ("$aws/0/#", "commands"), ("late/0", "commands")),
         ("balance",),
     )
+
+
+def test_a_subscription_that_begins_again_may_get_a_message_that_becomes_due_at_that_moment():
+    repeat(
+        {},
+        ("begin", "archive", 4),
+        ("subscribe", "archive", "#", 1),
+        ("publish", ["late/0"]),
+        ("settle",),
+        ("wait", 2.999),
+        ("settle",),
+        ("wait", 0.001),
+        ("unsubscribe", "archive", "#"),
+        ("subscribe", "archive", "#", 1),
+        ("balance",),
+    )
