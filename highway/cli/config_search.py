@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from highway.cli.admin_socket import has_broker
 from highway.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -103,6 +102,8 @@ def other_data_directory() -> Path | None:
 
 def warn_of_other_directory() -> None:
     """Warn a command that uses ./highway-data by default if that may be an old copy, which no broker will open."""
+    from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Windows can't import it, and `main` must say so
+
     if not has_broker(DEFAULT_DATA_DIR) and (other := other_data_directory()):
         advice = f"to use that, add: -c {_LOCAL_FILE}"
         say(f"highway: using {DEFAULT_DATA_DIR}, but {_LOCAL_FILE} names {other}; {advice}", err=True)

@@ -179,9 +179,9 @@ def test_stalled_handshakes_do_not_block_clients_and_time_out(
 def test_an_interrupted_handshake_is_logged(broker: BrokerProcess, ports: dict[str, int]) -> None:
     mark = len(broker.stderr)
     for _ in range(5):
-        with connect_plain(ports["secure"]) as sock:
+        with connect_plain(ports["asking"]) as sock:  # the log holds back a line that another test has just caused
             sock.sendall(b"\x16\x03\x01")
-    broker.wait_for_line("TLS handshake failed at listener secure: the client closed the connection", since=mark)
+    broker.wait_for_line("TLS handshake failed at listener asking: the client closed the connection", since=mark)
 
 
 def test_no_traceback_was_logged(broker: BrokerProcess) -> None:
