@@ -59,7 +59,8 @@ def _messages(found: dict[str, Any]) -> str:
 def topics(data_dir: Path) -> None:
     """List the logs of the running broker: topics, offsets, bytes, compression, rate, age, retention.
 
-    The rate is the average of the last ten seconds. Exit code 1 when no broker runs on the data directory.
+    The bytes include the newest records, which are only in the journal. The rate is the average of the last ten seconds.
+    Exit code 1 when no broker runs on the data directory.
     """
     print_objects(ask(data_dir, "GET", "topics"), _row)
 
@@ -72,7 +73,7 @@ def _row(log: dict[str, Any]) -> dict[str, str]:
         "START": str(log["log_start_offset"]),
         "END": str(log["high_watermark"]),
         "RECORDS": number(log["records"]) + (f" and {number(log['delayed'])} delayed" if log["delayed"] else ""),
-        "BYTES": size(log["bytes"]),
+        "BYTES": size(log["bytes"] + log.get("journal_bytes", 0)),
         "RATIO": "-" if log["ratio"] is None else f"{log['ratio']:.1f}",
         "RATE": f"{log['rate']:,.0f}/s",
         "OLDEST": age(log["oldest_ms"]),

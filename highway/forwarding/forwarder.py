@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Any
 
 from highway.broker import Broker
-from highway.broker.logs.feed import Feed
+from highway.broker.logs.feed import Feed, messages_between
 from highway.config.bridges import BridgeSection
 from highway.config.sinks import SinkSection
 from highway.errors import HighwayError, StorageError
@@ -316,7 +316,8 @@ class Forwarder(ABC):
         for feed, track in self.positions.logs.items():
             track.count_deleted()  # what has left the lag must be in `lost`
             log = feed.log
-            lag_bytes += track.lag * log.stored_bytes // max(1, log.high_watermark - log.log_start_offset)
+            messages = messages_between(log, log.log_start_offset, log.log_end_offset)
+            lag_bytes += track.lag * (log.stored_bytes + log.journal_bytes) // max(1, messages)
         return {
             "bridge": self.name,
             "kind": self.kind,

@@ -95,6 +95,10 @@ class StreamLog(EntryStream):
     def is_empty(self) -> bool:
         return not self.unstored and self.log_start_offset == self.high_watermark
 
+    @property
+    def journal_bytes(self) -> int:
+        return 0  # the size of the stream includes its newest records
+
     def totals(self) -> LogTotals:
         count = self._count(self.log_start_offset, self.high_watermark)
         return LogTotals(1, count, self.stored_bytes, self.stored_bytes, self._oldest_ms, self.high_watermark)

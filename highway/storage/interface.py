@@ -106,6 +106,10 @@ class Log(Protocol):
     def stored_bytes(self) -> int:
         """The size of the log on the disk."""
 
+    @property
+    def journal_bytes(self) -> int:
+        """The size of the newest records, which `stored_bytes` leaves out because they are in no segment yet."""
+
     def totals(self) -> LogTotals:
         """Return the totals of the log on the disk. Call it in a thread of its own, because it may take long."""
 

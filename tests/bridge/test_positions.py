@@ -248,4 +248,5 @@ def test_the_lag_in_bytes_counts_all_ranges_of_a_log(harness: BrokerHarness):
         found: int = bridge.status()["lag_bytes"]
         return found
 
-    assert asyncio.run(lag_bytes()) == pytest.approx(log.stored_bytes, abs=2)
+    assert log.totals().records + log.tail.count_records() == 10  # no record is in both
+    assert asyncio.run(lag_bytes()) == log.stored_bytes + log.journal_bytes

@@ -79,6 +79,7 @@ def log_of(broker: Broker, name: str, totals: LogTotals) -> dict[str, Any]:
         "records": visible,
         "delayed": messages_between(log, feed.visible, log.log_end_offset) if feed.is_delayed else 0,
         "bytes": log.stored_bytes,
+        "journal_bytes": log.journal_bytes,
         "raw_bytes": totals.raw_bytes,
         "ratio": round(totals.raw_bytes / totals.stored_bytes, 2) if totals.raw_bytes else None,
         "rate": round(feed.rate, 1),

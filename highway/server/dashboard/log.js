@@ -115,7 +115,8 @@ export class LogPage {
       Retention: log.retention,
       Offsets: log.high_watermark > log.log_start_offset ? `${number(log.log_start_offset)} to ${number(log.high_watermark - 1)}` : "none yet",
       Records: number(log.records),
-      "On the disk": `${sizeText(log.bytes)} in ${number(log.segments)} ${log.segments === 1 ? "segment" : "segments"}`,
+      "On the disk": `${sizeText(log.bytes)} in ${number(log.segments)} ${log.segments === 1 ? "segment" : "segments"}`
+        + (log.journal_bytes ? `, ${sizeText(log.journal_bytes)} in the journal` : ""),
       Compression: log.ratio === null ? "–" : `${log.ratio.toFixed(1)} : 1`,
       Oldest: log.oldest_ms ? day(log.oldest_ms).slice(0, 19) : "–",
     };

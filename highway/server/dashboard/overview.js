@@ -190,7 +190,7 @@ export class Overview {
       put(cells.End, number(now.high_watermark));
       put(cells.Rate, `${current.value} ${current.unit}`);
       cells.Rate.title = current.over;
-      put(cells.Bytes, sizeText(now.bytes));
+      put(cells.Bytes, sizeText(now.bytes + (now.journal_bytes ?? 0)));
       put(cells.Compression, now.ratio === null ? "–" : `${now.ratio.toFixed(1)} : 1`);
       put(cells.Readers, now.catchup ? `${now.live} live, ${now.catchup} behind` : `${now.live} live`);
       const top = Math.max(1, ...rates);

@@ -86,7 +86,7 @@ Gap = TypedDict("Gap", {"from": int, "to": int, "reason": str, "when_ms": NotReq
 
 
 class Log(TypedDict):
-    """A log. `topics` are the filters of its entries."""
+    """A log. `topics` are the filters of its entries. `bytes` are in segments, and `journal_bytes` not yet."""
 
     log: str
     topics: list[str]
@@ -97,6 +97,7 @@ class Log(TypedDict):
     records: int
     delayed: int
     bytes: int
+    journal_bytes: int
     raw_bytes: int
     ratio: float | None
     rate: float

@@ -303,6 +303,10 @@ class Log:
         segments = self.writer.segments
         return segments[0].length if len(segments) == 1 else sum(segment.length for segment in segments)
 
+    @property
+    def journal_bytes(self) -> int:
+        return self.tail.bytes
+
     def totals(self) -> LogTotals:
         return totals_of(list(self.writer.segments), self.tail, self.start_ms)
 
