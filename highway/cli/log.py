@@ -91,7 +91,7 @@ def gaps(name: str | None, data_dir: Path) -> None:
     \b
     Reasons:
       corruption    stored messages were damaged
-      unclean-stop  the broker had reserved these offsets when it or the machine crashed
+      unclean-stop  left unused after a crash or a restore, because the broker may have given them to messages before
       skipped       left out when the log took over topics of another log, so that the offsets of a topic always grow
 
     The command reads the newest checkpoint, which the broker writes every few seconds. A broker may be running.

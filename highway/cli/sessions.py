@@ -75,7 +75,7 @@ def show(client: str, data_dir: Path) -> None:
     \b
     history     events of this session and those before it, each with the time when it last happened
     missed      offsets that were deleted or damaged before the session had read them, on any topic of the log
-    unused      offsets that no message has, which a crash left behind
+    unused      offsets that no message has, which a crash or a restore left behind
     skipped     messages that the client can't get
     unacked by  the oldest offsets that each member of a shared subscription has got and not acknowledged
     """
@@ -150,7 +150,10 @@ def _subscription(subscription: dict[str, Any], *, online: bool) -> str:
 _WHY_MISSED = {
     "retention": "deleted by retention, on any topic of the log",
     "corruption": "lost by corruption, on any topic of the log",
-    "unclean-stop": "no messages, because of a crash; a log that isn't SAFE may have lost its last messages",
+    "unclean-stop": (
+        "no messages, after a crash or a restore; a crash may lose messages that were not synced, and a restore those "
+        "since the backup"
+    ),
 }
 _WHY_SKIPPED = {
     "denied": "on topics that the client may not read",

@@ -23,7 +23,8 @@ _MAX_NAMED = 3  # clients with the same problem; the others share one item
 _MAX_NAME_CHARS = 60
 
 ERROR, WARNING = "error", "warning"
-# The reason of gaps that are lost messages. The other reasons are retention, and offsets that a crash left unused.
+# The reason of gaps that are lost messages. The other reasons are retention, and offsets that a crash or a restore left
+# unused.
 _LOST = "corruption"
 
 
