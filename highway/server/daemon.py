@@ -144,7 +144,7 @@ async def _serve(settings: Settings, source: Source, log_handler: LogHandler) ->
             broker = reloader.broker
             loop.add_signal_handler(signal.SIGHUP, reloader.schedule)
             Collector(loop, partial(_count_clients, broker)).start()
-            _announce_ready(reloader.listeners.commands_to_try(), log_handler)
+            _announce_ready(reloader.listeners.commands_to_try(reloader.settings), log_handler)
             systemd.notify("READY=1", f"STATUS={_status_line(broker)}", f"MAINPID={os.getpid()}")
             systemd.feed_watchdog(loop, broker.core.storage.pulse, lambda: _status_line(broker))
             loop.call_later(RELEASE_INTERVAL_S, _release_memory, loop)

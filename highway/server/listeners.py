@@ -18,13 +18,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from highway.broker.access.authorisation import Right
 from highway.broker.core import serve
+from highway.config import Settings
 from highway.config.certificates import certificate_end
 from highway.config.schema import ANY_PATH, UNIX_PEER, ListenerSection
 from highway.config.units import format_address
 from highway.errors import HighwayError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
+from highway.mqtt.topics import matches
 
 from .accepted_sockets import Arrival
 from .access.client_certificates import Doubt, Trust, load_trust
@@ -48,6 +51,8 @@ CHECKED_AT_ONCE = 50
 
 # Wildcard address -> address to connect to.
 _CONNECT_TO = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+# User, topic and filter of the commands to try. Access rules often let a device publish and read only below its own name.
+_TRIALS = (None, "highway/A1/telemetry", "highway/#"), ("NAME", "highway/NAME/telemetry", "highway/NAME/#")
 
 
 Tls: TypeAlias = tuple[ssl.SSLContext, float]  # the context of a listener, and when its certificate expires
@@ -217,6 +222,22 @@ class OpenListener:
         return WebSocketTransport(connection, self.connections, self.settings, anonymous=self.anonymous)
 
 
+def _allows(settings: Settings, listener: str, user: str | None, topic: bytes, readable: bytes) -> bool:
+    """Return whether a client may log in as `user`, publish to `topic`, and replay the filter `readable`."""
+    access = settings.auth.at(listener)
+    if user is None and (access.names_clients or not access.anonymous):
+        return False
+    if not any(matches(entry.topic_filter, topic) for entry in settings.broker.entries):
+        return False
+    if settings.broker.acl is None:
+        return True
+    if settings.auth.checks_names and not (access.has_passwords or settings.auth.plugins):
+        user = None  # a name that this listener doesn't check gives no rights
+    rights = settings.broker.rules.rights_of(user, (access.names_clients and user) or "", listener)
+    needed = (Right.PUBLISH, topic), (Right.REPLAY, readable), (Right.REPLAY, topic)
+    return all(rights.may(right, name) for right, name in needed)
+
+
 class Listeners:
     """All open listeners of the process, by name."""
 
@@ -232,23 +253,22 @@ class Listeners:
     def __iter__(self) -> Iterator[OpenListener]:
         return iter(self._open.values())
 
-    def commands_to_try(self) -> list[str]:
+    def commands_to_try(self, settings: Settings) -> list[str]:
         """Return two commands, one that publishes and one that replays.
 
-        There are none if clients need WebSocket or a certificate.
+        There are none if clients need WebSocket or a certificate, or if the logins, the access rules or the topic entries
+        of `settings` would refuse them. Plugins are not asked.
         """
         usable = [listener for listener in self if listener.client_options]
-        if not usable:
-            return []
-        simplest = min(usable, key=lambda listener: listener.tls is not None)
-        address, device, readable = simplest.client_options, "A1", "highway/#"
-        if not simplest.anonymous:
-            # Access rules often let a device publish and read only below its own name.
-            address, device, readable = f"{address} -u NAME -P PASSWORD", "NAME", "highway/NAME/#"
-        return [
-            f"""mosquitto_pub {address} -q 1 -t highway/{device}/telemetry -m '{{"speed_kmh":82.5}}'""",
-            f"mosquitto_sub {address} -v -t '$replay/earliest/{readable}'",
-        ]
+        for listener in sorted(usable, key=lambda listener: listener.tls is not None):
+            for user, topic, readable in _TRIALS:
+                if _allows(settings, listener.name, user, topic.encode(), readable.encode()):
+                    address = listener.client_options + (f" -u {user} -P PASSWORD" if user else "")
+                    return [
+                        f"""mosquitto_pub {address} -q 1 -t {topic} -m '{{"speed_kmh":82.5}}'""",
+                        f"mosquitto_sub {address} -v -t '$replay/earliest/{readable}'",
+                    ]
+        return []
 
     def expiry_times(self) -> dict[str, float]:
         """Return when the certificate of each TLS listener expires, in Unix seconds, except for not yet valid ones."""

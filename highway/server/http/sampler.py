@@ -207,7 +207,7 @@ class Sampler:
         is_new = not self._broker.core.counters.publish_sent and all(
             feed.visible < FEW_MESSAGES for feed in self._broker.logs.feeds.values()
         )
-        return self._reloader.listeners.commands_to_try() if is_new else []
+        return self._reloader.listeners.commands_to_try(self._reloader.settings) if is_new else []
 
     def _describe_log(self, feed: Feed, totals: LogTotals) -> dict[str, Any]:
         fields = describe_log(self._broker, feed, totals)
