@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import socket
 from collections.abc import Callable, Collection
 from contextlib import closing, suppress
@@ -67,7 +68,7 @@ def ask(data_dir: Path, method: str, path: str, **query: str | None) -> Any:
 def _sentence(problem: dict[str, Any], log: str) -> str:
     """Return the text of a problem detail, with the names of existing logs if `log` doesn't exist."""
     detail, logs = str(problem.get("detail", problem)), problem.get("logs")
-    return f"{detail}; existing logs: {listed(logs)}{topic_hint(log)}" if logs else detail
+    return f"{detail}; existing logs: {listed(logs)}{missing_log_hint([log], logs)}" if logs else detail
 
 
 def looks_like_topic(name: str) -> bool:
@@ -75,10 +76,17 @@ def looks_like_topic(name: str) -> bool:
     return not set(name).isdisjoint("/+#")
 
 
-def topic_hint(*names: str) -> str:
-    """Return the end of an error about missing logs if one of their names looks like a topic, or ""."""
-    hint = "; name a log, not a topic: `highway config show` has the log of each topic under `topics`"
-    return hint if any(map(looks_like_topic, names)) else ""
+def missing_log_hint(names: Collection[str], logs: Collection[str]) -> str:
+    """Return the end of an error about missing logs if one of the names is an entry or looks like a topic, or ""."""
+    if any(map(looks_like_topic, names)):
+        return "; name a log, not a topic: `highway config show` has the log of each topic under `topics`"
+    return next(filter(None, (entry_hint(name, logs) for name in names)), "")
+
+
+def entry_hint(name: str, logs: Collection[str]) -> str:
+    """Return the end of an error about a missing log if `name` is that of an entry with `per_topic`, or ""."""
+    own = min((log for log in logs if log.partition("/")[0] == name), default=None)
+    return f"; {name!r} is an entry with per_topic: name one of its logs, such as {shlex.quote(own)}" if own else ""
 
 
 def listed(names: Collection[str]) -> str:

@@ -137,6 +137,8 @@ data_dir_option = click.option(
 def choose_data_directory(config_file: Path | None, data_dir: Path | None) -> Path:
     """Return the data directory for the values of -c and --data-dir. Raises ConfigError."""
     chosen = data_dir or find_data_directory(config_file)
+    if data_dir and config_file and not os.path.exists(config_file):  # noqa: PTH110  it never raises an error
+        say(f"highway: -c names {config_file}, which doesn't exist; using the data directory {data_dir}", err=True)
     if config_file is None and data_dir is None and chosen == DEFAULT_DATA_DIR:
         warn_of_other_directory()
     return chosen

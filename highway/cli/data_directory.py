@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from highway.broker.extensions.replay_requests import From, FromKind
-from highway.cli.admin_socket import WHERE, listed, topic_hint
+from highway.cli.admin_socket import WHERE, listed, missing_log_hint
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
@@ -37,7 +37,7 @@ def view_of(directory: Path, logs: Sequence[str]) -> DirectoryView:
     missing = [name for name in logs if name not in view.logs]
     if missing:
         text = f"{directory} has no log {', '.join(map(repr, missing))}; it has {listed(view.logs)}"
-        raise CommandError(text + topic_hint(*missing), Exit.NOT_FOUND)
+        raise CommandError(text + missing_log_hint(missing, view.logs), Exit.NOT_FOUND)
     return view
 
 

@@ -5,7 +5,7 @@ from collections.abc import Collection
 
 import click
 
-from highway.cli.admin_socket import check_topic_filter, listed
+from highway.cli.admin_socket import check_topic_filter, entry_hint, listed
 from highway.cli.exits import CommandError, Exit
 
 
@@ -26,7 +26,7 @@ def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool
         return False
     if topic_option is not None:
         text = f"there is no log {name!r}, and --topic selects within a log; existing logs: {listed(logs)}"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text + entry_hint(name, logs), Exit.NOT_FOUND)
     check_topic_filter(name)
     return True
 
@@ -34,6 +34,8 @@ def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool
 def nothing_found(name: str, logs: Collection[str]) -> CommandError:
     """Return the error for an argument that is no log, and matches no stored message."""
     text = f"there is no log {name!r}, and no stored message on such a topic; existing logs: {listed(logs)}"
+    if hint := entry_hint(name, logs):
+        text += f"{hint}, or a topic filter; `highway tail` follows a filter in all its logs"
     return CommandError(text, Exit.NOT_FOUND)
 
 

@@ -308,6 +308,14 @@ def test_the_broker_is_not_thought_to_read_the_file_of_c(words, broker, highway,
     assert "the broker reads" not in highway(*words, "-c", "link.yaml", "--data-dir", broker.data).err
 
 
+@pytest.mark.parametrize("words", [["status"], ["log", "gaps"]])
+def test_a_missing_file_of_c_gets_a_warning_beside_data_dir(words, admin, broker):
+    ran = admin(*words, "-c", "missing.yaml")
+    assert ran.code == 0
+    assert f"-c names missing.yaml, which doesn't exist; using the data directory {broker.data}" in ran.err
+    assert "doesn't exist" not in admin(*words, "-c", broker.config).err
+
+
 @pytest.mark.parametrize("words", [["plan"], ["trim", "--before", "latest", "--apply"]])
 def test_retention_refuses_a_topic(words, admin):
     ran = admin("retention", *words, "plant/a/heat")
@@ -365,6 +373,14 @@ def test_an_offset_in_several_logs_is_refused_with_their_names(reader, admin):
     assert (ran.code, ran.out) == (Exit.USAGE, "")
     assert "doors/plant/a/door, heat" in ran.err
     assert "--topic 'plant/a/#'" in ran.err
+
+
+@pytest.mark.parametrize("words", [*READERS, ["tail", "--topic", "#"], ["log", "verify"], ["retention", "plan"]])
+def test_the_name_of_a_per_topic_entry_is_refused_with_one_of_its_logs(words, admin):
+    ran = admin(*words, "doors")
+    assert (ran.code, ran.out) == (Exit.NOT_FOUND, "")
+    assert "'doors' is an entry with per_topic" in ran.err
+    assert "such as doors/plant/a/door" in ran.err
 
 
 def test_tail_follows_a_filter_in_all_its_logs_also_in_new_ones(admin, broker, monkeypatch):
