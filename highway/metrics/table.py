@@ -29,81 +29,89 @@ class Metric(NamedTuple):
 
 _TABLE = """
 connections: gauge, connections
-    Open network connections of MQTT clients, including those that have not sent CONNECT yet; not HTTP.
+    Open network connections of MQTT clients, including those that have not sent CONNECT yet. HTTP connections are not
+    counted.
 connects_total{result}: counter, packets
     CONNECT packets that were answered, by result: accepted, or the reason code of the refusal. Connections that
     closed before the answer are not counted.
 publish_received_total{qos, log}: counter, messages
-    Messages that were accepted into a log; not denied, refused or repeated messages, nor topics without a log.
+    Messages that were accepted into a log. Denied, refused and repeated messages are not counted, nor are messages on
+    topics without a log.
 publish_repeated_total: counter, messages
     Messages that were acknowledged and not stored again, because their producer had sent them before.
 publish_sent_total: counter, messages
-    PUBLISH packets written to clients, including resent and retained messages; not acknowledgements.
+    PUBLISH packets that the broker wrote to clients, including resent and retained messages.
 publish_dropped_total{reason}: counter, messages
     Messages that were not delivered: slow (the client was too slow, and no log has the message), too_large (for the
     client), expired (before delivery), unmatched (no entry for the topic) or denied (to the publisher). Messages
     that a slow client will still get from a log are not counted.
 limited_total{limit}: counter, times
-    How often a configured limit was enforced, by configuration key: for each connection, subscription or retained
-    message that it refused, and for each pause of a client; not max_keep_alive, session_expiry, will_grace and
-    write_buffer.
+    How often the broker enforced a limit, by configuration key. Each refused connection, subscription or retained
+    message counts once, and so does each pause of a client. The limits max_keep_alive, session_expiry, will_grace and
+    write_buffer are not counted.
 append_to_ack_seconds{durability}: histogram, seconds
-    Time from append to acknowledgement: the longest one in each commit. FAST is not measured, because it is
-    acknowledged at the append.
+    Time from the append of a message to its acknowledgement. Only the longest time of each commit is recorded. FAST is
+    not measured, because it is acknowledged at the append.
 sync_seconds: histogram, seconds
-    Time of one fdatasync of the journal, including reading back the synced data; not syncs of segments.
+    Time of one fdatasync of the journal, including the time to read the synced data back. Syncs of segments are not
+    measured.
 commit_records: histogram, records
-    Records in one frame of the journal; not session state, nor frames without records.
+    Records in one frame of the journal. Session state and frames without records are not counted.
 log_start_offset{log}: gauge, offset
     First offset that may be readable; it increases when old segments are deleted.
 high_watermark{log}: gauge, offset
     Offset after the last visible record; delayed messages are not visible yet.
 log_bytes{log}: gauge, bytes
-    Size of the segments on disk; not the journal, nor the newest records, which are in memory.
+    Size of the segments on disk. The newest records are not counted while they are only in the journal and in memory.
 log_raw_bytes{log}: gauge, bytes
-    Size of the records in segments before compression; not the journal.
+    Size of the records in segments before compression. Records that are only in the journal are not counted.
 segments{log}: gauge, files
-    Segment files, including the active one; not journal files.
+    Segment files, including the active one. Journal files are not counted.
 unsynced_bytes: gauge, bytes
     Data that a power failure would lose now: written to the journal or waiting for it, but not synced.
 oldest_unsynced_age_seconds: gauge, seconds
     Age of the oldest record that a power failure would lose now; 0 if there is none.
 subscribers{state}: gauge, positions
-    Positions of online sessions and groups in logs, by state: live or catchup; offline is the number of
-    disconnected sessions.
+    Positions that online sessions and groups have in logs, by state: live or catchup. The state offline counts
+    disconnected sessions instead of positions.
 catchup_lag_records{log}: gauge, records
-    Upper bound of the records that the online reader with the largest lag has not got yet; not disconnected sessions.
+    The largest lag of any online reader of the log, as an upper bound. Disconnected sessions are not counted.
 replayed_records_total{log}: counter, records
-    Records sent to readers from the log; not live messages, shared subscriptions, HTTP or fetches.
+    Records that the broker read from the log and sent to subscribers. Live messages, shared subscriptions, HTTP
+    requests and fetches are not counted.
 offset_not_found_total: counter, requests
-    Fetches of an offset that does not exist, by MQTT or HTTP; not subscriptions that start after the end.
+    Fetches by MQTT or HTTP of an offset that does not exist. Subscriptions that start after the end of a log are not
+    counted.
 corrupt_records_total{log}: counter, offsets
-    Damaged offsets that recovery or readers found since the start; not damage found before the start.
+    Damaged offsets that recovery or readers have found since the start of the broker. Damage that an earlier run found
+    is not counted.
 gap_records{log, reason}: gauge, offsets
-    Offsets of the log without a record, by reason; unclean-stop and skipped offsets were never used.
+    Offsets of the log that have no record, by reason. With the reasons unclean-stop and skipped, this is not a number
+    of lost messages.
 state_damaged: gauge, 0 or 1
     1 if the last start lost changes to sessions or retained messages because of damage; earlier starts do not
     count.
 gap_notices_dropped_total: counter, gaps
-    Gaps that were not reported to an MQTT 5 client, because no message had room for the notice within its Maximum
-    Packet Size, or because 100 notices were waiting; not notices that were only delayed.
+    Notices that the broker dropped before the client got them. It drops a message on `$gap` or `$end`, or a gap
+    property of MQTT 5, when 100 of that kind already wait for the client. It also drops a gap property if 100 messages
+    had no room for it within the client's Maximum Packet Size. Delayed notices are not counted.
 passed_over_total: counter, messages
-    Stored messages that a subscription will never deliver, because access rules deny their topics to the client;
-    not messages of a paused subscription.
+    Stored messages that a subscription skipped for good, because access rules deny their topics to the client. Messages
+    that wait for a paused subscription are not counted.
 recovery_seconds: gauge, seconds
     Time that the last start took to open the data directory.
 recovered_records: gauge, records
-    Records that the last start recovered from the journal; not those that segments already had.
+    Records that the last start recovered from the journal. Records that were already in segments are not counted.
 retention_deleted_bytes_total{reason}: counter, bytes
-    Size of the segments that retention deleted since the start, by reason: age, size, or order (of an operator); not
-    compaction.
+    Size of the segments that retention has deleted since the start, by reason: age, size, or order (an operator's
+    command). Compaction is not counted.
 deleted_messages_total{log, reason}: counter, messages
-    Messages that were deleted from the disk since the start, by reason: age, size, order (of an operator) or
-    compaction; not damaged messages, nor what NATS servers delete.
+    Messages that were deleted from the disk since the start, by reason: age, size, order (an operator's command) or
+    compaction. Damaged messages are not counted, nor are those that NATS servers delete.
 deleted_bytes_total{log, reason}: counter, bytes
-    Space that the deleted messages took in segments; not their index files.
+    Space that the deleted messages took in segments, without the index files.
 scrubbed_bytes_total: counter, bytes
-    Data that the scrub has read and checked since the start; not reads by clients and maintenance.
+    Data that the scrub has read and checked since the start. Reads by clients and by maintenance are not counted.
 disk_free_bytes: gauge, bytes
     Free space for the broker on the file system of the data directory.
 read_only: gauge, 0 or 1
@@ -117,17 +125,19 @@ reload_success: gauge, 0 or 1
 certificate_expiry_timestamp_seconds{listener}: gauge, seconds
     Unix time at which the certificate of a TLS listener expires; absent if the certificate is not valid yet.
 plugin_decision_seconds: histogram, seconds
-    Time that authentication and topic plugins took for a decision; not cached decisions.
+    Time that authentication and topic plugins took for a decision. Cached decisions are not measured.
 silent_topics{log}: gauge, topics
-    Topics without a message for the silent_after of their entry; only for entries that have this key.
+    Topics that have had no message for the time in silent_after of their entry. Only entries with that key have this
+    metric.
 bridge_lag_records{bridge}: gauge, records
     Records that a bridge or sink has not sent yet.
 bridge_lag_seconds{bridge}: gauge, seconds
     Age of the oldest record that a bridge or sink has not sent yet; 0 if there is none.
 bridge_messages_total{bridge, result}: counter, messages
-    Messages of a bridge or sink, by result: acknowledged by the other side, resent, or received from it; or not
-    sent because they expired, looped, were skipped after refusals, or were lost by retention. `unconverted` counts
-    values that don't fit their column of a sink, and messages with none of its fields.
+    Messages of a bridge or sink, by result. The other side has `acknowledged` a message, or the bridge has `resent` or
+    `received` it. A message was not sent if it `expired`, `looped`, was `skipped` after refusals, or was `lost` to
+    retention. `unconverted` counts values that don't fit their column of a sink, and messages with none of the sink's
+    fields.
 """
 
 # A line `name{labels}: kind, unit`, and the help text in the indented lines below it.
