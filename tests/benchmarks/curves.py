@@ -1,6 +1,6 @@
 """Measure how the cost of a message depends on the size of the broker: `python -m tests.benchmarks.curves [NAME...]`.
 
-For each curve, one quantity grows while the measured messages stay the same. `--list` prints the names of the curves.
+For each curve, one quantity grows while the measured messages stay the same. `--help` prints the names of the curves.
 With `--output DIR`, CURVES.md and a chart for each curve are written there.
 """
 
