@@ -49,7 +49,7 @@ class InfluxdbTarget:
         # The times are in nanoseconds, which is the default. URLs that are copied from examples often say seconds.
         parameters = [each for each in url.query.split("&") if not each.startswith("precision=")]
         self._url = url._replace(query="&".join(parameters)).geturl()
-        self._scheme = "Bearer" if "/api/v3/" in url.path else "Token"
+        self._path = url.path
         self._session: Any = None
         self._patience = Patience(section.timeout)
 
@@ -60,7 +60,7 @@ class InfluxdbTarget:
         token = self._influxdb.token
         headers = {"Content-Type": "text/plain; charset=utf-8"}
         if token is not None:
-            headers["Authorization"] = f"{self._scheme} {await asyncio.to_thread(token.read)}"
+            headers["Authorization"] = _authorization(self._path, await asyncio.to_thread(token.read))
         self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=None))
 
     async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  it keeps none
@@ -97,6 +97,13 @@ class InfluxdbTarget:
     async def close(self) -> None:
         if self._session is not None:
             await self._session.close()
+
+
+def _authorization(path: str, token: str) -> str:
+    """Return the value of the header Authorization for a write to `path`."""
+    if "/api/" not in path and ":" in token:  # InfluxDB 1 accepts "Token USER:PASSWORD" only from version 1.8 on
+        return f"Basic {b64encode(token.encode()).decode()}"
+    return f"{'Bearer' if '/api/v3/' in path else 'Token'} {token}"
 
 
 def failure_of(status: int, reason: str) -> Failure:

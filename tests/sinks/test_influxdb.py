@@ -66,8 +66,8 @@ def test_a_message_that_is_written_again_is_there_once(
     assert found[1:] == [count, count]
 
 
-async def write(url, payload):
-    target = InfluxdbTarget(SinkSection(topics=["#"], influxdb={"url": url}))
+async def write(url, payload, **settings):
+    target = InfluxdbTarget(SinkSection(topics=["#"], influxdb={"url": url, **settings}))
     await target.connect()
     try:
         await target.write([Row("plant", (0, 1, 1_790_000_000_000, b"a", b"", payload), [])], {})
@@ -83,6 +83,34 @@ def test_a_binary_payload_is_kept_whatever_precision_the_url_names(database, tar
 def test_a_url_without_a_database_sets_no_message_aside(database):
     with pytest.raises(TargetError, match=r"400.*database is required"):
         asyncio.run(write(database.url.partition("?")[0], b"1"))
+
+
+@pytest.mark.parametrize(
+    ("path", "token", "expected"),
+    [
+        ("/write", "anna:p:ß", "Basic YW5uYTpwOsOf"),  # InfluxDB before 1.8 knows no other form of a password
+        ("/write", "abc==", "Token abc=="),
+        ("/api/v2/write", "anna:secret", "Token anna:secret"),
+        ("/api/v2/write", "abc==", "Token abc=="),
+        ("/api/v3/write_lp", "abc==", "Bearer abc=="),
+    ],
+)
+def test_the_login_has_the_form_that_the_api_of_the_url_accepts(tmp_path, path, token, expected):
+    file = tmp_path / "token"
+    file.write_text(token + "\n", encoding="utf-8")
+    file.chmod(0o600)
+    logins = []
+
+    async def answer(request):
+        logins.append(request.headers["Authorization"])
+        return web.Response(status=204)
+
+    async def run():
+        async with RawTestServer(answer) as server:
+            await write(str(server.make_url(path)), b"1", token={"file": str(file)})
+
+    asyncio.run(run())
+    assert logins == [expected]
 
 
 @pytest.mark.parametrize("status", [200, 202, 302, 307])
