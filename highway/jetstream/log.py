@@ -260,6 +260,12 @@ class StreamLog(EntryStream):
             self._begin_at(start)
             self._oldest_ms = oldest_ms
 
+    async def _notice_deletions(self) -> None:
+        """Update the start of the log now. Readers learn from it that a read has passed over deleted messages."""
+        state = (await self._node.link.describe(f"HW_{self.stream}"))["state"]
+        if state["first_seq"] > self._first:
+            await self._begin_after(state["first_seq"])
+
     async def _position_before(self, first: int) -> Position:
         """Return the position before the first message that the stream has from `first` on."""
         found = await position_before(self._node.link, f"HW_{self.stream}", max(first, 1), [self.position], self.gaps)
@@ -385,9 +391,7 @@ class StreamLog(EntryStream):
                     f"HW_{self.stream}", min(missing, at_once), seq=start.sequence + 1
                 )
                 if messages and messages[0].sequence > start.sequence + 1:
-                    # Readers must learn from the start of the log that they have missed something.
-                    state = (await self._node.link.describe(f"HW_{self.stream}"))["state"]
-                    await self._begin_after(state["first_seq"])
+                    await self._notice_deletions()
                     start = await self._position_before(messages[0].sequence)
                     continue
                 chunk = [(batch, end) for _, batch, end in batches(messages, start, self.stream)]
@@ -462,17 +466,25 @@ class StreamLog(EntryStream):
         return record
 
     def offset_at(self, wall_ms: int, done: Callable[[int | StorageError], None]) -> None:
-        self._answer(self._offset_at(wall_ms), done)
+        self._answer(self._start_at(wall_ms), done)
 
     def offset_younger_than(self, age_ms: int, done: Callable[[int | StorageError], None]) -> None:
-        self._answer(self._offset_at(self._node.time.now_ms() - age_ms + 1), done)
+        self._answer(self._start_at(self._node.time.now_ms() - age_ms + 1), done)
+
+    async def _start_at(self, wall_ms: int) -> int:
+        """Like `_offset_at`, and every record that this node still has below the result is older."""
+        offset = await self._offset_at(wall_ms)
+        if offset > self.log_start_offset:
+            await self._notice_deletions()
+        return max(offset, self.log_start_offset)
 
     async def _offset_at(self, wall_ms: int) -> int:
+        end_offset = self.high_watermark  # the answer of the servers says nothing about later messages
         found = await self._read_records(start_time=rfc3339(max(0, wall_ms)))
         if found is not None and self._last_ms_of(found) < wall_ms:  # it was moved here some time after its commit
             found = await self._search_moved(found.sequence, wall_ms)
         if found is None:
-            return self.high_watermark
+            return end_offset
         async for chunk in self.chunks(self._entry_position(found)):
             for batch, end in chunk:
                 if end.sequence >= found.sequence:

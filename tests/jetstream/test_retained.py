@@ -94,13 +94,18 @@ def test_a_value_in_a_new_log_replaces_one_that_a_late_node_has_stored_in_the_fo
     assert values_at(node) == {"new/1": b"new"}
 
 
-def test_a_value_keeps_its_delay_although_its_message_is_deleted(delayed):
+@pytest.mark.parametrize("knows_of_deletion", [True, False])
+def test_a_value_keeps_its_delay_although_its_message_is_deleted(delayed, knows_of_deletion):
     node, other = delayed
+    subscriber = other.connect("live").send(packets.subscribe(1, ("#", 0)))
     node.connect("p").send(retain("valve", b"closed"))
+    other.follow()
     node.storage.trim("all", 1, lambda _: None)
     node.settle()
-    other.follow()
+    if knows_of_deletion:
+        other.follow()
     other.run_timers()
+    assert subscriber.payloads() == []
     other.broker.dispatcher.retained.follow(b"r/valve", None)
     assert values_at(other) == {}
     pass_delay(other)

@@ -52,7 +52,7 @@ def test_waiting_logins_outlast_connect_timeout_and_a_reload(tmp_path):
     with SiteBroker(tmp_path, auth={"password_file": "passwd"}, limits={"connect_timeout": "1s"}) as broker:
         clients = []
         for name in names:
-            clients.append(broker.dial(timeout=120))
+            clients.append(broker.dial())
             clients[-1].send(packets.connect(name, username=name, password=b"right"))
         change_users(tmp_path / "passwd", {"another": generate_secret()[1]})
         broker.reload()
