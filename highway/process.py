@@ -13,6 +13,10 @@ from pathlib import Path
 _MACOS_LIMITS = (61_440, 10_240)
 _MAX_ADDRESS_BYTES = 103  # of a unix socket on macOS; Linux has room for 107
 _M_ARENA_MAX = -8  # of glibc's malloc.h
+# When such a thread and the event loop need the same processor, the loop gets three quarters of it. With less for the
+# thread, the loop would wait longer when the thread is interrupted while it holds the interpreter lock, and the thread
+# would hardly run on a busy machine.
+_NICENESS = 5
 
 
 def resident_bytes() -> int:
@@ -64,14 +68,14 @@ def raise_open_file_limit() -> None:
             return
 
 
-def lower_thread_priority(niceness: int) -> None:
+def lower_thread_priority() -> None:
     """Prefer other threads and processes to the calling thread, where the system permits that.
 
     macOS has a niceness only for whole processes.
     """
     if sys.platform == "linux":
         with suppress(OSError):  # a sandbox may forbid it
-            os.nice(niceness)
+            os.nice(_NICENESS)
 
 
 @contextmanager

@@ -31,7 +31,6 @@ from highway.config.passwords import Passwords, is_fast, verify_password
 from highway.process import lower_thread_priority
 
 MAX_THREADS = 4
-NICENESS = 10
 
 
 class _Check(NamedTuple):
@@ -103,7 +102,7 @@ class PasswordChecker:
         self._decoys = {file.path: file.decoy() for file in files}
         self._loop = loop
         threads = min(MAX_THREADS, max(1, (os.cpu_count() or 1) // 2))
-        self._pool = ThreadPoolExecutor(threads, "passwords", initializer=partial(lower_thread_priority, NICENESS))
+        self._pool = ThreadPoolExecutor(threads, "passwords", initializer=lower_thread_priority)
         self._idle = threads
         self.is_closed = False
         self._waiting: OrderedDict[str, _Queue] = OrderedDict()  # by address, in the order of their turns

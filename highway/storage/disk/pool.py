@@ -21,10 +21,6 @@ from highway.process import lower_thread_priority
 
 T = TypeVar("T")
 
-# When a pool thread and the event loop need the same processor, the loop gets three quarters of it. With less for the
-# pool thread, the loop would wait longer when that thread is interrupted while it holds the interpreter lock.
-_NICENESS = 5
-
 
 @coroutine
 def answer_to(ask: Callable[[Callable[[T], None]], object]) -> Generator[Callable[..., object], T, T]:
@@ -205,6 +201,6 @@ class Pool:
             thread.join()
 
     def _run(self) -> None:
-        lower_thread_priority(_NICENESS)
+        lower_thread_priority()
         while (task := self._tasks.get()) is not None:
             task()
