@@ -160,8 +160,8 @@ limits:
   # one of that user that has been offline longest, and the broker logs a warning. So a device that invents client ids
   # can't lock others out.
   max_idle_sessions_per_user: 10000
-  # How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. Keep it
-  # longer than the retention of your logs, so that no client loses its position while its messages are still there.
+  # How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. A client
+  # that stays away longer loses its subscriptions and positions, even if its messages are still stored.
   session_expiry: 90d
   # After a restart of the broker, the will of a client is published if the client does not connect again within this
   # time. A will with a delay of its own waits for that delay.

@@ -9,6 +9,7 @@ from typing import Any
 
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.cli.admin_socket import WHERE, listed, missing_log_hint
+from highway.cli.cluster_copy import cluster_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
@@ -25,6 +26,9 @@ from highway.storage.segment.records import Columns, Record
 def check_directory(directory: Path, logs: Sequence[str] = ()) -> None:
     """Raise CommandError unless `directory` is a data directory with all these logs."""
     if not is_data_directory(directory):
+        if cluster_of(directory) is not None:
+            advice = "`highway backup create DIR` copies its data into one"
+            raise CommandError(f"this command reads a data directory, and a cluster has none; {advice}", Exit.NOT_FOUND)
         raise CommandError(f"{directory} is not a data directory; for a broker elsewhere, {WHERE}", Exit.NOT_FOUND)
     if logs:
         view_of(directory, logs)

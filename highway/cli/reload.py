@@ -21,10 +21,10 @@ from highway.cli.output import json_option, print_object, remark
 def reload(data_dir: Path, *, allow_trim: bool) -> None:
     """Reload the configuration files of the running broker: all changes or none.
 
-    The broker reads the files that it was started with, whatever -c names, and reports errors in them, or applies the changes. Only clients whose listener or user
-    was removed, or whose certificate is no longer valid, are disconnected.
-    `highway config diff` prints the changes without making them. SIGHUP and `systemctl
-    reload` do the same as this command.
+    The broker reads the files that it was started with, whatever -c names. It reports errors in them, or applies the
+    changes. It disconnects only clients whose listener was removed, or that could no longer log in.
+    `highway config diff` prints the changes without making them. SIGHUP and `systemctl reload` do the same as this
+    command.
 
     Without --allow-trim, the broker refuses two kinds of changes: those that delete stored messages, such as a shorter
     retention, and those that send new messages of a SAFE log to a log that isn't SAFE, for example because a topic

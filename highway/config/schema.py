@@ -326,8 +326,8 @@ class LimitsSection(Section):
     the one of that user that has been offline longest, and the broker logs a warning. So a device that invents client
     ids can't lock others out."""
     session_expiry: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _BROKER.session_expiry_ms
-    """How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. Keep it
-    longer than the retention of your logs, so that no client loses its position while its messages are still there."""
+    """How long a persistent session is kept while its client is offline. An MQTT 5 client can ask for less. A client
+    that stays away longer loses its subscriptions and positions, even if its messages are still stored."""
     will_grace: Annotated[int, duration("0s", "1d")] = _BROKER.will_grace_ms
     """After a restart of the broker, the will of a client is published if the client does not connect again within this
     time. A will with a delay of its own waits for that delay."""

@@ -228,6 +228,16 @@ def test_unsupported_migrations_are_refused_before_anything_is_copied(tmp_path, 
     assert migrate(old, cluster).code == 2
 
 
+def test_a_command_for_data_directories_says_how_to_get_one_of_a_cluster(tmp_path, server):
+    with broker(tmp_path / "node", server) as node:
+        node.client("publisher").publish("plant/1", b"1")
+        refused = highway("log", "gaps", "-c", node.config)
+        assert refused.code == 3
+        assert "a cluster has none; `highway backup create DIR`" in refused.err
+        assert highway("backup", "create", tmp_path / "copy", "-c", node.config).code == 0
+    assert highway("log", "gaps", "--data-dir", tmp_path / "copy").code == 0
+
+
 def test_deleted_messages_of_an_empty_log_are_still_reported_after_a_migration_and_back(tmp_path, server):
     old, cluster, back = broker(tmp_path / "old"), broker(tmp_path / "new", server), broker(tmp_path / "back")
     with old:
