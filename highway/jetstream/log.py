@@ -573,6 +573,8 @@ class StreamLog(EntryStream):
 
     async def _trim(self, offset: int, *, dry_run: bool, is_order: bool = False) -> Deletion | None:
         """Delete the whole messages of the stream below `offset`."""
+        if is_order:
+            await self.refresh()  # the answer has a size, and that of the stream may be a second old
         start, from_offset = self._marks[0], self.log_start_offset
         before = await self._end_below(offset)
         if before == start:

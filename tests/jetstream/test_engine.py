@@ -363,3 +363,15 @@ def test_a_start_turns_off_the_compression_of_existing_streams(node):
     assert node.contents("a") == payloads(1)
     node.open_raw(compress)
     assert set(found.values()) == {"none"}
+
+
+def test_a_trim_reports_the_size_that_the_messages_have_now(node):
+    for number in range(4):
+        node.store("a", b"%d" % number)
+    plans = []
+    for _ in range(2):
+        node.storage.trim("a", 2, plans.append, dry_run=True)
+        node.settle()
+        node.follow()
+    assert plans[0] == plans[1]
+    assert plans[0].records == 2
