@@ -33,7 +33,7 @@ from tests.harness.log_checker import LogCheckers
 from tests.harness.log_reader import LogReader, delivered_records, log_range
 from tests.harness.publisher import Publisher
 from tests.harness.raw_client import RawClient, close_all
-from tests.harness.timing import PATIENCE_S
+from tests.harness.timing import PATIENCE_S, Stopwatch
 
 __all__ = ["MODES", "Campaign", "KillCampaign", "PowerCutCampaign"]
 
@@ -112,6 +112,7 @@ class Campaign:
         self.checkers["safe"].unchecked_topics.add(self.gateway.topic)
         self.cycles = 0
         self.crashed_at = 0.0
+        self._waited_s = 0.0  # how long the broker had no processor before that
         self.crashes_while_starting = 0
         self.torn_tails = 0  # recoveries that truncated a torn write
 
@@ -175,7 +176,8 @@ class Campaign:
                 records = list(reader)
             assert reader.end_marker is not None
             checker.check_gaps([*records, reader.end_marker], reader.gaps, checker.next_offset)
-            checker.check_after_crash(records, self.crashed_at, self.windows[mode])
+            window = self.windows[mode]
+            checker.check_after_crash(records, self.crashed_at, None if window is None else window + self._waited_s)
             if mode == "safe":
                 for subscriber in self.subscribers:
                     subscriber.check(records, reader.end_marker, checker)
@@ -208,7 +210,10 @@ class Campaign:
             publisher.start()
         if "gateway" in self.mix:
             self.gateway.start()
+        assert self.broker.process is not None
+        stopwatch = Stopwatch(self.broker.process.pid)
         self.until_crash(publishers)
+        self._waited_s = stopwatch.waited_s()
         self.crashed_at = time.monotonic()
         self.crash()
         for publisher in publishers:

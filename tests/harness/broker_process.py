@@ -225,7 +225,7 @@ class BrokerProcess:
 
     def stopwatch(self) -> Stopwatch:
         assert self.process is not None
-        return Stopwatch(self.process.pid)
+        return Stopwatch(os.getpid(), self.process.pid)
 
     def timed(self, action: Callable[[], object]) -> float:
         """Return how many seconds an action with this broker would take on an idle machine."""

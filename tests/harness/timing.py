@@ -6,7 +6,6 @@ to show that one client doesn't hold up another does it need a time, which it ta
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -39,19 +38,22 @@ def calls_of(action: Callable[[], object]) -> int:
 class Stopwatch:
     """Measures the time that something would have taken on an idle machine.
 
-    It leaves out the time in which threads of the test or of a broker were ready to run, and had no processor. Threads
+    It leaves out the time in which threads of some processes were ready to run, and had no processor. Threads
     may wait at the same time, so on a busy machine the result is too low, and never too high. Only Linux reports it.
     """
 
-    def __init__(self, broker_pid: int) -> None:
-        self._pids = os.getpid(), broker_pid
+    def __init__(self, *pids: int) -> None:
+        self._pids = pids
         self._waits = _waits_s(self._pids)
         self._start = time.monotonic()
 
     def seconds(self) -> float:
         elapsed = time.monotonic() - self._start
-        waited = sum(seconds - self._waits.get(thread, 0.0) for thread, seconds in _waits_s(self._pids).items())
-        return max(0.0, elapsed - waited)
+        return max(0.0, elapsed - self.waited_s())
+
+    def waited_s(self) -> float:
+        """Return the time that is left out."""
+        return sum(seconds - self._waits.get(thread, 0.0) for thread, seconds in _waits_s(self._pids).items())
 
 
 def _waits_s(pids: Iterable[int]) -> dict[Path, float]:
