@@ -310,5 +310,7 @@ def plain_scalar(text: str, mark: Mark) -> Node:
     """Return the node of a value without quotes. A missing value is a problem."""
     node = Node(resolve_plain(text), mark, raw=text)
     if node.value is None:
-        node.add(f"{text} is not a valid value" if text else "the value is missing")
+        node.add(
+            f"{text} is not a valid value here; write a value, or leave the key out" if text else "the value is missing"
+        )
     return node
