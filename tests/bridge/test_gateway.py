@@ -41,12 +41,13 @@ def stored(process: BrokerProcess, topic: str = "site7/plant/a") -> list[bytes]:
     return [record.payload for record in found if record.topic == topic]
 
 
-def replay(process: BrokerProcess, start: str, topic_filter: str) -> list[tuple[str, bytes, dict[str, str]]]:
-    """Return topic, payload and user properties of the stored messages from `start` on."""
+def replay(
+    process: BrokerProcess, start: str, topic_filter: str, count: int
+) -> list[tuple[str, bytes, dict[str, str]]]:
+    """Return topic, payload and user properties of the stored messages from `start` on: at least `count`."""
     with RawClient5.connected(process.port, "reader") as reader:
         reader.subscribe((topic_filter, option(0, retain_as_published=True)), user_property=("replay-from", start))
-        # The logs are read in several turns, and a ping may be answered in between.
-        found = [*reader.waiting_messages(), *reader.waiting_messages()]
+        found = [*reader.messages(count), *reader.waiting_messages()]
         return [
             (one.topic, one.payload, dict(value for name, value in one.properties if name == "user_property"))
             for one in found
@@ -62,7 +63,7 @@ def test_a_late_reading_is_found_at_the_time_at_which_it_was_taken(new_pair: Cal
     time.sleep(1)
     pair.proxy.flow()
     pair.wait_until_sent()
-    ((topic, payload, properties),) = replay(pair.central, f"@{before_ms}", "site7/#")
+    ((topic, payload, properties),) = replay(pair.central, f"@{before_ms}", "site7/#", 1)
     assert (topic, payload) == ("site7/plant/a", b"late")
     assert before_ms <= int(properties["original-time"]) <= after_ms
 
@@ -75,7 +76,7 @@ def test_rules_decide_what_is_sent_and_under_which_name(new_pair: Callable[..., 
     publish(pair.gateway, "alarm/fire", b"3")
     publish(pair.gateway, "other", b"4")
     pair.wait_until_sent()
-    found = sorted(found[:2] for found in replay(pair.central, "earliest", "#"))  # in no order across logs
+    found = sorted(found[:2] for found in replay(pair.central, "earliest", "#", 2))  # in no order across logs
     assert found == [("all/alarm/fire", b"3"), ("site7/plant/a", b"1")]
 
 
