@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 
 import pytest
 
 from highway.clock import SystemClock
 from highway.jetstream import JetStream, calls, clients, cluster, connection, engine, link as link_module, nodes
 from highway.jetstream.access import Access
+from highway.jetstream.errors import NoResponderError, UnavailableError
 from highway.jetstream.link import Link
 from highway.storage import LogSettings
 from tests.harness.broker_process import wait_until
@@ -18,12 +20,34 @@ from tests.jetstream.server import NatsServer
 from tests.storage.harness import StorageHarness
 
 # The event loops of the other nodes don't run, so they don't answer.
-calls.PING_S = cluster.COPY_S = cluster.ABSENT_S = clients.ABSENT_S = 0.05
+BRIEF_S = calls.PING_S = cluster.COPY_S = cluster.ABSENT_S = clients.ABSENT_S = 0.05
 clients.HAND_OVER_S = clients.SETTLE_S = 15.0  # on a busy machine, a node that hands over slowly must not be fenced
 # Time passes while the event loop of a node doesn't run. That must not end its requests or its lease.
 connection.SILENT_S = link_module.ANSWER_S = 15
 nodes.LEASE_S = nodes._STEADY_S = 120.0
 engine._COPY_S = 120.0  # the tests say when the state is copied
+_ask = Link.ask
+
+
+async def _ask_briefly(link, subject, data, seconds, headers=None):
+    """Give up after `BRIEF_S` only if the server has seen the request: it may be slow to say that no node listens."""
+    if seconds != BRIEF_S:
+        return await _ask(link, subject, data, seconds, headers)
+    asking = asyncio.ensure_future(_ask(link, subject, data, PATIENCE_S, headers))
+    try:
+        await asyncio.wait([asking], timeout=seconds)
+        if not asking.done():
+            with suppress(NoResponderError):  # the server answers in the order of the requests
+                await _ask(link, "hw.node.unknown", b"", link_module.ANSWER_S)
+        if not asking.done():
+            raise UnavailableError(f"no answer to {subject}")
+        return asking.result()
+    finally:
+        asking.cancel()
+        await asyncio.gather(asking, return_exceptions=True)
+
+
+Link.ask = _ask_briefly
 
 
 class RealClock(SystemClock):
