@@ -144,6 +144,15 @@ class Layouts:
                 return layout.since_ms <= commit_ms
         return False
 
+    def had_used(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
+        """Return whether a topic may have gone to a log by some commit time."""
+        return any(
+            name == log
+            for layout, uses in self._uses(topic_name)
+            if layout.since_ms <= commit_ms or layout is self._layouts[0]
+            for name, _, _ in uses
+        )
+
     def _uses(self, topic_filter: bytes) -> _Uses:
         is_short = len(topic_filter) <= MAX_NAME_BYTES
         return self._shapes.result_for(topic_filter) if is_short else self._search(topic_filter)

@@ -356,9 +356,11 @@ class Logs:
         found = (one if one.feed.topic_name else one._replace(end=end_in(one, topic_name)) for one in matching)
         return [one for one in found if one.end]
 
-    def went_to(self, feed: Feed, topic_name: bytes, commit_ms: int) -> bool:
-        """See `Layouts.went_to`."""
-        return self._layouts.went_to(feed.log.name, topic_name, commit_ms)
+    def may_follow(self, feed: Feed, topic_name: bytes, commit_ms: int) -> bool:
+        """Return whether a message with this commit time may be in another log, after some of its topic in this one."""
+        layouts, log = self._layouts, feed.log.name
+        had_used = bool(feed.topic_name) or layouts.had_used(log, topic_name, commit_ms)
+        return had_used and not layouts.went_to(log, topic_name, commit_ms)
 
     def formers_of(self, topic_name: bytes) -> list[Former]:
         """Return the former logs that may have messages of a topic."""

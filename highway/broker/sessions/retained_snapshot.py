@@ -100,8 +100,8 @@ def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
     """Return a former log in which older messages than a retained one are still delayed for a reader."""
     for former in reader.logs.formers_of(message.topic_name):
         feed = former.feed
-        if 0 <= message.offset < former.end or reader.logs.went_to(feed, message.topic_name, message.stored_ms):
-            continue  # it is a value of that log, whose offset is unknown after a restart
+        if 0 <= message.offset < former.end or not reader.logs.may_follow(feed, message.topic_name, message.stored_ms):
+            continue  # the offset of a value is unknown after a restart, so its time has to decide
         is_recent = feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
         if is_recent and _wait_for(reader, former, message.topic_name):
             return former

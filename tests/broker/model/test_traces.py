@@ -556,3 +556,18 @@ def test_a_subscription_that_begins_again_may_get_a_message_that_becomes_due_at_
         ("subscribe", "archive", "#", 1),
         ("balance",),
     )
+
+
+def test_a_retained_value_waits_for_no_delayed_log_that_its_topic_used_only_later():
+    repeat(
+        {},
+        ("begin", "monitor", 4),
+        ("subscribe", "monitor", "fleet/#", 1),
+        ("publish", ["fleet/2/cmd"], 1, 1, True),
+        ("wait", 0.002),
+        ("move", "restart", ("fleet/2/cmd", "late")),
+        ("publish", ["fleet/2/cmd"]),
+        ("move", "reload"),
+        ("connect", "monitor", 100, 0, True),
+        ("balance",),
+    )
