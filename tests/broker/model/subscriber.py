@@ -1,5 +1,6 @@
 """The client's side of one session. It checks each packet when the broker writes it, and reads it later, or never."""
 
+import math
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -278,7 +279,7 @@ class Subscriber:
 
     def _check_order(self, claim):
         message = claim.message
-        if not claim.keeps_topic_order:
+        if not claim.keeps_topic_order or self._begins_a_repetition(claim):
             return
         newest = self.newest.get(message.topic, -1)
         assert newest < message.number, f"order of a topic: {self.name} got {message} after message {newest}"
@@ -286,6 +287,15 @@ class Subscriber:
         if self._keeps_order(claim):
             newest = max(number for topic, number in self.newest.items() if self._are_read_together(message, topic))
             assert newest < message.precedes, f"order of publishing: {self.name} got {message} after message {newest}"
+
+    def _begins_a_repetition(self, claim):
+        """Return whether a crash has undone the skipping of a message, and the positions after all later ones."""
+        message = claim.message
+        if not claim.is_excused:
+            return False
+        received = (one for one in self.claims_for(message.topic).values() if one.is_received)
+        later = [one for one in received if one.message.topic == message.topic and one.message.number > message.number]
+        return bool(later) and all(one.repeats == math.inf for one in later)
 
     def _are_read_together(self, message, topic):
         """Return whether a topic shares its order with a message. Groups and replays each have their own."""

@@ -571,3 +571,19 @@ def test_a_retained_value_waits_for_no_delayed_log_that_its_topic_used_only_late
         ("connect", "monitor", 100, 0, True),
         ("balance",),
     )
+
+
+def test_a_crash_may_bring_back_a_denied_message_together_with_the_later_ones():
+    repeat(
+        {},
+        ("begin", "pump", 5),
+        ("subscribe", "pump", "fleet/1/#", 2),
+        ("deny", ("subscribe", "fleet/1/cmd", None)),
+        ("publish", ["fleet/1/cmd"], 0),
+        ("settle",),
+        ("deny",),
+        ("publish", ["fleet/1/cmd"], 0),
+        ("drain",),
+        ("crash",),
+        ("balance",),
+    )
