@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any
 
 from highway.errors import OffsetGapError, OffsetNotFoundError, StorageError
-from highway.log_lines import rfc3339
 from highway.storage import (
     AGE,
     ORDER,
@@ -38,6 +37,7 @@ from .sizes import Sizes
 from .start_offsets import position_before
 from .stream import NS_PER_MS, EntryStream
 from .tail import Tail
+from .time_search import TimeSearch
 from .writers import Writers
 
 MAX_TAIL_BYTES = 8 << 20
@@ -79,6 +79,7 @@ class StreamLog(EntryStream):
         # The ends of recent reads by their offset, because most readers continue there, and the size of the next read.
         self._ends: dict[int, tuple[Position, int]] = {}
         self._sizes = Sizes(node.link, f"HW_{self.stream}")
+        self._times = TimeSearch(node.link, self.stream)
         self._index = TopicIndex(self, self.stream, node)
         self.own_topics = self._index.own_topics
         self.adds_blocks = self._index.adds_blocks
@@ -217,7 +218,7 @@ class StreamLog(EntryStream):
     async def _describe(self, state: dict[str, Any]) -> None:
         self.stored_bytes = state["bytes"]
         if not self.last_ms and not self._first:
-            found_ms = await self._newest_ms(state["first_seq"], state["last_seq"])
+            found_ms = await self._times.newest_ms(state["first_seq"], state["last_seq"])
             self.last_ms = max(self.last_ms, found_ms)
         self.high_watermark = self.position.offset  # it has moved if all messages were deleted unseen
         if state["first_seq"] > self._first or (self._was_empty and state["messages"]):
@@ -234,24 +235,16 @@ class StreamLog(EntryStream):
     async def _find_oldest(self) -> None:
         """Read the time of the first record, after a trim or if fences come before it."""
         start = self._marks[0]
-        message = await self._read_records(seq=start.sequence + 1)
-        if message is not None and start == self._marks[0]:
-            self._oldest_ms = decode_entry(message.data, self.stream).first_ms or message.time_ms
-
-    async def _newest_ms(self, first: int, last: int) -> int:
-        """Return the commit time of the newest record, which fences may follow; 0 if there is none."""
-        for sequence in range(last, max(first - 1, last - _MARK_DISTANCE, 0), -1):
-            message = await self._read_one(seq=sequence)
-            if message is not None and decode_entry(message.data, self.stream).records:
-                return self._last_ms_of(message)
-        return 0
+        found_ms = await self._times.oldest_ms(start.sequence + 1)
+        if found_ms is not None and start == self._marks[0]:
+            self._oldest_ms = found_ms
 
     async def _begin_after(self, first: int) -> None:
         """Update the start of the log after the servers have deleted the messages before `first`."""
         start = await self._position_before(first)
         moved_ms, oldest_ms = 0, None
         self._was_empty = start.sequence >= self.position.sequence
-        if not self._was_empty and (message := await self._read_one(seq=start.sequence + 1)):
+        if not self._was_empty and (message := await self._times.read_one(seq=start.sequence + 1)):
             for entry, batch, end in batches([message], start, self.stream):
                 start, moved_ms = Position(end.sequence - 1, batch.base_offset), entry.last_ms
                 oldest_ms = (entry.first_ms or message.time_ms) if batch.count else None
@@ -480,9 +473,7 @@ class StreamLog(EntryStream):
 
     async def _offset_at(self, wall_ms: int) -> int:
         end_offset = self.high_watermark  # the answer of the servers says nothing about later messages
-        found = await self._read_records(start_time=rfc3339(max(0, wall_ms)))
-        if found is not None and self._last_ms_of(found) < wall_ms:  # it was moved here some time after its commit
-            found = await self._search_moved(found.sequence, wall_ms)
+        found = await self._times.first_since(wall_ms, self.position.sequence)
         if found is None:
             return end_offset
         async for chunk in self.chunks(self._entry_position(found)):
@@ -490,32 +481,6 @@ class StreamLog(EntryStream):
                 if end.sequence >= found.sequence:
                     return max(batch.base_offset + bisect_left(batch.columns().times, wall_ms), self.log_start_offset)
         return self.high_watermark
-
-    async def _search_moved(self, before: int, wall_ms: int) -> Stored | None:
-        """Return the first message after `before` with a record since `wall_ms`."""
-        found, end = None, self.position.sequence + 1
-        while before + 1 < end:
-            middle = (before + end) // 2
-            message = await self._read_records(seq=middle)
-            if message is not None and self._last_ms_of(message) < wall_ms:
-                before = message.sequence
-            else:
-                found, end = message, middle
-        return found
-
-    async def _read_records(self, **start: int | str) -> Stored | None:
-        """Return the next message with records. The time of a fence says nothing about moved records around it."""
-        message = await self._read_one(**start)
-        while message is not None and not decode_entry(message.data, self.stream).records:
-            message = await self._read_one(seq=message.sequence + 1)
-        return message
-
-    async def _read_one(self, **start: int | str) -> Stored | None:
-        messages = await self._node.link.read(f"HW_{self.stream}", limit=1, **start)
-        return messages[0] if messages else None
-
-    def _last_ms_of(self, message: Stored) -> int:
-        return decode_entry(message.data, self.stream).last_ms or message.time_ms
 
     def _not_found(self, offset: int) -> OffsetNotFoundError:
         return OffsetNotFoundError(self.name, offset, self.log_start_offset, self.high_watermark)

@@ -1,0 +1,64 @@
+"""Find the messages of a stream by the commit times of their records.
+
+The servers know only when they have stored a message. That is later than its commit time if `highway migrate` has moved
+it, and the time of a fence says nothing about the records around it.
+"""
+
+from highway.log_lines import rfc3339
+
+from .format import Stored, decode_entry
+from .link import Link
+
+_MAX_FENCES = 128  # after the newest record; with more, its time stays unknown
+
+
+class TimeSearch:
+    """The searches in the stream of one log."""
+
+    def __init__(self, link: Link, stream: str) -> None:
+        self._link = link
+        self._stream = stream
+
+    async def oldest_ms(self, first: int) -> int | None:
+        """Return the commit time of the first record from the message `first` on; None if there is none."""
+        message = await self._read_records(seq=first)
+        return None if message is None else decode_entry(message.data, self._stream).first_ms or message.time_ms
+
+    async def newest_ms(self, first: int, last: int) -> int:
+        """Return the commit time of the newest record in the messages [first, last]; 0 if there is none."""
+        for sequence in range(last, max(first - 1, last - _MAX_FENCES, 0), -1):
+            message = await self.read_one(seq=sequence)
+            if message is not None and decode_entry(message.data, self._stream).records:
+                return self._last_ms_of(message)
+        return 0
+
+    async def first_since(self, wall_ms: int, last: int) -> Stored | None:
+        """Return the first message with a record since `wall_ms`. Moved messages are searched up to the message `last`."""
+        found = await self._read_records(start_time=rfc3339(max(0, wall_ms)))
+        if found is None or self._last_ms_of(found) >= wall_ms:
+            return found
+        before, end = found.sequence, last + 1
+        found = None
+        while before + 1 < end:
+            middle = (before + end) // 2
+            message = await self._read_records(seq=middle)
+            if message is not None and self._last_ms_of(message) < wall_ms:
+                before = message.sequence
+            else:
+                found, end = message, middle
+        return found
+
+    async def read_one(self, **start: int | str) -> Stored | None:
+        """Return the next message from a `seq` or a `start_time` on."""
+        messages = await self._link.read(f"HW_{self._stream}", limit=1, **start)
+        return messages[0] if messages else None
+
+    async def _read_records(self, **start: int | str) -> Stored | None:
+        """Return the next message with records."""
+        message = await self.read_one(**start)
+        while message is not None and not decode_entry(message.data, self._stream).records:
+            message = await self.read_one(seq=message.sequence + 1)
+        return message
+
+    def _last_ms_of(self, message: Stored) -> int:
+        return decode_entry(message.data, self._stream).last_ms or message.time_ms
