@@ -282,3 +282,18 @@ def test_the_runs_that_release_0_2_0_stored_keep_their_dates():
     calendar = Calendar.decode(stored.get, ahead_ms + 30)
     dates = [calendar.wall_ms(ahead_ms + later_ms) for later_ms in (0, 10, 20, 30)]
     assert dates == [NOW_MS + 1, NOW_MS + 10, ahead_ms + 21, ahead_ms + 30]
+
+
+def test_an_interruption_between_reading_the_two_clocks_does_not_shift_a_run():
+    class Interrupted(ManualClock):
+        pauses_s = (0.08,)
+
+        def now_ms(self):
+            now_ms = super().now_ms()
+            self.advance(sum(self.pauses_s))
+            self.pauses_s = ()
+            return now_ms
+
+    clock = Interrupted()
+    commit_time = CommitTime(clock)
+    assert commit_time.wall_ms(commit_time.now_ms()) == clock.now_ms()

@@ -27,6 +27,7 @@ LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored st
 
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
+_READINGS = 3  # of both clocks at a start, at most
 _PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
 _FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000  # the least age of a firmware at the first start of its machine
 _HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
@@ -41,7 +42,7 @@ class CommitTime(Calendar):
         calendar = calendar or Calendar()
         before = calendar.runs[-1]
         boot_name = getattr(clock, "boot", "")
-        wall_ms, monotonic_ms = clock.now_ms(), self.monotonic_ms()
+        wall_ms, monotonic_ms = self._read_both_clocks()
         continued_ms = calendar.boot.zero_ms + monotonic_ms
         is_measured = bool(boot_name) and boot_name == calendar.boot.name and continued_ms >= last_ms
         if is_measured:
@@ -66,6 +67,14 @@ class CommitTime(Calendar):
         until_ms = self.runs[-1].doubted_until_ms
         is_alike = (shift, until_ms) == (before.shift_ms, before.doubted_until_ms if last_ms else 0)
         self._is_saved = is_alike and (is_measured or not (boot_name or calendar.boot.name or until_ms))
+
+    def _read_both_clocks(self) -> tuple[int, int]:
+        """Return the wall clock and the monotonic one. An interruption between the two would shift the whole run."""
+        for _ in range(_READINGS):
+            before_ms, wall_ms, monotonic_ms = self.monotonic_ms(), self._clock.now_ms(), self.monotonic_ms()
+            if monotonic_ms - before_ms <= 1:
+                break
+        return wall_ms, monotonic_ms
 
     def monotonic_ms(self) -> int:
         """Return the monotonic clock in milliseconds, to measure durations."""
