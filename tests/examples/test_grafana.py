@@ -117,7 +117,7 @@ def test_the_history_dashboard_gets_old_values_from_the_broker(tmp_path: Path) -
         (tmp_path / name).write_text(text)
     http = {"port": port, "token": {"file": "token"}, "read_token": {"file": "read"}}
     with BrokerProcess(tmp_path, http=http) as broker:
-        begin_ms = time.time_ns() // 1_000_000
+        begin_ms = time.time_ns() // 1_000_000 - 100  # the broker ignores smaller steps of the clock
         for speed in (80, 90):
             publish_all(broker.port, "highway/A1/telemetry", [b'{"speed_kmh": %d}' % speed])
             time.sleep(0.002)

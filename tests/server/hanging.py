@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from highway.cli.main import run
@@ -21,8 +22,9 @@ segments = set()  # descriptors
 
 
 def wait(word):
-    while SWITCH.exists() and SWITCH.read_text() == word:
-        time.sleep(0.01)  # it hangs: that is what it is for
+    with suppress(FileNotFoundError):
+        while SWITCH.read_text() == word:
+            time.sleep(0.01)  # it hangs: that is what it is for
 
 
 def slow_sync(self, fd):
