@@ -27,7 +27,6 @@ LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored st
 
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
-_READINGS = 3  # of both clocks at a start, at most
 _PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
 _FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000  # the least age of a firmware at the first start of its machine
 _HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
@@ -68,12 +67,11 @@ class CommitTime(Calendar):
         is_alike = (shift, until_ms) == (before.shift_ms, before.doubted_until_ms if last_ms else 0)
         self._is_saved = is_alike and (is_measured or not (boot_name or calendar.boot.name or until_ms))
 
-    def _read_both_clocks(self) -> tuple[int, int]:
+    def _read_both_clocks(self, attempts: int = 3) -> tuple[int, int]:
         """Return the wall clock and the monotonic one. An interruption between the two would shift the whole run."""
-        for _ in range(_READINGS):
-            before_ms, wall_ms, monotonic_ms = self.monotonic_ms(), self._clock.now_ms(), self.monotonic_ms()
-            if monotonic_ms - before_ms <= 1:
-                break
+        before_ms, wall_ms, monotonic_ms = self.monotonic_ms(), self._clock.now_ms(), self.monotonic_ms()
+        if monotonic_ms - before_ms > 1 and attempts > 1:
+            return self._read_both_clocks(attempts - 1)
         return wall_ms, monotonic_ms
 
     def monotonic_ms(self) -> int:
