@@ -358,7 +358,8 @@ class SharedCursor(GroupCursor):
         held = sorted({*self._unsettled(), *wanted}) if group.members else None
         changed = self._changed(claims, held, wanted, freed, writes=writes)
         has_ended = not changed.held and group.source not in stored_groups(group.core.storage.meta)
-        if changed == claims and not has_ended:
+        # Another node may have noted a batch of this one already. `may_give` still waits for a change of this node.
+        if changed == claims and not has_ended and self._held.issuperset(held or ()):
             self._freed.clear()
             self._has_fallen_behind = False
             return
