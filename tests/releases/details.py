@@ -39,31 +39,10 @@ def write_passwords(path):
     path.chmod(0o600)
 
 
-class Site:
-    """A broker with the configuration of this data, and the receivers of its bridge and its sink."""
+class BaseSite:
+    """A broker, with the calls of its clients and its operator."""
 
-    def __init__(self, directory, receivers, nats):
-        self.receivers, self.is_cluster = receivers, nats is not None
-        only_embedded = {
-            "trimmed": SMALL,
-            "flooded": {**SMALL, "retention_bytes": "128KiB"},
-            "each": {"per_topic": True},
-        }
-        topics = [
-            {"topic": f"{log}/#", "log": log, **KEPT, **({} if nats else only_embedded.get(log, {}))}
-            for log in ("a", "b", *only_embedded)
-        ]
-        self.broker = BrokerProcess(directory)
-        limits = {"session_expiry": "unlimited", "will_grace": "0s"}
-        self._settings = {"topics": topics, "storage": storage_of(nats), "limits": limits, **receivers.settings}
-        write_passwords(directory / "passwd")
-        self.configure(RULES)
-
-    def configure(self, rules, **storage):
-        storage = self._settings["storage"] | storage
-        self.broker.write_config(
-            {**self._settings, "storage": storage, "auth": {"anonymous": True, "password_file": "passwd", "acl": rules}}
-        )
+    broker: BrokerProcess
 
     def api(self, path, method="GET"):
         answer = request(self.broker.data / "admin.sock", f"/api/v1/{path}", method=method)
@@ -104,6 +83,40 @@ class Site:
 
     def start_of(self, log):
         return self.api(f"logs/{log}")["log_start_offset"]
+
+    def trim(self, log, *, before):
+        def is_trimmed():
+            self.api(f"retention/trim?log={log}&before={before}", "POST")
+            return self.start_of(log)
+
+        wait_until(is_trimmed, timeout=30, every=0.2)
+
+
+class Site(BaseSite):
+    """A broker with the configuration of this data, and the receivers of its bridge and its sink."""
+
+    def __init__(self, directory, receivers, nats):
+        self.receivers, self.is_cluster = receivers, nats is not None
+        only_embedded = {
+            "trimmed": SMALL,
+            "flooded": {**SMALL, "retention_bytes": "128KiB"},
+            "each": {"per_topic": True},
+        }
+        topics = [
+            {"topic": f"{log}/#", "log": log, **KEPT, **({} if nats else only_embedded.get(log, {}))}
+            for log in ("a", "b", *only_embedded)
+        ]
+        self.broker = BrokerProcess(directory)
+        limits = {"session_expiry": "unlimited", "will_grace": "0s"}
+        self._settings = {"topics": topics, "storage": storage_of(nats), "limits": limits, **receivers.settings}
+        write_passwords(directory / "passwd")
+        self.configure(RULES)
+
+    def configure(self, rules, **storage):
+        storage = self._settings["storage"] | storage
+        self.broker.write_config(
+            {**self._settings, "storage": storage, "auth": {"anonymous": True, "password_file": "passwd", "acl": rules}}
+        )
 
     def connack(self, name, **settings):
         with RawClient(self.broker.port) as client:
@@ -228,12 +241,7 @@ def leave_gaps(site):
     site.subscribe("gap-unanswered", ("trimmed/news", 1), ("$gap/#", 1))
     site.publish("trimmed/news", b"lost")
     site.flood("trimmed")
-
-    def is_trimmed():
-        site.api("retention/trim?log=trimmed&before=9", "POST")
-        return site.start_of("trimmed")
-
-    wait_until(is_trimmed, timeout=30, every=0.2)
+    site.trim("trimmed", before=9)
     site.publish("trimmed/news", b"after the gap")
     with site.session("gap-unanswered", acknowledges=False) as client:
         client.messages(2)

@@ -1,7 +1,7 @@
 """Record what a release offers and stores: `python -m tests.releases.record TAG`.
 
 It installs a tag or commit of this repository in a temporary folder, and writes `tests/releases/TAG/`. Commit that
-folder, and never change it. The release must be 0.2.0 or later.
+folder, and never change it. The release must be 0.3.0 or later. PostgreSQL must be installed.
 """
 
 import subprocess
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.harness.broker_process import ROOT
 from tests.jetstream.server import NatsServer
-from tests.releases import details, stored
+from tests.releases import details, partners, stored
 from tests.releases.served import served
 
 RELEASES = Path(__file__).parent
@@ -27,7 +27,7 @@ def install(release, folder):
     source, python = folder / "source.tar", folder / "env" / "bin" / "python"
     output("git", "archive", "--prefix", "source/", "--output", source, release)
     output(sys.executable, "-m", "venv", folder / "env")
-    output(python, "-m", "pip", "install", "--quiet", f"{source}[jetstream]")
+    output(python, "-m", "pip", "install", "--quiet", f"{source}[jetstream,postgresql]")
     return [str(python), "-I"]
 
 
@@ -52,18 +52,25 @@ def write_details(directory, program, nats=None):
     details.write(site)
 
 
+def stored_in(name):
+    """Return what was stored in the temporary folder `name`, after removing that name from the files."""
+    for path in *Path(name).glob("*/LAST_RUN"), *Path(name).glob("*/last-good.yaml"):
+        path.write_text(path.read_text(encoding="utf-8").replace(name, "/srv/highway"), encoding="utf-8")
+    return [path for part in ("data", *partners.STORED) if (path := Path(name) / part).exists()]
+
+
 def record_data(write, program, target):
     """Let `write` store its data with each engine, and pack the files."""
     target.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as name:
         write(Path(name), program)
-        pack(target / "embedded.tar.xz", Path(name) / "data")
+        pack(target / "embedded.tar.xz", *stored_in(name))
     nats = NatsServer()
     try:
         with tempfile.TemporaryDirectory() as name:
             write(Path(name), program, nats)
             nats.kill()
-            pack(target / "jetstream.tar.xz", nats.directory / "jetstream", Path(name) / "data")
+            pack(target / "jetstream.tar.xz", nats.directory / "jetstream", *stored_in(name))
     finally:
         nats.end()
 
@@ -81,6 +88,7 @@ def main(release):
         write_lines(target / "signatures.txt", output(*python, RELEASES / "signatures.py").decode().splitlines())
         record_data(stored.write, program, target)
         record_data(write_details, program, target / "details")
+        record_data(partners.write, program, target / "partners")
 
 
 if __name__ == "__main__":

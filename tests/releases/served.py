@@ -19,6 +19,8 @@ REQUESTS = {
     "retention": "?log=a&before=2",
     "history": "?topic=a/t",
     "series": "?topic=a/t&field=v",
+    "values": "?topic=a/t",
+    "rights": "",
     "bans": "",
     "devices": "",
     "retained": "",
@@ -29,6 +31,7 @@ REQUESTS = {
 WHILE_RUNNING = [
     "status DATA",
     "topics DATA",
+    "log list DATA",
     "devices DATA",
     "ban user thief --reason stolen DATA",
     "ban list DATA",

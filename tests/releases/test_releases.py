@@ -11,17 +11,18 @@ from contextlib import ExitStack
 import pytest
 
 from tests.harness import packets
-from tests.harness.broker_process import PROGRAM, wait_until
+from tests.harness.broker_process import PROGRAM, ROOT, wait_until
 from tests.harness.commands import highway
 from tests.harness.raw_client import PUBREC
 from tests.jetstream.server import NatsServer
-from tests.releases import details
-from tests.releases.declared import declared
+from tests.releases import details, partners
+from tests.releases.declared import declared, exported_names
 from tests.releases.record import RELEASES
 from tests.releases.served import served
 from tests.releases.stored import BULK, FIRST_RELEASE, MISSED, SESSIONS, Receivers, new_broker, publish_numbered
 
 ARCHIVES = sorted(RELEASES.glob("*/*.tar.xz"))
+PARTNERS = sorted(RELEASES.glob("*/partners/*.tar.xz"))
 
 
 def lines_of(path):
@@ -40,6 +41,13 @@ def test_everything_that_a_release_offered_is_still_offered(tmp_path):
     missing[FIRST_RELEASE] -= lines_of(RELEASES / FIRST_RELEASE / "withdrawn.txt")
     lines = sorted(f"{release}: {line}" for release, lines in missing.items() for line in lines)
     assert not lines, "\n".join(lines)
+
+
+def test_the_core_exports_no_new_name_that_no_guide_uses():
+    new = set(exported_names()) - lines_of(RELEASES / "264fbefe" / "listing.txt")
+    names = re.findall(r"^name highway\.(?:broker|storage|jetstream)\.(\w+)$", "\n".join(new), re.MULTILINE)
+    guides = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+    assert set(names) - set(re.findall(r"\w+", guides)) == set()
 
 
 def unpack(path, folder):
@@ -117,6 +125,25 @@ def test_sessions_bans_devices_and_waiting_messages_of_a_release_open_whole(arch
         details.check(site)
     if not site.is_cluster:
         output_of("log", "verify", "--data-dir", site.broker.data)
+
+
+@pytest.mark.parametrize("archive", PARTNERS, ids=name_of)
+def test_bookmarks_commands_alarms_and_moved_topics_of_a_release_open_whole(archive, tmp_path):
+    with ExitStack() as stack:
+        partners.check(tmp_path, open_archive(archive, tmp_path, stack))
+    output_of("log", "verify", "--data-dir", tmp_path / "partner")
+
+
+@pytest.mark.parametrize("archive", PARTNERS, ids=name_of)
+def test_a_sink_continues_at_the_positions_that_a_release_wrote_to_postgresql(archive, tmp_path):
+    with ExitStack() as stack:
+        partners.check_sink(tmp_path, open_archive(archive, tmp_path, stack))
+
+
+@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/partners/embedded.tar.xz")), ids=name_of)
+def test_the_dates_and_the_doubt_of_the_runs_of_a_release_stay(archive, tmp_path):
+    unpack(archive, tmp_path)
+    partners.check_runs(tmp_path)
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)

@@ -20,7 +20,7 @@ from highway.storage.disk.layout import DATA_FORMAT
 from tests.storage.harness import DIRECTORY, ROOT, StorageHarness
 
 # The format that each release writes, and the highest that it opens.
-FORMAT_OF_RELEASE = {"0.1.0": 2, "0.2.0": 2, "0.3.0": 3}
+FORMAT_OF_RELEASE = {"0.1.0": 2, "0.2.0": 2, "0.3.0": 3, "0.4.0": 3}
 
 
 def on_disk(directory: Path) -> StorageHarness:
@@ -68,9 +68,10 @@ def test_releases_that_lock_only_the_file_and_this_one_exclude_each_other(tmp_pa
 # FORMAT.
 
 
-def test_this_release_has_a_format_that_all_earlier_ones_refuse() -> None:
-    earlier = [number for release, number in FORMAT_OF_RELEASE.items() if release != __version__]
-    assert format_of(with_a_message())["min_reader"] == FORMAT_OF_RELEASE[__version__] > max(earlier)
+def test_this_release_writes_its_own_format_and_no_earlier_one_has_a_higher() -> None:
+    assert (
+        format_of(with_a_message())["min_reader"] == FORMAT_OF_RELEASE[__version__] == max(FORMAT_OF_RELEASE.values())
+    )
 
 
 def left_by_the_last_release(monkeypatch: pytest.MonkeyPatch) -> StorageHarness:
