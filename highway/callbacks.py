@@ -7,6 +7,7 @@ from functools import partial
 from typing import Protocol, TypeVar, runtime_checkable
 
 from highway.errors import OffsetError, StorageError
+from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Log, RecordBatch
 
 T = TypeVar("T")
@@ -88,5 +89,5 @@ async def time_at(log: Log, offset: int) -> int | None:
     with suppress(StorageError):
         batch = await batch_at(log, offset)
         if batch is not None:
-            return next((record[2] for record in batch.records() if record[0] >= offset), None)
+            return next((record[COMMIT_MS] for record in batch.records() if record[OFFSET] >= offset), None)
     return None

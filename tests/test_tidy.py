@@ -50,6 +50,7 @@ RANKS = {
     "process": 1,
     "speedups": 1,
     "errors": 0,
+    "record_fields": 0,
 }
 
 # The pure layers must not import these. `socket` and `asyncio` would make them depend on a running event loop.

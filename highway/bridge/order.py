@@ -12,11 +12,12 @@ Owner: the event loop.
 import asyncio
 from collections.abc import Sequence
 
-from highway.broker.logs.feed import Feed, Former, Formers
+from highway.broker.logs.feed import Feed, FormerLog, FormerLogs
 from highway.forwarding.policy import Failure
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
 from highway.forwarding.sources import LogSource
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
 
@@ -33,14 +34,14 @@ class Order:
         source = reader.track.source
         if not isinstance(source, LogSource):
             return await self._positions.read(reader, most)
-        if source.feed.read_first:
+        if source.feed.former_logs:
             await self._positions.look_for_logs()  # the former log may be new, too
             if reader not in self._positions.ready:
                 return ()
         records = await self._positions.read(reader, most)
         if not records:
             self._resume(source.feed)
-        elif formers := Formers(one for one in source.feed.read_first if self._is_unfinished(one, reader)):
+        elif formers := FormerLogs(one for one in source.feed.former_logs if self._is_unfinished(one, reader)):
             records = self._without_overtaking(reader, records, formers)
             if not records:
                 await asyncio.sleep(0)
@@ -65,11 +66,11 @@ class Order:
         if by_end:
             self._stopped[feed] = by_end
 
-    def _without_overtaking(self, reader: Reader, records: Sequence[Record], formers: Formers) -> list[Record]:
+    def _without_overtaking(self, reader: Reader, records: Sequence[Record], formers: FormerLogs) -> list[Record]:
         is_live = _is_live(reader)
         chosen: list[Record] = []
         for record in records:
-            offset, topic_name = record[0], record[3]
+            offset, topic_name = record[OFFSET], record[TOPIC]
             older = self._positions.broker.logs.narrowed(formers.before(topic_name, offset), topic_name)
             former = next((one for one in older if self._may_have(one, topic_name, reader)), None)
             if former is None:
@@ -85,14 +86,14 @@ class Order:
             self._positions.notify(reader)
         return chosen
 
-    def _is_unfinished(self, former: Former, reader: Reader) -> bool:
+    def _is_unfinished(self, former: FormerLog, reader: Reader) -> bool:
         """Return whether a former log has messages on any topic that are not done."""
         track = self._positions.logs.get(former.feed)
         if track is None:
             return False
         return _has_waiting(track, former.end) or bool(_unsent(track, former.end, is_live=_is_live(reader)))
 
-    def _may_have(self, former: Former, topic_name: bytes, reader: Reader) -> bool:
+    def _may_have(self, former: FormerLog, topic_name: bytes, reader: Reader) -> bool:
         """Return whether a former log may have messages on a topic that are not done."""
         track = self._positions.logs[former.feed]
         if track.refusals.blocked.get(topic_name, NO_END) < former.end or _is_retrying(track, former.end):

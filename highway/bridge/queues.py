@@ -16,6 +16,7 @@ from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
 from highway.forwarding.sources import QueueSource
+from highway.record_fields import FLAGS, TOPIC
 from highway.storage import FLAG_RETAIN, Record
 
 from .messages import retained_now
@@ -175,7 +176,9 @@ class RetainedQueue:
             await self._queue_differences(debts)
 
     async def _queue_differences(self, debts: int) -> None:
-        queued = {record[3] for other in self._others for record in other.records.values() if record[1] & FLAG_RETAIN}
+        queued = {
+            record[TOPIC] for other in self._others for record in other.records.values() if record[FLAGS] & FLAG_RETAIN
+        }
         lacking = []
         for number, topic_name in enumerate(dict.fromkeys([*self._matching(), *self._values]), 1):
             if number % TURN_MESSAGES == 0:

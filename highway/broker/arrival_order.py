@@ -10,7 +10,7 @@ COUNTER_BITS = 20
 LAST = 1 << 80  # after every message
 
 
-class Order:
+class ArrivalOrder:
     """Numbers the messages of all logs."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:

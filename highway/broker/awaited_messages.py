@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from highway.errors import OffsetError, StorageError
 from highway.log_lines import about, counted
+from highway.record_fields import FLAGS, TOPIC
 from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
 
 from .connections.registry import Registry
@@ -125,7 +126,7 @@ class _Waiting(NamedTuple):
 
 
 @dataclass(slots=True)
-class Needs:
+class NeededCopies:
     """What sessions need of the copies of one log."""
 
     costs: dict[int, int] = field(default_factory=dict)  # of the copies that a reader has a claim to, by offset
@@ -137,12 +138,12 @@ class Needs:
         self.costs[offset] = min(cost, self.costs.get(offset, cost))
 
 
-class Keeper:
+class AwaitedMessages:
     """Makes the copies before retention deletes, and deletes them when no session waits for them."""
 
     def __init__(self, sessions: Registry) -> None:
         self._sessions = sessions
-        self._core, self._router, self._kept = sessions.core, sessions.router, sessions.router.kept
+        self._core, self._router, self._copies = sessions.core, sessions.router, sessions.router.copies
         self._core.storage.before_retention = self._before_retention
         self._is_closed = False
         self._ranking: _Ranking | None = None  # only while the copies are at their bound
@@ -157,9 +158,9 @@ class Keeper:
             self._router.refills.refill(feed, partial(self._run, self._keep(feed, to_offset), proceed))
             return
         if feed is not None:
-            offsets = [offset for offset in self._kept.copies(feed) if offset < to_offset]
-            puts = self._router.lossless.begin_at(feed, to_offset)
-            self._core.store([*puts, *(self._kept.remove(feed, offset) for offset in offsets)])
+            offsets = [offset for offset in self._copies.in_log(feed) if offset < to_offset]
+            puts = self._router.harmless_gaps.begin_at(feed, to_offset)
+            self._core.store([*puts, *(self._copies.remove(feed, offset) for offset in offsets)])
         proceed()
 
     def _has_built_in_retention(self, feed: Feed) -> bool:
@@ -198,7 +199,7 @@ class Keeper:
         if left_out:
             what = "retention deletes up to %s that sessions wait for, too many to keep: raise the limits of the log"
             logger.warning(what, counted(left_out, "message"), extra=about(log=feed.log.name))
-        if end <= feed.visible:  # backlogs don't list delayed messages yet
+        if end <= feed.visible_end:  # backlogs don't list delayed messages yet
             yield from self._note_losers(feed, end)
 
     def _note_losers(self, feed: Feed, end: int) -> Steps[None]:
@@ -211,15 +212,15 @@ class Keeper:
         # A crash moves a position back to these messages, and their copies may be missing.
         for offsets, readers in self._unacknowledged(feed):
             for reader in readers:
-                kept = set(self._kept.offsets(feed, reader.filters))
+                kept = set(self._copies.offsets(feed, reader.filters))
                 lost_end = max((offset + 1 for offset in offsets if offset < end and offset not in kept), default=0)
                 for name in reader.filters if lost_end else ():
                     losers[name] = max(lost_end, losers.get(name, 0))
         self._store_losers(feed, end, losers)
 
     def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:
-        lossless = self._router.lossless
-        self._core.store([*lossless.extend(feed, end, ()), *lossless.exclude_each(feed, losers)])
+        harmless_gaps = self._router.harmless_gaps
+        self._core.store([*harmless_gaps.extend(feed, end, ()), *harmless_gaps.exclude_each(feed, losers)])
 
     def _end_of_loss(self, subscribers: Subscribers, feed: Feed, end: int) -> int:
         """Return the offset after the last message below `end` that a reader of a filter may lose, or 0."""
@@ -232,7 +233,7 @@ class Keeper:
             is_unknown = start < feed.routed_from and subscribers.may_read(feed, self._router.logs)
             return min(end, feed.routed_from) if is_unknown else 0
         unsent = set(map(offset_of, backlog.between(start, end)))
-        if lost := unsent.difference(self._kept.offsets(feed, [subscribers.topic_filter], start)):
+        if lost := unsent.difference(self._copies.offsets(feed, [subscribers.topic_filter], start)):
             return max(lost) + 1
         return min(end, backlog.start) if start < backlog.start else 0
 
@@ -270,7 +271,7 @@ class Keeper:
         """Return the sessions and groups that may have read a log. A fleet may have a log for each of its sessions."""
         if feed.all_cursors is None:
             return self._sessions.values(), list(self._sessions.groups.values())
-        owners = {cursor.reader.owner for cursor in cursors_among(feed.all_cursors)}
+        owners = {cursor.reader.session_or_group for cursor in cursors_among(feed.all_cursors)}
         groups = [one for one in owners if isinstance(one, Group)]
         sessions = {one for one in owners if isinstance(one, Session)}
         return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.members]
@@ -288,14 +289,14 @@ class Keeper:
         """Return the commit time at which a client of a reader was last connected."""
         if reader.is_online:
             return self._core.time.now_ms()
-        owner = reader.owner
+        owner = reader.session_or_group
         assert isinstance(owner, Session | Group)
         sessions = [owner] if isinstance(owner, Session) else owner.members
         return max((session.since_ms for session in sessions), default=0)
 
     def _copy(self, feed: Feed, waiting: _Waiting) -> Steps[int]:
         """Copy the oldest messages of each reader within the limits; return how many are left out."""
-        kept, left_out = self._kept, 0
+        kept, left_out = self._copies, 0
         allowance = _Allowance(waiting.claims, self._core.time.now_ms())
         for offset in sorted({*kept.offsets(feed, waiting.topic_filters), *waiting.messages}):
             if not allowance.admits(offset):
@@ -303,25 +304,25 @@ class Keeper:
             elif offset in waiting.messages:
                 left_out += not (yield from self._copy_one(feed, waiting, offset, allowance))
                 yield None
-            elif (earlier := kept.copies(feed).get(offset)) is not None:
+            elif (earlier := kept.in_log(feed).get(offset)) is not None:
                 allowance.take(earlier)
         return left_out
 
     def _copy_one(self, feed: Feed, waiting: _Waiting, offset: int, allowance: _Allowance) -> Steps[bool]:
         """Copy a message if it has QoS 1 or 2; return False if there is no room for it."""
-        kept = self._kept
+        kept = self._copies
         record: Record | StorageError | None = waiting.messages[offset] or kept.record(feed, offset)
         if record is None:
             record = yield partial(feed.log.fetch, offset)
         if isinstance(record, StorageError) and not isinstance(record, OffsetError):
             raise record
-        if not isinstance(record, tuple) or not record[1] & FLAG_QOS_MASK:
+        if not isinstance(record, tuple) or not record[FLAGS] & FLAG_QOS_MASK:
             return True
-        copy = Copy(record, waiting.topic_filters.union(*[one.filters_of(record[3]) for one in waiting.readers]))
+        copy = Copy(record, waiting.topic_filters.union(*[one.filters_of(record[TOPIC]) for one in waiting.readers]))
         if copy.size > MAX_KEPT_BYTES:
             return False
         cost = allowance.take(copy)
-        if (before := kept.copies(feed).get(offset)) is not None and copy.topic_filters <= before.topic_filters:
+        if (before := kept.in_log(feed).get(offset)) is not None and copy.topic_filters <= before.topic_filters:
             return True
         if kept.size >= MAX_KEPT_BYTES and not (yield from self._make_room(cost)):
             allowance.close()
@@ -341,38 +342,38 @@ class Keeper:
             ranking = _Ranking(now())
             yield from self._tidy(ranking)
             self._ranking, ranking.made_at = ranking, now()
-        while self._kept.size >= MAX_KEPT_BYTES and (key := ranking.pop_above(cost)):
+        while self._copies.size >= MAX_KEPT_BYTES and (key := ranking.pop_above(cost)):
             log, offset = key
             feed = self._router.logs.feeds.get(log)
-            if feed is not None and offset in self._kept.copies(feed):
+            if feed is not None and offset in self._copies.in_log(feed):
                 self._delete(feed, [offset], lambda _name, _offset: True)
                 what = "a kept message is deleted to make room for those of other sessions: offset=%d"
                 logger.debug(what, offset, extra=about(log=log))
             yield None
-        return self._kept.size < MAX_KEPT_BYTES
+        return self._copies.size < MAX_KEPT_BYTES
 
     def _delete(self, feed: Feed, offsets: list[int], is_awaited: Callable[[bytes, int], bool]) -> None:
         """Delete copies, and store the loss for the filters whose readers still wait for one."""
-        copies = self._kept.copies(feed)
+        copies = self._copies.in_log(feed)
         ends = {
             name: offset + 1
             for offset in sorted(offsets)
             for name in copies[offset].topic_filters
             if is_awaited(name, offset)
         }
-        puts = self._router.lossless.exclude_each(feed, ends)
-        self._core.store([*puts, *(self._kept.remove(feed, offset) for offset in offsets)])
+        puts = self._router.harmless_gaps.exclude_each(feed, ends)
+        self._core.store([*puts, *(self._copies.remove(feed, offset) for offset in offsets)])
 
     def tidy(self) -> None:
         """Delete the copies that no session has a claim to, and those older than the operator's retention time."""
         if not self._core.lookups.waiting(self):
             self._ranking = None
-            if self._kept.feeds:
+            if self._copies.feeds:
                 self._run(self._tidy())
 
     def _tidy(self, ranking: _Ranking | None = None) -> Steps[None]:
         """Tidy all logs, and add the copies that stay to `ranking`."""
-        for feed in list(self._kept.feeds):
+        for feed in list(self._copies.feeds):
             yield from self._tidy_log(feed, ranking)
 
     def _tidy_log(self, feed: Feed, ranking: _Ranking | None) -> Steps[None]:
@@ -382,16 +383,16 @@ class Keeper:
         if ranking is not None:
             for offset, cost in needs.costs.items():
                 ranking.add((feed.log.name, offset), cost)
-        needed, copies = needs.in_flight.union(needs.costs), self._kept.copies(feed)
+        needed, copies = needs.in_flight.union(needs.costs), self._copies.in_log(feed)
         gone = [at for at, copy in copies.items() if at not in needed or self._is_too_old(feed, copy)]
         self._delete(feed, gone, lambda name, at: at in needs.in_flight or needs.lowest.get(name, NO_LIMIT) <= at)
 
-    def _needs(self, feed: Feed) -> Steps[Needs | None]:
+    def _needs(self, feed: Feed) -> Steps[NeededCopies | None]:
         """Return what the sessions need of the copies of a log; None if that isn't known now."""
-        kept, now_ms, needs = self._kept, self._core.time.now_ms(), Needs()
+        kept, now_ms, needs = self._copies, self._core.time.now_ms(), NeededCopies()
 
         def claim(offsets: list[int], allowance: _Allowance) -> None:
-            copies = kept.copies(feed)
+            copies = kept.in_log(feed)
             for offset in offsets:
                 if offset in copies and allowance.admits(offset):
                     needs.claim(offset, allowance.take(copies[offset]))
@@ -404,7 +405,7 @@ class Keeper:
                 positions = (at for _, at in subscribers.positions(feed))
                 needs.lowest[subscribers.topic_filter] = min(positions, default=NO_LIMIT)
         for offsets, readers in self._unacknowledged(feed):
-            if copied := sorted(kept.copies(feed).keys() & offsets):
+            if copied := sorted(kept.in_log(feed).keys() & offsets):
                 needs.in_flight.update(copied)
                 claim(copied, _Allowance(self._claims_in_flight(readers), now_ms, times=NO_LIMIT))
         return needs

@@ -18,7 +18,7 @@ from .delivery.groups.group import Group
 from .delivery.live_messages import deliver_live
 from .delivery.pending_messages import deliver_pending
 from .logs.cursor import cursors_among
-from .logs.feed import Deliver, messages_between
+from .logs.feed import FeedCallbacks, messages_between
 from .logs.removed_logs import RemovedLogs
 from .logs.router import Router
 from .logs.topic_logs import Logs
@@ -67,7 +67,7 @@ class Broker:
         if lost := warning(storage.report.lost_state, shown=1000):
             logger.error(lost)
             core.store(cautious_puts(storage.meta, storage.report.lost_state))
-        deliver = Deliver(  # the router and the dispatcher are created after the logs
+        deliver = FeedCallbacks(  # the router and the dispatcher are created after the logs
             routes=lambda topic_names: self.router.routes(topic_names),  # noqa: PLW0108  looked up at the call
             resolve=lambda routes: self.router.resolve(routes),  # noqa: PLW0108  likewise
             retain=lambda feed, batch: self.dispatcher.retain(feed, batch),  # noqa: PLW0108  likewise
@@ -79,7 +79,7 @@ class Broker:
         self.dispatcher: Dispatcher = Dispatcher(core, self.router, parts.retained_type)
         wills = Wills(core, self.dispatcher)
         self.sessions = Registry(core, self.router, self.dispatcher, wills, authenticator, parts.group_type)
-        self._keeper = parts.start(self.sessions)
+        self._awaited = parts.start(self.sessions)
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         remove_empty_logs(self.sessions, at_once=True)
         change_entries(self.sessions)
@@ -125,7 +125,7 @@ class Broker:
             if feed.has_advanced and not self._rounds % (1 + len(feed.cursors) // IDLE_POSITIONS):
                 feed.has_advanced = False
                 for cursor in cursors_among(feed.cursors):
-                    cursor.reader.owner.dirty = True
+                    cursor.reader.session_or_group.dirty = True
         self._store_some([*self.sessions.clients.values(), *self.sessions.groups.values()])
 
     def _store_some(self, left: list[Client | Group]) -> None:
@@ -153,7 +153,7 @@ class Broker:
     def _expire(self) -> None:
         self._timers[0] = self.core.scheduler.call_later(EXPIRY_INTERVAL_S, self._expire)
         self.sessions.expire()
-        self._keeper.tidy()
+        self._awaited.tidy()
         remove_empty_logs(self.sessions)
 
     def _publish_sys(self) -> None:
@@ -177,7 +177,7 @@ class Broker:
         """Disconnect all clients and store their sessions. The caller closes the storage engine."""
         for timer in self._timers:
             timer.cancel()
-        self._keeper.close()
+        self._awaited.close()
         for client in list(self.sessions.clients.values()):
             serve(client, handle_last_packets, client)
         self.sessions.close()

@@ -1,4 +1,4 @@
-"""One bound for the caches by topic name that each client or group has: decisions about rights, and delivery plans.
+"""One bound for the caches by topic name that each client or group has: decisions about rights, and delivery options.
 
 Clients choose the names, and a fleet has as many caches as devices. When they are too large together, the largest ones
 are emptied. So a device that uses each topic once doesn't slow down the others.

@@ -11,19 +11,19 @@ from highway.errors import StorageError
 from highway.storage import Durability, Engine, Times
 
 from .access.token_bucket import TokenBuckets
-from .arrival_order import Order
+from .arrival_order import ArrivalOrder
 from .client_caches import ClientCaches
 from .descriptions import Description
 from .devices import Devices, Refusal
 from .extensions.generations import Generations
-from .memory_budget import Holdings
+from .memory_budget import MemoryBudget
 from .message import Message
 from .peers import Peers
-from .session_syncs import Puts as Puts, Syncs  # noqa: PLC0414  all parts import it from here
+from .session_syncs import Puts as Puts, SessionSyncs  # noqa: PLC0414  all parts import it from here
 from .settings import BrokerSettings
 from .sys_topics import Counters
 from .topic_tables import TopicMap
-from .turns import MAX_TURNS, TURN_S, Deliveries, Lookups, Reads, Scheduler, Served
+from .turns import MAX_TURNS, TURN_S, Deliveries, Lookups, ReadSlots, Scheduler, Served
 
 T = TypeVar("T")
 
@@ -52,14 +52,14 @@ class Core:
     counters: Counters = field(default_factory=Counters)
     devices: Devices = field(default_factory=Devices)
     caches: ClientCaches = field(default_factory=ClientCaches)
-    holdings: Holdings = field(init=False)
+    memory_budget: MemoryBudget = field(init=False)
     last_missed: tuple[str, str] = ("", "")  # the last reader that missed stored messages, and the log
     peers: Peers = field(default_factory=Peers)
     deliveries: Deliveries = field(init=False)
-    reads: Reads = field(default_factory=Reads)
+    reads: ReadSlots = field(default_factory=ReadSlots)
     lookups: Lookups = field(init=False)
-    syncs: Syncs = field(init=False)
-    order: Order = field(init=False)
+    syncs: SessionSyncs = field(init=False)
+    order: ArrivalOrder = field(init=False)
     time: Times = field(init=False)  # the clock of the logs
     retained: TopicMap[Message] = field(default_factory=TopicMap)
     _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # of bytes, by name of the reader
@@ -68,11 +68,11 @@ class Core:
         self.clock = self.storage.time.corrected(self.clock)
         self.deliveries = Deliveries(self.scheduler, self.clock, deliver, MAX_TURNS)
         self.generations = self.peers.generations_type(self.storage, self.generation)
-        self.holdings = Holdings(lambda: self.settings.max_held_bytes, self.counters.limited)
+        self.memory_budget = MemoryBudget(lambda: self.settings.max_held_bytes, self.counters.limited)
         self.lookups = Lookups(self.scheduler, self.clock)
-        self.syncs = Syncs(self.storage, self.scheduler, self.store)
+        self.syncs = SessionSyncs(self.storage, self.scheduler, self.store)
         self.time = self.storage.time
-        self.order = Order(self.time.now_ms)
+        self.order = ArrivalOrder(self.time.now_ms)
 
     def for_each(self, items: Iterable[T], call: Callable[[T], object], done: Callable[[], None]) -> None:
         """Call `call` with each item, and then `done`, in as many turns of the event loop as this takes."""

@@ -26,7 +26,7 @@ def why_refused(what: str) -> str:
     return f"no room for {what}: the clients of this user hold their share of limits.{LIMIT}"
 
 
-class Holdings(dict[Hashable, tuple[str | None, int]]):
+class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
     """The user and the counted size of each holder that has more than is usual."""
 
     def __init__(self, limit: Callable[[], int], limited: Counter[str]) -> None:

@@ -14,7 +14,7 @@ from highway.errors import ProtocolError
 from highway.mqtt import PropertyId, ReasonCode, encode_publish, find_property
 from highway.storage import MAX_PROPERTIES_BYTES, Record
 
-from .topic_tables import Remembered
+from .topic_tables import TopicCache
 
 
 class Message(NamedTuple):
@@ -94,7 +94,7 @@ AgeOf: TypeAlias = "Callable[[int], int]"
 
 # The position of the four bytes of the expiry interval in a property block, or -1 if it has none. Publishers send the
 # same block again and again.
-_positions: Remembered[int] = Remembered(
+_positions: TopicCache[int] = TopicCache(
     4096, lambda block: find_property(block, PropertyId.MESSAGE_EXPIRY_INTERVAL), max_bytes=256
 )
 

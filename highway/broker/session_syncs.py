@@ -15,7 +15,7 @@ Puts: TypeAlias = "list[tuple[bytes, bytes | None]]"
 """Changes of the stored state: keys with their new values, or None to delete a key."""
 
 
-class Syncs:
+class SessionSyncs:
     """The requests of the current turn of the event loop."""
 
     def __init__(self, storage: Engine, scheduler: Scheduler, store: Callable[[Puts, Durability], None]) -> None:

@@ -34,7 +34,7 @@ def deep_bytes(topic: bytes) -> int:
     return max(0, topic.count(b"/") + 1 - _USUAL_LEVELS) * _NODE_BYTES
 
 
-class Remembered(dict[bytes, T], Generic[T]):
+class TopicCache(dict[bytes, T], Generic[T]):
     """A cache of results for at most `limit` topic names, so that a message needs only a look-up.
 
     Publishers choose the topic names, so each cache has a limit, and is cleared when it is reached. Names of more than

@@ -3,7 +3,7 @@
 `Deliveries`: sessions and groups take turns, so that a thousand of them can catch up while live messages are delivered
 in between.
 
-`Reads` limits how many sessions read from disk at the same time. Without a limit, a thousand sessions that resume at a
+`ReadSlots` limits how many sessions read from disk at the same time. Without a limit, a thousand sessions that resume at a
 thousand positions would have a thousand frames read, decompressed and in memory before the first one is sent. Here they
 wait for a read slot. If another session reads the same batch in the meantime, they find it in the cache. A slot is held
 from the read until the batch was used or dropped, which also bounds the memory beside the cache.
@@ -137,7 +137,7 @@ Done: TypeAlias = "Callable[[RecordBatch | StorageError], None]"
 Request: TypeAlias = "tuple[Log, int, frozenset[bytes], Done]"
 
 
-class Reads:
+class ReadSlots:
     """The read slots, and the requests that wait for one, in the order of their arrival."""
 
     def __init__(self) -> None:

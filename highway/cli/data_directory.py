@@ -15,6 +15,7 @@ from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
 from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
 from highway.storage.checking.findings import Finding, Verification
 from highway.storage.checking.stored_records import iterate_batches, iterate_records, offset_at, offset_of_last
@@ -123,7 +124,7 @@ def topic_test(topic_filter: str | None) -> Callable[[Record], bool]:
     if topic_filter is None:
         return lambda _: True
     is_wanted = lru_cache(65_536)(partial(matches, topic_filter.encode()))
-    return lambda record: is_wanted(record[3])
+    return lambda record: is_wanted(record[TOPIC])
 
 
 def topic_names(topic_filter: str | None) -> frozenset[bytes]:
@@ -152,7 +153,7 @@ def first_offset(log: RecoveredLog, position: From, topic_filter: str | None, en
         return offset_of(log, position)
     wanted = topic_test(topic_filter)
     records = iterate_records(log, 0, end, lambda _: None, topic_names(topic_filter))
-    offsets = (record[0] for record in records if wanted(record))
+    offsets = (record[OFFSET] for record in records if wanted(record))
     last = deque(offsets, maxlen=position.value)
     return last[0] if last else log.end
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from highway.errors import HighwayError
+from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES, TOPIC
 from highway.storage import DISK, replace_file
 from highway.storage.segment.records import Record
 
@@ -146,11 +147,11 @@ def _chunks(records: Iterable[Record], until_offset: int) -> Iterator[tuple[list
     size = 0
     for record in records:
         # The readings of a message share its offset, so an export can't continue between them.
-        if (len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES) and record[0] != chunk[-1][0]:
-            yield chunk, chunk[-1][0] + 1
+        if (len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES) and record[OFFSET] != chunk[-1][OFFSET]:
+            yield chunk, chunk[-1][OFFSET] + 1
             chunk, size = [], 0
         chunk.append(record)
-        size += len(record[3]) + len(record[4]) + len(record[5])
+        size += len(record[TOPIC]) + len(record[PROPERTIES]) + len(record[PAYLOAD])
     yield chunk, until_offset
 
 
@@ -158,12 +159,12 @@ def encode_jsonl(records: Sequence[Record], columns: Sequence[Column] | Decoder 
     """Encode records as JSON Lines, with the payload as text or base64; without a decoder, with their commit times."""
     lines = []
     for record, row in zip(records, rows_of(records, decoder_of(columns)), strict=True):
-        if row["time_ms"] != record[2]:
-            row.setdefault("commit_ms", record[2])
+        if row["time_ms"] != record[COMMIT_MS]:
+            row.setdefault("commit_ms", record[COMMIT_MS])
         if payload:
-            row.update(payload_members(record[5]))
-            if record[4]:
-                row["properties_base64"] = base64.b64encode(record[4]).decode()
+            row.update(payload_members(record[PAYLOAD]))
+            if record[PROPERTIES]:
+                row["properties_base64"] = base64.b64encode(record[PROPERTIES]).decode()
         lines.append(json.dumps(row, ensure_ascii=False))
     lines.append("")
     return "\n".join(lines).encode(errors="replace")
@@ -177,7 +178,7 @@ def encode_csv(
     for record, fields in zip(records, rows_of(records, decoder_of(columns)), strict=True):
         row = list(fields.values())
         if payload:
-            row += map(payload_members(record[5]).get, ("payload", "payload_base64"))
+            row += map(payload_members(record[PAYLOAD]).get, ("payload", "payload_base64"))
         rows.append(row)
     return encode_rows(rows, verbatim=verbatim)
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from highway.broker.descriptions import Description
 from highway.broker.extensions.bridge_properties import ORIGINAL_TIME
 from highway.broker.extensions.replay_requests import From, FromKind
-from highway.broker.topic_tables import Remembered
+from highway.broker.topic_tables import TopicCache
 from highway.mqtt.topics import has_wildcard, matches
 from highway.storage import Columns, RecordBatch
 
@@ -76,7 +76,7 @@ class Selection:
         self.topic_filters = frozenset(() if topic_filter in (b"", b"#") else [topic_filter])  # for the index
         self._name = None if has_wildcard(topic_filter) else topic_filter
         is_wanted = partial(matches, topic_filter) if topic_filter else _is_reading
-        self._matches: Remembered[bool] = Remembered(_MAX_TOPICS, is_wanted)
+        self._matches: TopicCache[bool] = TopicCache(_MAX_TOPICS, is_wanted)
         self._period = period
         self._decoder = Decoder(description=description)
         self._wall_ms = wall_ms

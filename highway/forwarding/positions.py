@@ -232,10 +232,10 @@ class Positions:
         for feed, track in self.logs.items():
             newest = track.ranges[-1]
             # After a seek, the position may be below the start, and two ranges must not have the same start.
-            has_room = len(track.ranges) < MAX_RANGES and feed.visible > newest.start
-            if has_room and feed.visible - newest.position > MIN_BACKLOG:
-                newest.end = feed.visible
-                track.ranges.append(RangeReader(track, feed.visible, feed.visible))
+            has_room = len(track.ranges) < MAX_RANGES and feed.visible_end > newest.start
+            if has_room and feed.visible_end - newest.position > MIN_BACKLOG:
+                newest.end = feed.visible_end
+                track.ranges.append(RangeReader(track, feed.visible_end, feed.visible_end))
 
     def skip_to_latest(self) -> None:
         """Skip all unread messages."""

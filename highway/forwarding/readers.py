@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 
 from highway.log_lines import about
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Gap, Record
 
 from .offsets import OffsetSet
@@ -200,8 +201,8 @@ class RangeReader(Reader):
         chosen: list[Record] = []
         for record in records:
             if len(chosen) == most:
-                return chosen, record[0]
-            if not holds_back(record[0], record[3]):
+                return chosen, record[OFFSET]
+            if not holds_back(record[OFFSET], record[TOPIC]):
                 chosen.append(record)
         return chosen, following
 
@@ -214,8 +215,8 @@ class RangeReader(Reader):
         while offset < end:
             records, offset = await source.read(offset, end, SCAN_RECORDS)
             for record in records:
-                if is_forwarded(record[3]):
-                    forwarded.add(record[0], "")
+                if is_forwarded(record[TOPIC]):
+                    forwarded.add(record[OFFSET], "")
             await asyncio.sleep(0)
         self._doomed = range(start, end), forwarded
 
@@ -343,7 +344,7 @@ class RetryReader(Reader):
     def _forget_missing(self, offset: int, records: Sequence[Record], following: int) -> None:
         """Stop waiting for messages that are gone, that compaction has replaced, or that no filter matches any more."""
         track = self.track
-        for found in [*(record[0] for record in records), following]:
+        for found in [*(record[OFFSET] for record in records), following]:
             if found > offset:
                 for gap in track.source.losses(offset, found):
                     track.lose_refused(gap.from_offset, gap.to_offset)
@@ -356,7 +357,7 @@ class RetryReader(Reader):
         chosen: list[Record] = []
         self.next_offset = following
         for record in records:
-            offset, topic_name = record[0], record[3]
+            offset, topic_name = record[OFFSET], record[TOPIC]
             if len(chosen) == most:
                 self.next_offset = offset
                 break

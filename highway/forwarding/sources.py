@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from highway.broker.logs.feed import Feed, gaps_between, messages_between
 from highway.broker.logs.losses import counts_as_lost
 from highway.callbacks import batch_at, time_at
+from highway.record_fields import COMMIT_MS
 from highway.storage import Gap, Record
 
 
@@ -65,7 +66,7 @@ class LogSource(Source):
 
     @property
     def end(self) -> int:
-        return self.feed.visible
+        return self.feed.visible_end
 
     async def read(self, offset: int, end: int, most: int) -> tuple[Sequence[Record], int]:
         log = self.feed.log
@@ -131,4 +132,4 @@ class QueueSource(Source):
 
     async def time_at(self, offset: int) -> int | None:
         record = self.records.get(max(offset, self.start))
-        return None if record is None else record[2]
+        return None if record is None else record[COMMIT_MS]

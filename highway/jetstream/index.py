@@ -38,6 +38,7 @@ from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError
 
 from highway.errors import StorageError
 from highway.matching import FilterSet, has_wildcard, join_names, split_names
+from highway.record_fields import OFFSET
 from highway.storage import Columns, Log, Record, RecordBatch
 from highway.storage.segment.byte_order import from_big_endian, to_big_endian
 from highway.storage.segment.records import SparseBatch
@@ -364,7 +365,7 @@ def _select(batches: Iterable[RecordBatch], topics: Collection[bytes], start: in
         if any(all(word in batch.data for word in words) for words in needed):
             columns = batch.columns()
             chosen = [index for index, topic in enumerate(columns.topics) if is_wanted(topic)]
-            yield from (record for record in columns.select(chosen).records() if start <= record[0] < end)
+            yield from (record for record in columns.select(chosen).records() if start <= record[OFFSET] < end)
 
 
 def _words_of(topic_filter: bytes) -> list[bytes]:

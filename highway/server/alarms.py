@@ -11,7 +11,7 @@ from itertools import islice
 from highway.broker import Broker
 from highway.broker.devices import Device
 from highway.broker.operations.alarms import Alarms, Change
-from highway.broker.operations.broker_uptime import Listening
+from highway.broker.operations.broker_uptime import Uptime
 from highway.callbacks import result_of
 from highway.storage import Durability
 
@@ -25,7 +25,7 @@ class AlarmSender:
     def __init__(self, broker: Broker) -> None:
         self._core = broker.core
         self._alarms = Alarms(broker.core, broker.dispatcher)
-        self.listening = Listening(broker.core)
+        self.listening = Uptime(broker.core)
 
     def judge(self, now_ms: int) -> Callable[[Device, int], Change | None]:
         """Return a function that finds the alarm of a sensor with a `silent_after`, from its messages up to `now_ms`."""

@@ -21,7 +21,7 @@ from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign
 from highway.broker.extensions.bridge_properties import original_time_ms
 from highway.broker.message import has_no_publisher
 from highway.broker.operations.alarms import Change, State
-from highway.broker.topic_tables import Remembered, TopicMap
+from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.callbacks import result_of, scan
 from highway.errors import StorageError
 from highway.mqtt.topics import matches
@@ -79,7 +79,7 @@ class DeviceWatch:
         self._task: asyncio.Task[None] | None = None
         self._loading: asyncio.Task[None] | None = None
         self._entries: object = None  # from which the rules were made
-        self._rules: Remembered[Rule] | None = None
+        self._rules: TopicCache[Rule] | None = None
         self._alarms = AlarmSender(broker)
         self._ended_for: object = None  # the entries for which no topic without `silent_after` has an alarm
         self.silent: Counter[str] = Counter()  # topics, by the log of each entry with `silent_after`
@@ -138,7 +138,7 @@ class DeviceWatch:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_read.wait(), _FIRST_ANSWER_S)
 
-    def rules(self) -> Remembered[Rule] | None:
+    def rules(self) -> TopicCache[Rule] | None:
         """Return the rule of each topic; None if no entry has `silent_after`."""
         entries = self._reloader.settings.file.topics
         if entries is not self._entries:
@@ -147,7 +147,7 @@ class DeviceWatch:
                 by_filter: TopicMap[Rule] = TopicMap()
                 for place, entry in reversed(list(enumerate(entries))):
                     by_filter.set(entry.topic.encode(), Rule(place, entry.log, entry.silent_after))
-                self._rules = Remembered(2 * MAX_TOPICS, lambda name: min(by_filter.match(name), default=_NO_RULE))
+                self._rules = TopicCache(2 * MAX_TOPICS, lambda name: min(by_filter.match(name), default=_NO_RULE))
         return self._rules
 
     async def in_steps(self) -> AsyncIterator[list[tuple[bytes, Device]]]:

@@ -21,6 +21,7 @@ from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Failure
 from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
 from highway.forwarding.window import Window
+from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Record
 
 from .rows import Portion, Row, by_message
@@ -131,7 +132,7 @@ class DatabaseSink(Sink):
                 self.positions.notify(reader)  # the other logs come first
                 batch[reader] += records
                 count += len(records)
-                size += sum(len(record[5]) for record in records)
+                size += sum(len(record[PAYLOAD]) for record in records)
                 weight = max(count, size * MAX_RECORDS // MAX_BYTES)
         return batch, weight
 
@@ -142,12 +143,12 @@ class DatabaseSink(Sink):
             track, log = reader.track, reader.track.source.name
             written = await progress.written(log, records, were_refused=reader is track.retry)
             part = waiting if reader is track.retry else new
-            part[log] = [record for record in records if record[0] not in written]
+            part[log] = [record for record in records if record[OFFSET] not in written]
         tried: set[tuple[str, int]] = set()
         incomplete: list[tuple[str, int]] = []
         async for portion in self._portions(waiting):
             await self._put(progress, by_message(portion.rows))
-            tried.update((row.log, row.record[0]) for row in portion.rows)
+            tried.update((row.log, row.record[OFFSET]) for row in portion.rows)
             incomplete += portion.incomplete
         self._forget_rowless(batch, tried)
         await self._set_aside(incomplete)
@@ -184,22 +185,24 @@ class DatabaseSink(Sink):
         """Stop waiting for messages that the database already has, or that the sink no longer wants."""
         for reader, records in batch.items():
             for record in records if reader is reader.track.retry else ():
-                if (reader.track.source.name, record[0]) not in tried:
-                    reader.track.refusals.done(record[0], record[3])
+                if (reader.track.source.name, record[OFFSET]) not in tried:
+                    reader.track.refusals.done(record[OFFSET], record[TOPIC])
 
     async def _put(self, progress: Progress, messages: Sequence[list[Row]]) -> None:
         """Write the rows of messages, except for those that the database refuses, and those that must wait behind them."""
         troubled = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
         if troubled:
             messages = [rows for rows in messages if not self._holds_back(progress, rows[0])]
-            progress.note_aside(row for row, *_ in messages if row.record[0] in self._tracks[row.log].refusals.aside)
+            progress.note_aside(
+                row for row, *_ in messages if row.record[OFFSET] in self._tracks[row.log].refusals.aside
+            )
         if not messages:
             return
         refusal = await self._try(progress, [row for rows in messages for row in rows])
         if refusal is None:
             self.counters.acknowledged += len(messages)
             for row, *_ in messages if troubled else ():
-                self._tracks[row.log].refusals.accepted(row.record[0], row.record[3])
+                self._tracks[row.log].refusals.accepted(row.record[OFFSET], row.record[TOPIC])
         elif len(messages) > 1:
             half = len(messages) // 2
             await self._put(progress, messages[:half])
@@ -207,7 +210,9 @@ class DatabaseSink(Sink):
         else:
             row = messages[0][0]
             progress.refuse(row)
-            self.counters.skipped += self._tracks[row.log].refusals.refuse(row.record[0], row.record[3], *refusal)
+            self.counters.skipped += self._tracks[row.log].refusals.refuse(
+                row.record[OFFSET], row.record[TOPIC], *refusal
+            )
 
     @staticmethod
     async def _try(progress: Progress, rows: Sequence[Row]) -> tuple[Failure, str] | None:
@@ -220,7 +225,7 @@ class DatabaseSink(Sink):
 
     def _holds_back(self, progress: Progress, row: Row) -> bool:
         """Let a row wait if it is behind the first one of a blocked topic; return whether it is."""
-        refusals, offset, topic_name = self._tracks[row.log].refusals, row.record[0], row.record[3]
+        refusals, offset, topic_name = self._tracks[row.log].refusals, row.record[OFFSET], row.record[TOPIC]
         if offset <= refusals.blocked.get(topic_name, NO_END):
             return False
         progress.refuse(row)

@@ -40,6 +40,7 @@ from highway.config.sinks import SinkSection
 from highway.extras import install_command
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import RangeReader
+from highway.record_fields import COMMIT_MS, PAYLOAD
 from highway.storage import DISK, Record
 
 from .rows import Row, by_message
@@ -155,7 +156,7 @@ class ParquetSink(Sink):
         times = self._broker.core.storage.time
         if times.wall_ms(times.now_ms()) < end_ms + _GRACE_MS:
             return False
-        delayed_ms = await time_at(feed.log, feed.visible) if feed.is_delayed else None
+        delayed_ms = await time_at(feed.log, feed.visible_end) if feed.is_delayed else None
         return delayed_ms is None or times.wall_ms(delayed_ms) >= end_ms
 
     async def _write_next(self, feed: Feed, reader: RangeReader) -> bool:
@@ -211,10 +212,10 @@ class ParquetSink(Sink):
         chunk: list[Record] = []
         size = 0
         while len(chunk) < CHUNK_RECORDS and size < CHUNK_BYTES and (records := await reader.read()):
-            end = bisect_left(records, end_ms, key=lambda record: wall_ms(record[2]))
+            end = bisect_left(records, end_ms, key=lambda record: wall_ms(record[COMMIT_MS]))
             end = min(end, bisect_left(records, (limit,)))
             chunk += records[:end]
-            size += sum(len(record[5]) for record in records)
+            size += sum(len(record[PAYLOAD]) for record in records)
             if end < len(records):
                 reader.unread(records[end][0])
                 break
@@ -223,7 +224,7 @@ class ParquetSink(Sink):
     def _uncovered(self, prefix: str, chunk: Sequence[Record], offsets: dict[str, list[int]]) -> list[Record]:
         """Return the records that no file has yet, and extend the first and last `offsets` of their generations."""
         uncovered = []
-        for generation, group in itertools.groupby(chunk, lambda record: self._generations.name_at(record[2])):
+        for generation, group in itertools.groupby(chunk, lambda record: self._generations.name_at(record[COMMIT_MS])):
             records = list(group)
             for covered in self._covered.get((prefix, generation), ()):
                 del records[bisect_left(records, (covered.start,)) : bisect_left(records, (covered.stop,))]

@@ -10,6 +10,7 @@ from highway.config.sinks import SinkSection
 from highway.exporting.batched_readings import split
 from highway.exporting.readings import Column, Decoder, as_columns, path_of
 from highway.mqtt.topics import matches
+from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Columns, Record
 
 MAX_TOPICS = 65_536  # topics that are remembered as wanted or not
@@ -37,7 +38,7 @@ class Portion(NamedTuple):
 
 def by_message(rows: Iterable[Row]) -> list[list[Row]]:
     """Return the rows of each message. A position has only an offset, so they are written or refused together."""
-    return [list(group) for _, group in groupby(rows, lambda row: (row.log, row.record[0]))]
+    return [list(group) for _, group in groupby(rows, lambda row: (row.log, row.record[OFFSET]))]
 
 
 class RowMaker:
@@ -71,11 +72,11 @@ class RowMaker:
         """Yield the rows of the records, by log, in at least one portion."""
         portion, size = Portion([], []), 0
         for log, part in records.items():
-            wanted = [record for record in part if self._is_wanted(record[3])]
+            wanted = [record for record in part if self._is_wanted(record[TOPIC])]
             description = self.decoder.description = self._description_of(log).timed_by(self._time_field)
             for start in range(0, len(wanted), _STEP_RECORDS):
                 step = wanted[start : start + _STEP_RECORDS]
-                commit_times = {record[0]: record[2] for record in step}
+                commit_times = {record[OFFSET]: record[COMMIT_MS] for record in step}
                 for readings in split(as_columns(list(map(self._dated, step))), description):
                     self._add(portion, log, readings, commit_times)
                     size += sum(map(len, readings.payloads)) + sum(map(len, readings.topics))
@@ -100,8 +101,8 @@ class RowMaker:
                     Row(log, (offset, flags, time_ms, topic, properties, payload), values, commit_times[offset])
                 )
         if empty:
-            lacking |= empty - {row.record[0] for row in rows}
+            lacking |= empty - {row.record[OFFSET] for row in rows}
         if lacking and self._can_retry:  # a retry writes all readings of a message
-            rows = [row for row in rows if row.record[0] not in lacking]
+            rows = [row for row in rows if row.record[OFFSET] not in lacking]
         portion.rows.extend(rows)
         portion.incomplete.extend((log, offset) for offset in sorted(lacking))

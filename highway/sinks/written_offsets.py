@@ -21,6 +21,7 @@ from highway.broker.extensions import generations
 from highway.broker.logs.removed_logs import Removed
 from highway.forwarding.positions import Memory
 from highway.forwarding.readers import RangeReader, Track
+from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Record
 
 from .rows import Row
@@ -150,11 +151,11 @@ class Progress:
         passed = [
             record
             for record in records
-            if were_refused or record[0] < self._positions.get((self._sink_at(record[2]), log), 0)
+            if were_refused or record[OFFSET] < self._positions.get((self._sink_at(record[COMMIT_MS]), log), 0)
         ]
         if not passed:
             return set()
-        keys = {record[0]: self._key_of(log, record[0], record[2]) for record in passed}
+        keys = {record[OFFSET]: self._key_of(log, record[OFFSET], record[COMMIT_MS]) for record in passed}
         marks = await self._target.marks({sink for sink, _ in keys.values()}, [name for _, name in keys.values()])
         unmarked = _REFUSED if were_refused else _WRITTEN
         written = {offset for offset, key in keys.items() if marks.get(key, unmarked) == _WRITTEN}
@@ -166,16 +167,16 @@ class Progress:
 
     def refuse(self, row: Row) -> None:
         """Mark a row as refused, at the latest when a position passes it."""
-        if (row.log, row.record[0]) not in self._repeated:
-            self._refusals[self._key_of(row.log, row.record[0], row.commit_ms)] = Change(None, _REFUSED)
+        if (row.log, row.record[OFFSET]) not in self._repeated:
+            self._refusals[self._key_of(row.log, row.record[OFFSET], row.commit_ms)] = Change(None, _REFUSED)
 
     def note_aside(self, rows: Iterable[Row]) -> None:
         """Give these rows a mark when they are written. After a crash or a restore, they may be set aside again."""
-        self._aside.update((row.log, row.record[0]) for row in rows)
+        self._aside.update((row.log, row.record[OFFSET]) for row in rows)
 
     async def write(self, rows: Sequence[Row]) -> None:
         """Write rows. All earlier messages of their logs must be written or refused. Raises like `Target.write`."""
-        await self._commit(rows, self._behind((row.log, row.record[0], row.commit_ms) for row in rows))
+        await self._commit(rows, self._behind((row.log, row.record[OFFSET], row.commit_ms) for row in rows))
 
     async def finish(self, records: Mapping[str, Sequence[Record]]) -> None:
         """Move the positions behind the records of a batch, also behind those without a row."""
@@ -201,7 +202,7 @@ class Progress:
         changes = {key: Change(self._positions.get(key, 0), offset) for key, offset in positions.items()}
         late = []
         for row in rows if self._repeated or self._aside else ():
-            place = row.log, row.record[0]
+            place = row.log, row.record[OFFSET]
             if place in self._repeated or place in self._aside:
                 before = _REFUSED if place in self._repeated else None
                 changes[self._key_of(*place, row.commit_ms)] = Change(before, _WRITTEN)

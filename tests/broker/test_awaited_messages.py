@@ -8,7 +8,7 @@ import pytest
 
 from highway.broker import TopicEntry, awaited_messages
 from highway.broker.logs import backlog
-from highway.broker.logs.message_copies import Kept
+from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
 from highway.storage import SIZE, Durability
@@ -497,7 +497,7 @@ def test_a_copy_takes_no_memory_beside_its_stored_form(harness):
     values = dict(harness.storage.meta.items(b"k/"))
     tracemalloc.start()
     try:
-        kept = Kept(harness.storage.meta, harness.broker.logs.feeds)
+        kept = MessageCopies(harness.storage.meta, harness.broker.logs.feeds)
         size, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

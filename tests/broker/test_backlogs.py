@@ -36,7 +36,7 @@ def test_a_shared_pass_repeats_nothing_of_a_batch_that_a_live_reader_took_in_par
 @pytest.fixture
 def slow_routing(monkeypatch):
     """Let each turn of the event loop find the audience of one topic."""
-    monkeypatch.setattr(router, "AUDIENCES_S", 0)
+    monkeypatch.setattr(router, "MATCHING_S", 0)
 
 
 def subscribe_all(harness):
@@ -54,7 +54,7 @@ def begin_routing(harness):
     harness.storage.settle()
     harness.scheduler.turn()
     other = harness.broker.logs.feeds["other"]
-    assert (other.visible, other.log.high_watermark) == (0, 20)
+    assert (other.visible_end, other.log.high_watermark) == (0, 20)
     return other
 
 
@@ -110,7 +110,7 @@ def test_routing_keeps_up_with_the_first_messages_of_a_fleet_unless_searches_are
         receive(sensor.client, burst([number]))
     buffer.end()
     harness.storage.settle()
-    assert harness.broker.logs.feeds["other"].visible == visible
+    assert harness.broker.logs.feeds["other"].visible_end == visible
     harness.settle()
     assert numbers(live.drain()) == [*range(400)]
 
@@ -119,9 +119,9 @@ def test_routing_keeps_up_with_the_first_messages_of_a_fleet_unless_searches_are
 
 
 @with_each_stop
-@pytest.mark.parametrize("audiences_s", [router.AUDIENCES_S, 0])
+@pytest.mark.parametrize("audiences_s", [router.MATCHING_S, 0])
 def test_delayed_messages_reach_all_readers_once_when_they_are_due(tmp_path, monkeypatch, stop, audiences_s):
-    monkeypatch.setattr(router, "AUDIENCES_S", audiences_s)
+    monkeypatch.setattr(router, "MATCHING_S", audiences_s)
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), delays={"other": DELAY_S * 1000})
     online = subscribe_all(harness)
     for values in (range(5), range(5, 10)):
@@ -143,7 +143,7 @@ def test_a_delayed_log_keeps_its_backlogs_if_routing_takes_several_turns(tmp_pat
     harness.connect("office").send(burst(range(10)))
     harness.advance(2 * DELAY_S)
     other = harness.broker.logs.feeds["other"]
-    assert (other.visible, other.routed_from, harness.broker.router.filters.backlogs.entries) == (10, 0, 1)
+    assert (other.visible_end, other.routed_from, harness.broker.router.filters.backlogs.entries) == (10, 0, 1)
 
 
 # Many filters.
@@ -159,6 +159,6 @@ def test_a_reader_with_many_filters_examines_each_missed_message_a_few_times_onl
     examined = []
     offset_of = next_messages.offset_of
     monkeypatch.setattr(next_messages, "offset_of", lambda entry: examined.append(entry) or offset_of(entry))
-    monkeypatch.setattr(next_messages, "HELD_BYTES", next_messages.MIN_HELD_BYTES)
+    monkeypatch.setattr(next_messages, "COPIED_BYTES", next_messages.MIN_COPIED_BYTES)
     assert harness.connect("reader", clean=False).numbers() == [*range(1000)]
     assert 1000 <= len(examined) < 5000

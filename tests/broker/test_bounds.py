@@ -114,25 +114,25 @@ def test_all_ways_together_stay_within_the_bound_and_leave_nothing(tmp_path: Pat
     assert LIMIT // 4 < excess <= LIMIT
     if seed % 2:
         harness.restart()
-        assert harness.broker.core.holdings.total >= stored_bytes(harness, b"w/") > 0
+        assert harness.broker.core.memory_budget.total >= stored_bytes(harness, b"w/") > 0
     for client in list(harness.broker.sessions.clients.values()):
         client.connection_lost()
     for client_id in list(harness.broker.sessions):
         administration.drop_session(harness.broker, client_id)
     harness.advance(91 * 86_400)
-    assert (harness.broker.core.holdings, harness.broker.core.holdings.total) == ({}, 0)
+    assert (harness.broker.core.memory_budget, harness.broker.core.memory_budget.total) == ({}, 0)
 
 
 def test_room_comes_back_with_unsubscribe_pubrel_and_disconnect(tmp_path: Path) -> None:
     harness = broker(tmp_path)
-    holdings, client = harness.broker.core.holdings, harness.connect5("c", **will(9000), **LASTING)
+    memory_budget, client = harness.broker.core.memory_budget, harness.connect5("c", **will(9000), **LASTING)
     names = [f"{prefix}{number}" for prefix in ("", "$share/g/", "$replay/latest/") for number in range(20)]
     client.subscribe(*((name, 1) for name in names))
     client.send(b"".join(packets5.publish("t", b"", qos=2, packet_id=number) for number in range(1, 400)))
-    assert len(holdings) == 3
+    assert len(memory_budget) == 3
     client.unsubscribe(*names)
     client.send(b"".join(packets5.ack(0x62, number) for number in range(1, 400)) + b"\xe0\0")
-    assert not holdings
+    assert not memory_budget
 
 
 def test_a_retained_message_without_room_for_its_copy_comes_with_qos_0(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def cached_names(client: FakeClient5) -> int:
     assert recipient is not None
     assert recipient.rights is not None
     subscriptions = recipient.session.subscriptions
-    caches: list[Any] = [*recipient.rights._known.values(), subscriptions.ordinary.online.plans]  # type: ignore[union-attr]
+    caches: list[Any] = [*recipient.rights._known.values(), subscriptions.ordinary.online.options_by_topic]  # type: ignore[union-attr]
     caches += [member.group.matches for member in subscriptions.groups.values()]  # type: ignore[attr-defined]
     return sum(map(len, caches))
 

@@ -12,7 +12,7 @@ from hypothesis import given, strategies as st
 
 from highway.broker.access.authorisation import AclRule, Question, Right, Rights
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES, Bundle, decode_bundle, encode_bundle
-from highway.broker.publishing.requests import Stored
+from highway.broker.publishing.requests import StoredSequences
 from highway.errors import ProtocolError, StorageError
 from highway.storage import FLAG_RETAIN, Durability
 from tests.broker.harness import BrokerHarness
@@ -206,7 +206,7 @@ def test_the_publisher_of_a_bundle_does_not_get_its_own_messages_with_no_local(t
     st.lists(st.integers(0, 3000), max_size=9), st.integers(-2, 1100), st.integers(1, 1100), st.sampled_from([1, 1, 2])
 )
 def test_sequences_of_a_bundle_are_remembered_like_single_ones(before: list[int], ahead: int, count: int, step: int):
-    start = Stored(-1, 0)
+    start = StoredSequences(-1, 0)
     for sequence in before:
         if start.has(sequence) is False:
             start = start.plus(sequence)

@@ -40,5 +40,5 @@ def test_remembered_logs_are_those_that_a_search_finds(tmp_path):
         harness.broker.reconfigure(replace(harness.settings, entries=(*chance.sample(entries, 2), other)))
         for _ in range(2):
             for name in filters:
-                assert logs.holding([name]) == logs.feeds_of([name]) | {one.feed for one in logs._former.of(name)}
+                assert logs.holding([name]) == logs.feeds_of([name]) | {one.feed for one in logs._former_logs.of(name)}
             command(harness, b"1", topic=topic)

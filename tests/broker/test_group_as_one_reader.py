@@ -7,7 +7,7 @@ from hypothesis import given, settings, strategies as st
 
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.client_caches import ClientCaches
-from highway.broker.delivery.groups.offline_members import Absent, Reading
+from highway.broker.delivery.groups.offline_members import OfflineMembers, Reading
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -250,7 +250,7 @@ READINGS = st.builds(
 @settings(max_examples=300, deadline=None)
 @given(st.lists(RULES, max_size=6), st.lists(READINGS, max_size=5), st.integers(0, 5))
 def test_the_index_answers_as_if_each_member_was_asked(rules, readings, returning):
-    broker_settings, absent = replace(BrokerSettings(), acl=tuple(rules)), Absent(ClientCaches())
+    broker_settings, absent = replace(BrokerSettings(), acl=tuple(rules)), OfflineMembers(ClientCaches())
     for number, reading in enumerate(readings):
         absent.add(number, reading)
     for left in (readings, readings[returning:]):

@@ -485,7 +485,7 @@ def test_filters_with_many_wildcards_do_not_block_other_clients(
 
     find = TopicMap.find
     monkeypatch.setattr(TopicMap, "find", match)
-    for limit in ("turns.TURN_S", "logs.router.AUDIENCES_S"):
+    for limit in ("turns.TURN_S", "logs.router.MATCHING_S"):
         monkeypatch.setattr(f"highway.broker.{limit}", 0.0)
     harness.broker.dispatcher.buffer.begin()
     receive(attacker.client, flood)

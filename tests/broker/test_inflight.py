@@ -125,7 +125,7 @@ def test_packet_ids_in_use_are_never_assigned_again(steps: list[tuple[int, list[
 LARGE = bytes(100 * 1024)
 
 
-def held_bytes(harness: BrokerHarness, client_id: str) -> int:
+def record_bytes(harness: BrokerHarness, client_id: str) -> int:
     """Return how many payload bytes the broker keeps for a session, in memory or stored."""
     session = harness.broker.sessions[client_id]
     kept = [where for _, (_, where, _) in session.inflight if isinstance(where, Message)]
@@ -151,8 +151,8 @@ def test_unacknowledged_messages_that_are_in_no_log_are_limited_by_their_size(
                 peer.send(packets5.subscribe(1, ("$x/#", qos)))
                 publisher.send(packets.publish("$x/y", LARGE, qos=2, packet_id=number + 100))
         peer.drop()
-        assert 0 < held_bytes(harness, "hostile") < 400 * 1024
-    assert held_bytes(harness, "hostile") < 400 * 1024
+        assert 0 < record_bytes(harness, "hostile") < 400 * 1024
+    assert record_bytes(harness, "hostile") < 400 * 1024
     peer = harness.connect5("hostile", clean_start=False, session_expiry_interval=100)
     assert {message.payload for message in peer.drain()} == {LARGE}
-    assert held_bytes(harness, "hostile") == 0
+    assert record_bytes(harness, "hostile") == 0

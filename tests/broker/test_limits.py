@@ -145,7 +145,7 @@ def test_routes_take_no_more_memory_than_they_may(length: int, monkeypatch: pyte
         for number in range(2 * limit // (2 * length + 200)):
             route = router.route(b"%d/" % number + b"n" * length)
             router.know_topic(router.known_topics(None), route)
-            router.audience(route)
+            router.matching_filters(route)
         assert 0.5 * limit < tracemalloc.get_traced_memory()[1] < 1.3 * limit
     finally:
         tracemalloc.stop()
@@ -154,7 +154,7 @@ def test_routes_take_no_more_memory_than_they_may(length: int, monkeypatch: pyte
 def test_a_batch_is_delivered_although_the_table_of_audiences_is_full(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(routing, "MAX_AUDIENCE_ITEMS", 3)
+    monkeypatch.setattr(routing, "MAX_MATCHING_ITEMS", 3)
     harness = BrokerHarness(tmp_path)
     peer = harness.connect("s").send(packets.subscribe(1, ("a/#", 0)))
     harness.connect("p").send(b"".join(packets.publish(f"a/{number}", b"x") for number in [*range(10)] * 2))

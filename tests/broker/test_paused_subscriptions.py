@@ -286,7 +286,7 @@ def test_a_paused_subscription_keeps_only_its_position_in_memory(harness: Broker
     assert not session.inflight
     assert harness.broker.core.reads._free == MAX_READS
     router = harness.broker.router
-    assert not router.online_readers(router.audience(router.route(b"plant/1")).topic_filters)
+    assert not router.online_readers(router.matching_filters(router.route(b"plant/1")).topic_filters)
     change(harness, RIGHT)
     assert received(peer) == list(range(50))
 

@@ -10,7 +10,7 @@ import pytest
 
 from highway.broker.delivery import missed_messages
 from highway.broker.logs.loader import Loader
-from highway.broker.turns import MAX_READS, Reads
+from highway.broker.turns import MAX_READS, ReadSlots
 from highway.errors import StorageError
 from highway.storage import Durability
 from highway.storage.disk.filesystem import FileSystem
@@ -319,7 +319,7 @@ def test_single_messages_in_memory_are_delivered_in_batches(harness, monkeypatch
 
 
 def test_a_read_that_is_not_needed_any_more_frees_its_slot() -> None:
-    reads, batch, log = Reads(), Mock(base_offset=0), Mock(log_start_offset=0)
+    reads, batch, log = ReadSlots(), Mock(base_offset=0), Mock(log_start_offset=0)
     log.read.return_value = None
     position = Loader(Mock(core=Mock(reads=reads)), Mock(log=log))
     assert position.read(0) is None

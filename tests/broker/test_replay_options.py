@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from highway.broker.connections.incoming_packets import receive
-from highway.broker.publishing.requests import MAX_GAPS, WINDOW, Stored
+from highway.broker.publishing.requests import MAX_GAPS, WINDOW, StoredSequences
 from highway.errors import DiskFullError
 from highway.mqtt import (
     V5,
@@ -341,11 +341,11 @@ def test_gaps_stored_with_a_smaller_window_are_recognised() -> None:
     gaps = [(50, 70), (3000, 3010), (3500, 3976), (4200, 4210)]  # the first bit is for 3976
     missing = sum(1 << 4999 - sequence for sequence in range(4200, 4210))
     value = struct.pack(">QB6Q", 5000, 6, 10, 50, 70, 3000, 3010, 3500) + missing.to_bytes(128, "big")
-    stored = Stored.decode(value)
+    stored = StoredSequences.decode(value)
     for sequence in range(10, 5001):
         assert stored.has(sequence) == (not any(start <= sequence < end for start, end in gaps)), sequence
     assert stored.has(9) is None
-    assert Stored.decode(stored.encode()) == stored
+    assert StoredSequences.decode(stored.encode()) == stored
     assert stored.plus(10_000).has(3600) is False
 
 
@@ -355,7 +355,7 @@ runs = st.tuples(st.integers(0, 3000), st.integers(1, 1200), st.integers(1, 3))
 @settings(deadline=None, max_examples=50)
 @given(st.lists(runs, max_size=8))
 def test_known_sequences_agree_with_a_set(sequences: list[tuple[int, int, int]]) -> None:
-    stored, model = Stored(-1, 0), set[int]()
+    stored, model = StoredSequences(-1, 0), set[int]()
     for start, count, step in sequences:
         for sequence in range(start, start + count * step, step):
             known = stored.has(sequence)
@@ -367,7 +367,7 @@ def test_known_sequences_agree_with_a_set(sequences: list[tuple[int, int, int]])
             known = stored.has(sequence)
             assert known in (sequence in model, None)
             assert known is not None or sequence < max(model) - WINDOW
-        assert Stored.decode(stored.encode()) == stored
+        assert StoredSequences.decode(stored.encode()) == stored
         assert len(stored.encode()) < 430
     gaps = sum(number + 1 not in model for number in model) + (0 not in model)
     if gaps <= MAX_GAPS:

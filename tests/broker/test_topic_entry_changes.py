@@ -252,7 +252,7 @@ def test_a_session_that_is_behind_gets_new_messages_of_logs_that_are_new_to_it(h
     held_up = harness.broker.logs.feeds["one"]
     publish(harness, "a/1", b"1")
     reload(harness, [("b/#", "two", 0), ("a/#", "one", 0), REST], MODES)
-    assert not held_up.read_first
+    assert not held_up.former_logs
     publish(harness, "b/1", b"2")
     assert subscriber.payloads() == [b"1", b"2"]
 

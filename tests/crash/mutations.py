@@ -149,7 +149,7 @@ MUTANTS = (
     Mutant(
         "no sync of the directory of a snapshot that a killed process left",
         "highway/storage/recovery/recovery.py",
-        "filesystem.sync_dir(layout.meta)",
+        "filesystem.sync_dir(epoch.meta)",
         "pass",
         ("tests/storage/test_recovery.py::test_a_snapshot_that_a_killed_process_left_survives_a_later_power_cut",),
     ),
@@ -369,7 +369,7 @@ DELIVERY_MUTANTS = (
     Mutant(
         "an empty search also covers later messages",
         "highway/broker/logs/loader.py",
-        "Searched(offset, self.feed.visible)",
+        "Searched(offset, self.feed.visible_end)",
         "Searched(offset, 1 << 64)",
         (MODEL,),
     ),
@@ -417,15 +417,15 @@ DELIVERY_MUTANTS = (
     ),
     Mutant(
         "a missing position means the start of the log",
-        "highway/broker/logs/layouts.py",
+        "highway/broker/logs/routing_epochs.py",
         "one.ends.get(log, 0)",
         "0",
-        ("tests/broker/test_layouts.py::test_what_a_log_has_lost_before_a_topic_came_is_not_reported",),
+        ("tests/broker/test_routing_epochs.py::test_what_a_log_has_lost_before_a_topic_came_is_not_reported",),
     ),
     Mutant(
-        "only the newest layout says where a subscription begins",
-        "highway/broker/logs/layouts.py",
-        "if layout.since_ms < begun_ms:",
+        "only the newest epoch says where a subscription begins",
+        "highway/broker/logs/routing_epochs.py",
+        "if epoch.since_ms < begun_ms:",
         "if True:",
         (
             (

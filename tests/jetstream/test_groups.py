@@ -27,7 +27,7 @@ def test_a_group_goes_on_if_a_member_joins_while_the_last_one_leaves(pair, is_sa
         one.settle()
     publish_numbers(node, 3)
     assert work(pair, member) == [[0, 1, 2]]
-    assert all(set(claims.writers) <= claims.held.keys() for claims in claims_at(joining))
+    assert all(set(claims.writers) <= claims.claimed.keys() for claims in claims_at(joining))
 
 
 def test_a_stuck_member_holds_up_no_log_while_the_group_is_behind_in_another(pair):

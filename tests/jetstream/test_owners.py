@@ -61,7 +61,7 @@ def test_a_node_does_not_delete_the_kept_command_of_a_session_at_another_one(pai
     publish(node.connect("p"), b"open")
     feed = node.broker.logs.feeds["all"]
     copy = Copy(feed.log.read(0).record_at(0), frozenset([b"plant/#"]))
-    node.storage.put([node.broker.router.kept.add(feed, copy)])  # as `highway migrate` brings it
+    node.storage.put([node.broker.router.copies.add(feed, copy)])  # as `highway migrate` brings it
     node.engine.complete(feed.log._trim(1, dry_run=False))
     node.settle()
     other.kill()

@@ -67,7 +67,7 @@ def reap(nodes, end):
 
 
 def tidy(nodes):
-    keeper = nodes[0].broker._keeper
+    keeper = nodes[0].broker._awaited
     for _ in range(2):
         nodes[0].engine.clock.ahead_s += 2.6
         nodes[0].broker.core.peers._ticked_at += 2.6
@@ -85,8 +85,8 @@ def wake(node, name="door"):
 
 
 def copies(node):
-    kept = node.broker.router.kept
-    assert len(kept.copies(node.broker.logs.feeds["all"])) == len(list(node.storage.meta.items(b"k/")))
+    kept = node.broker.router.copies
+    assert len(kept.in_log(node.broker.logs.feeds["all"])) == len(list(node.storage.meta.items(b"k/")))
     return len(list(node.storage.meta.items(b"k/")))
 
 

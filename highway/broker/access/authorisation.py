@@ -7,7 +7,7 @@
 
 The first matching rule for a right decides. If no rule matches, access is denied. Without any rules, everything is
 allowed, and a check costs one attribute look-up. With rules, each decision is computed once and cached by topic, in
-`Rights` and in the plans of subscribers. So the cost of a message does not depend on the number of rules.
+`Rights` and in the delivery options of subscribers. So the cost of a message does not depend on the number of rules.
 
 Replays and fetches reach new messages too. So a rule that denies `subscribe` also holds against later rules that allow
 these, see `RuleSet.deciding`.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from highway.broker.awaited_messages import Keeper, Needs
+from highway.broker.awaited_messages import AwaitedMessages, NeededCopies
 from highway.broker.connections.registry import Registry
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.turns import Steps
@@ -19,8 +19,8 @@ from .feed import SharedFeed
 _MOVE_S = 5.0  # no node has a session while it moves, so a copy must be unneeded twice, at least this far apart
 
 
-class SharedKeeper(Keeper):
-    """The keeper of one node."""
+class SharedAwaitedMessages(AwaitedMessages):
+    """The awaited messages of the sessions at one node."""
 
     def __init__(self, sessions: Registry, when_loaded: Callable[[Callable[[], None]], None]) -> None:
         """`when_loaded` calls back, later, when the sessions have arrived that are on their way to this node now."""
@@ -35,9 +35,9 @@ class SharedKeeper(Keeper):
     def follow(self, key: bytes, value: bytes | None) -> None:
         """Apply the change of a key `k/` or `K/` by another node. Store it again if it lacks what this one has added."""
         if key.startswith(b"k/"):
-            self._core.store(self._kept.merge(key, value))
+            self._core.store(self._copies.merge(key, value))
         elif value is not None:
-            self._core.store(self._router.lossless.merge(key, value))
+            self._core.store(self._router.harmless_gaps.merge(key, value))
 
     # Making copies.
 
@@ -54,10 +54,10 @@ class SharedKeeper(Keeper):
         is_noted = False
         try:
             yield from super()._keep(feed, end)
-            is_noted = end <= feed.visible
+            is_noted = end <= feed.visible_end
         finally:
             if not is_noted and not self._is_closed:
-                self._core.store(self._router.lossless.exclude_all(feed, end))
+                self._core.store(self._router.harmless_gaps.exclude_all(feed, end))
         for subscribers in self._router.filters.in_log(feed):
             yield None
             if subscribers.may_read(feed, self._router.logs):
@@ -67,7 +67,7 @@ class SharedKeeper(Keeper):
 
     def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:  # noqa: ARG002
         """Store only the losers, because other nodes may still add theirs."""
-        self._core.store(self._router.lossless.exclude_each(feed, losers))
+        self._core.store(self._router.harmless_gaps.exclude_each(feed, losers))
 
     async def _announced(self, deletion: tuple[str, int]) -> None:
         """Store that all nodes have named their losers below an offset of a log. The engine calls this at one node."""
@@ -83,12 +83,12 @@ class SharedKeeper(Keeper):
         else:
             self._ranking = None
 
-    def _needs(self, feed: Feed) -> Steps[Needs | None]:
-        before = dict(self._kept.copies(feed))
+    def _needs(self, feed: Feed) -> Steps[NeededCopies | None]:
+        before = dict(self._copies.in_log(feed))
         answers = yield partial(self._cluster.collect, "needs", feed.log.name)
         if answers is None or None in answers:
             return None
-        needs = Needs()
+        needs = NeededCopies()
         for costs, in_flight, lowest in answers:
             for offset, cost in costs:
                 needs.claim(offset, cost)
@@ -97,7 +97,7 @@ class SharedKeeper(Keeper):
                 needs.lowest[name.encode()] = min(position, needs.lowest.get(name.encode(), position))
         now, known = self._core.clock.monotonic(), self._unneeded.get(feed, {})
         unneeded = self._unneeded[feed] = {}
-        for offset, copy in self._kept.copies(feed).items():
+        for offset, copy in self._copies.in_log(feed).items():
             if offset not in needs.costs and offset not in needs.in_flight:
                 unneeded[offset] = known.get(offset, now) if before.get(offset) == copy else now
                 if now - unneeded[offset] < _MOVE_S:
@@ -105,10 +105,10 @@ class SharedKeeper(Keeper):
         return needs
 
     def _answer_needs(self, log: str, answer: Callable[[Any], None]) -> None:
-        """Answer with the `Needs` of this node's sessions as JSON can hold them; with None if they aren't known."""
+        """Answer with the `NeededCopies` of this node's sessions as JSON can hold them; with None if they aren't known."""
 
         def found(needs: object) -> None:
-            if isinstance(needs, Needs):
+            if isinstance(needs, NeededCopies):
                 lowest = [(name.decode(), position) for name, position in needs.lowest.items()]
                 answer([list(needs.costs.items()), list(needs.in_flight), lowest])
             else:
@@ -117,6 +117,6 @@ class SharedKeeper(Keeper):
         if (feed := self._router.logs.feeds.get(log)) is None:
             answer(None)
             return
-        # Not among the keeper's own tasks, of which one may be waiting for this answer.
+        # This lookup has a queue of its own, because a task of `_run` may be waiting for its answer.
         run = partial(self._core.lookups.run, found, super()._needs(feed), found, lambda: not self._is_closed)
         self._core.storage.when_current(partial(self._when_loaded, run))

@@ -1,16 +1,16 @@
 """What the nodes of a cluster have claimed of a log for a group, as it is stored in `Cluster.claims`.
 
-    [70, [[60, 62]], 0, {"a.7": [[64, 65], [66, 70]]}, ["a.7"]]      next, free, history_until, held, writers
+    [70, [[60, 62]], 0, {"a.7": [[64, 65], [66, 70]]}, ["a.7"]]      next, free, history_until, claimed, writers
 
     next     all matching messages below it were claimed
     free     ranges that were claimed and given back, because their node has no member online that may get them
-    held     ranges that are not acknowledged yet, by `<node>.<number>`. If the node is gone, they are free. The number is
+    claimed  ranges that are not acknowledged yet, by `<node>.<number>`. If the node is gone, they are free. The number is
              another one after each change by the node, so it shows whether a change took effect whose answer was lost
-    writers  the names in `held` of the nodes that deliver their own batches from `next` on, without a claim. A node that
+    writers  the names in `claimed` of the nodes that deliver their own batches from `next` on, without a claim. A node that
              moves `next` past such a batch adds it to the ranges of its writer, so that it becomes free if the writer dies
 
 A QoS 2 message belongs to a session once its packet id is stored. The claims can't change in the same step, because they
-are in another stream. So with the packet id, a node stores in the state which of its held messages are settled. Those
+are in another stream. So with the packet id, a node stores in the state which of its claimed messages are settled. Those
 don't become free.
 """
 
@@ -37,23 +37,23 @@ class Claims(NamedTuple):
     next: int
     free: list[int]
     history_until: int
-    held: dict[str, Ranges]
+    claimed: dict[str, Ranges]
     writers: Sequence[str] = ()
 
     def encode(self) -> bytes:
-        return json.dumps([self.next, ranges_of(self.free), self.history_until, self.held, self.writers]).encode()
+        return json.dumps([self.next, ranges_of(self.free), self.history_until, self.claimed, self.writers]).encode()
 
     @classmethod
     def decode(cls, encoded: bytes) -> Claims:
-        next_offset, free, history_until, held, *writers = json.loads(encoded)  # version 0.2.0 had no writers
-        return cls(next_offset, _offsets(free), history_until, held, tuple(*writers))
+        next_offset, free, history_until, claimed, *writers = json.loads(encoded)  # version 0.2.0 had no writers
+        return cls(next_offset, _offsets(free), history_until, claimed, tuple(*writers))
 
     def left_by(self, holders: Iterable[str], key: bytes, state: KeyValues | Mapping[bytes, bytes]) -> list[int]:
         """Return the offsets that are free if some holders are gone; `key` is that of these claims."""
         free = set(self.free)
         for holder in holders:
             settled = decode_settled(state.get(settled_key(node_of(holder), key)))
-            free |= set(_offsets(self.held[holder])) - settled
+            free |= set(_offsets(self.claimed[holder])) - settled
         return sorted(free)
 
 
@@ -73,7 +73,7 @@ def _offsets(ranges: Iterable[Sequence[int]]) -> list[int]:
 
 
 def node_of(holder: str) -> str:
-    """Return the node of a name in `Claims.held`."""
+    """Return the node of a name in `Claims.claimed`."""
     return holder.partition(".")[0]
 
 
@@ -110,7 +110,7 @@ def stored_groups(meta: KeyValues) -> set[bytes]:
 def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]) -> None:
     """Delete what nodes that are gone have left of groups without members; `groups` are those of this node."""
     storage = core.storage
-    nodes = {key: set(map(node_of, Claims.decode(value).held)) for key, value in values.items(GROUPS)}
+    nodes = {key: set(map(node_of, Claims.decode(value).claimed)) for key, value in values.items(GROUPS)}
     unused = [key for key in nodes if source_of(key) not in groups and all(map(storage.is_gone, nodes[key]))]
     with_members = stored_groups(storage.meta) if unused else set()
     for key in unused:
@@ -141,7 +141,7 @@ def from_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         if key.startswith(GROUPS):
             log, source = key[len(GROUPS) :].split(b"\0", 1)
             claims = Claims.decode(value)
-            returned = claims.left_by(claims.held, key, state)
+            returned = claims.left_by(claims.claimed, key, state)
             found[group_key(source, log.decode())] = encode_offsets(claims.next, *returned)
             if claims.history_until:
                 found[group_key(source, log.decode(), b"h")] = encode_offsets(claims.history_until)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
-from highway.broker.logs.feed import Batch, Deliver, Feed
+from highway.broker.logs.feed import Batch, Feed, FeedCallbacks
 from highway.broker.message import Message
 from highway.broker.sessions.stored_format import read_retained
 from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
@@ -19,7 +19,7 @@ class SharedFeed(Feed):
 
     log: SharedLog
 
-    def __init__(self, log: Log, deliver: Deliver, core: Core) -> None:
+    def __init__(self, log: Log, deliver: FeedCallbacks, core: Core) -> None:
         super().__init__(log, deliver, core)
         self._own: dict[int, Batch] = {}  # batches of this node that are about to become visible, by offset
         self._taken = log.high_watermark  # end of the messages that are in `invisible` or delivered

@@ -13,11 +13,14 @@ from highway.broker.delivery.groups.cursor import MAX_SET_ASIDE, GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.logs.feed import Feed
 from highway.broker.sessions.inflight import SENT_1
+from highway.record_fields import FLAGS, OFFSET
 from highway.storage import FLAG_QOS_MASK, Record, SharedLog
 
 from .claims import GROUPS, Claims, decode_settled, encode_settled, node_of, ranges_of, settled_key, stored_groups
 
-MAX_HELD = 1024  # unacknowledged messages that a node claims in one log and group; each claim stores all of them again
+MAX_CLAIMED = (
+    1024  # unacknowledged messages that a node claims in one log and group; each claim stores all of them again
+)
 # A writer has fallen behind if a message waits this long while its members have no room, or the longer time for any reason.
 FULL_S, STUCK_S = 0.05, 2.0
 _DECLINED_S = 30.0  # then a node checks whether the messages that it has given back still have a member
@@ -34,10 +37,10 @@ class SharedCursor(GroupCursor):
     """
 
     __slots__ = (
+        "_claimed",
         "_declined",
         "_freed",
         "_has_fallen_behind",
-        "_held",
         "_holder",
         "_is_storing",
         "_is_watched",
@@ -67,7 +70,7 @@ class SharedCursor(GroupCursor):
         self._holder = self._new_holder()
         self._wanted: list[int] = []  # to claim with the next change
         self._freed: list[int] = []  # to give back with it
-        self._held: set[int] = set()  # what the last change that took effect has claimed
+        self._claimed: set[int] = set()  # what the last change that took effect has claimed
         self._declined: set[int] = set()  # given back, because no online member at this node may get them
         self._room = 0  # messages that may still be claimed with it
         self._is_storing = False
@@ -91,7 +94,7 @@ class SharedCursor(GroupCursor):
 
     @property
     def has_claims(self) -> bool:
-        return bool(self._held) or self._is_writer
+        return bool(self._claimed) or self._is_writer
 
     @property
     def is_idle(self) -> bool:
@@ -107,7 +110,7 @@ class SharedCursor(GroupCursor):
 
     def may_give(self, record: Record) -> bool:
         """Return False for a message with QoS 2 that the claims don't name yet. After a crash, it would be sent twice."""
-        if record[1] & FLAG_QOS_MASK != _EXACTLY_ONCE or record[0] in self._held or not self._is_writer:
+        if record[FLAGS] & FLAG_QOS_MASK != _EXACTLY_ONCE or record[OFFSET] in self._claimed or not self._is_writer:
             return True
         self._must_store = True
         return False
@@ -134,10 +137,10 @@ class SharedCursor(GroupCursor):
         if self._may_take:
             self._pass_writers()
         if claims is not None and not self._is_storing:
-            available = max(1, (self.feed.visible - self.next_offset) // len(claims.held or (0,)))
+            available = max(1, (self.feed.visible_end - self.next_offset) // len(claims.claimed or (0,)))
             online = [session.inflight for session in self.reader.active_holders if session.connection is not None]
-            held = len(self._returned) + sum(len(inflight) - len(inflight.withheld) for inflight in online)
-            self._room = min(self._members_room() - len(self._returned), available, MAX_HELD - held)
+            claimed = len(self._returned) + sum(len(inflight) - len(inflight.withheld) for inflight in online)
+            self._room = min(self._members_room() - len(self._returned), available, MAX_CLAIMED - claimed)
             free = self._free(claims)
             if self._declined:
                 self._declined &= {*free, *self._freed}
@@ -181,7 +184,7 @@ class SharedCursor(GroupCursor):
     def _pass_writers(self) -> None:
         """Move past the batches of writers at the position, and take those of this node."""
         start = end = self.next_offset
-        for _, stop, node in self._runs(start, self.feed.visible) if self._writers else ():
+        for _, stop, node in self._runs(start, self.feed.visible_end) if self._writers else ():
             if node not in self._writers:
                 break
             end = stop
@@ -225,15 +228,15 @@ class SharedCursor(GroupCursor):
             return False
         if self._node in self._writers:
             return self._is_writer  # the cursor of an earlier member may still be leaving
-        start, end = self.next_offset, self.feed.visible
+        start, end = self.next_offset, self.feed.visible_end
         waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
         return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
 
     def watch(self) -> None:
         """Check after some time whether the messages that wait now are still waiting."""
-        if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible:
+        if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible_end:
             self._is_watched = True
-            self.reader.core.scheduler.call_later(FULL_S, self._check, self.feed.visible, FULL_S)
+            self.reader.core.scheduler.call_later(FULL_S, self._check, self.feed.visible_end, FULL_S)
 
     def _check(self, end: int, waited_s: float) -> None:
         is_waiting = self._is_writer and self.first_waiting < end
@@ -250,13 +253,13 @@ class SharedCursor(GroupCursor):
 
     def _continue_at(self, offset: int) -> None:
         """Examine the messages from `offset` on, which may not be visible at this node yet."""
-        if (offset := min(offset, self.feed.visible)) != self.next_offset:
+        if (offset := min(offset, self.feed.visible_end)) != self.next_offset:
             self.seek(offset)
 
     def _free(self, claims: Claims) -> list[int]:
         """Return the offsets that were given back, or whose node is gone."""
         is_gone = self.reader.core.storage.is_gone
-        gone = [holder for holder in claims.held if is_gone(node_of(holder))]
+        gone = [holder for holder in claims.claimed if is_gone(node_of(holder))]
         return claims.left_by(gone, self._key, self.reader.core.storage.meta) if gone else claims.free
 
     @property
@@ -299,23 +302,23 @@ class SharedCursor(GroupCursor):
                 if (
                     is_own
                     and isinstance(where, int)
-                    and (where in self._held or packet_id not in session.inflight.stored)
+                    and (where in self._claimed or packet_id not in session.inflight.stored)
                 ):
                     yield where
 
     def settled_puts(self) -> Puts:
-        """Return the change which says that some of the held messages must not go to another member."""
-        settled = self._held.difference(self._unsettled(), self._freed)
+        """Return the change which says that some of the claimed messages must not go to another member."""
+        settled = self._claimed.difference(self._unsettled(), self._freed)
         key = settled_key(self.reader.core.storage.node, self._key)
         return [(key, encode_settled(settled))] if settled else []
 
-    def _unsettle(self, held: list[int]) -> None:
+    def _unsettle(self, claimed: list[int]) -> None:
         """Store that messages which have come back to this node aren't settled. The next change waits for that."""
         core = self.reader.core
         key = settled_key(core.storage.node, self._key)
         settled = decode_settled(core.storage.meta.get(key))
-        if not settled.isdisjoint(held):
-            core.store([(key, encode_settled(settled.difference(held)))])
+        if not settled.isdisjoint(claimed):
+            core.store([(key, encode_settled(settled.difference(claimed)))])
 
     def leave(self) -> None:
         """Give back all claims, because the group has no members at this node any more."""
@@ -337,7 +340,7 @@ class SharedCursor(GroupCursor):
         if self._is_storing or (stored is None and not group.members):
             return
         claims = stored or Claims(self.next_offset, [], self.history_until, {})
-        if self._held and self._holder not in claims.held:
+        if self._claimed and self._holder not in claims.claimed:
             # Another node has freed them, so this one is about to find its fence, which doesn't cover the claims.
             self._is_storing, self._wanted = True, []
             self._continue_at(claims.next)
@@ -355,23 +358,23 @@ class SharedCursor(GroupCursor):
             self._returned.clear()
         self.history_until = claims.history_until
         wanted, freed, self._wanted = self._wanted, set(self._freed), []
-        held = sorted({*self._unsettled(), *wanted}) if group.members else None
-        changed = self._changed(claims, held, wanted, freed, writes=writes)
-        has_ended = not changed.held and group.source not in stored_groups(group.core.storage.meta)
+        claimed = sorted({*self._unsettled(), *wanted}) if group.members else None
+        changed = self._changed(claims, claimed, wanted, freed, writes=writes)
+        has_ended = not changed.claimed and group.source not in stored_groups(group.core.storage.meta)
         # Another node may have noted a batch of this one already. `may_give` still waits for a change of this node.
-        if changed == claims and not has_ended and self._held.issuperset(held or ()):
+        if changed == claims and not has_ended and self._claimed.issuperset(claimed or ()):
             self._freed.clear()
             self._has_fallen_behind = False
             return
         holder = self._new_holder()
-        if held is not None:
-            changed.held[holder] = changed.held.pop(self._holder)
+        if claimed is not None:
+            changed.claimed[holder] = changed.claimed.pop(self._holder)
             changed = changed._replace(
                 writers=sorted(holder if one == self._holder else one for one in changed.writers)
             )
-            self._unsettle(held)
+            self._unsettle(claimed)
         self._is_storing, self._may_take = True, writes and self._is_writer and not wanted
-        change = _Change(claims, holder, held, wanted, freed, changed.next if writes or self._is_writer else 0)
+        change = _Change(claims, holder, claimed, wanted, freed, changed.next if writes or self._is_writer else 0)
         done = partial(serve, group, self._stored, change)
         self._values.change(self._key, None if has_ended else changed.encode(), done)
 
@@ -381,7 +384,7 @@ class SharedCursor(GroupCursor):
         self.store()
 
     def _begin_again(self) -> None:
-        self._held = set()
+        self._claimed = set()
         self._store_again()
 
     def _changed(
@@ -389,22 +392,22 @@ class SharedCursor(GroupCursor):
     ) -> Claims:
         """Return the claims with the changes of this node, which holds `own`, or has left if that is None."""
         is_gone, position = self.reader.core.storage.is_gone, self.next_offset
-        held = {holder: ranges for holder, ranges in claims.held.items() if not is_gone(node_of(holder))}
-        held.pop(self._holder, None)
+        claimed = {holder: ranges for holder, ranges in claims.claimed.items() if not is_gone(node_of(holder))}
+        claimed.pop(self._holder, None)
         if own is not None:
-            held[self._holder] = ranges_of(own)
+            claimed[self._holder] = ranges_of(own)
         free = freed.union(self._free(claims)).difference(wanted)
         next_offset = max(claims.next, position, self._taken)
         for start, end, node in self._runs(claims.next, next_offset):
             if self._is_of_other_writer(node):
                 holder = self._writers[node]
-                held[holder] = [*held[holder], [start, end]]
+                claimed[holder] = [*claimed[holder], [start, end]]
             elif node != self._node:
                 free.update(range(max(start, position), end))  # its writer has left since this node passed over it
         writers = {holder for holder in self._writers.values() if writes or holder != self._holder}
         if writes:
             writers.add(self._holder)
-        return Claims(next_offset, sorted(free), claims.history_until, held, tuple(sorted(writers)))
+        return Claims(next_offset, sorted(free), claims.history_until, claimed, tuple(sorted(writers)))
 
     def _new_holder(self) -> str:
         """Return a name that no change has used, so that the stored claims show whether the next one takes effect."""
@@ -413,8 +416,8 @@ class SharedCursor(GroupCursor):
     def _stored(self, change: _Change, is_changed: bool) -> None:  # noqa: FBT001  a callback
         """Continue after a change, whether it took effect or not."""
         core, claims = self.reader.core, self._claims()
-        holders = claims.held if claims else {}
-        has_left = change.held is None and self._holder in change.before.held and self._holder not in holders
+        holders = claims.claimed if claims else {}
+        has_left = change.claimed is None and self._holder in change.before.claimed and self._holder not in holders
         self._is_storing, self._may_take = False, True
         was_late = not (is_changed or has_left or change.holder in holders)
         if was_late:
@@ -422,17 +425,17 @@ class SharedCursor(GroupCursor):
             self._continue_at((claims or change.before).next)
         else:
             self._taken, self._has_fallen_behind = max(self._taken, change.taken), False
-            self._holder, self._held = change.holder, set(change.held or ())
+            self._holder, self._claimed = change.holder, set(change.claimed or ())
             self._returned = sorted([*self._returned, *change.wanted])
             self._freed = [offset for offset in self._freed if offset not in change.freed]
             key = settled_key(core.storage.node, self._key)
-            if not self._held and core.storage.meta.get(key) is not None:
+            if not self._claimed and core.storage.meta.get(key) is not None:
                 core.store([(key, None)])
         self._follow(claims)
         self.wake()
         if self.reader.is_online:
             self.reader.dirty = True  # acknowledgements may have come meanwhile
-        elif was_late or change.held is not None:
+        elif was_late or change.claimed is not None:
             self.store()
 
 
@@ -441,7 +444,7 @@ class _Change(NamedTuple):
 
     before: Claims
     holder: str
-    held: list[int] | None  # None if the node leaves the group
+    claimed: list[int] | None  # None if the node leaves the group
     wanted: list[int]
     freed: set[int]
     taken: int  # the next value of `_taken`

@@ -27,6 +27,7 @@ from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import DENIED, NOTHING
 from highway.broker.sessions.inflight import SENT_1
+from highway.record_fields import OFFSET
 from highway.storage import Record
 
 from .group_cursor import SharedCursor
@@ -57,8 +58,8 @@ class SharedGroup(Group):
     def give(self, cursor: GroupCursor, record: Record) -> bool:
         """Give a claimed record to a member; claim one that isn't."""
         assert isinstance(cursor, SharedCursor)
-        if not cursor.has_claimed(record[0]):
-            return cursor.claim(record[0])
+        if not cursor.has_claimed(record[OFFSET]):
+            return cursor.claim(record[OFFSET])
         return cursor.may_give(record) and super().give(cursor, record)
 
     def deliver_pending(self) -> bool:
@@ -74,7 +75,7 @@ class SharedGroup(Group):
 
     def has_member_for(self, topic_name: bytes) -> bool:
         """Return whether a member at this node may get the messages on a topic, now or when it returns."""
-        is_allowed = any(member.plan(topic_name) not in (DENIED, NOTHING) for member in self._online)
+        is_allowed = any(member.options_for(topic_name) not in (DENIED, NOTHING) for member in self._online)
         return is_allowed or super()._is_awaited(topic_name) is not False  # in doubt it stays, and is considered again
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
@@ -111,7 +112,7 @@ class SharedGroup(Group):
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
         """Store the claims. For some `cursors`, return what must be stored with the packet ids of their messages."""
         puts: Puts = []
-        self._lowest_held()
+        self._lowest_in_flight()
         for cursor in list(self._moved if cursors is None else cursors):
             assert isinstance(cursor, SharedCursor)
             if not cursor.has_claims:  # otherwise an acknowledgement changes them

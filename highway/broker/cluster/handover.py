@@ -14,7 +14,7 @@ from highway.broker.connections.registry import Registry
 from highway.broker.connections.stored_sessions import load_foreign_session
 from highway.broker.core import Puts, serve
 from highway.broker.logs.backlog import offset_of
-from highway.broker.logs.loader import Searched
+from highway.broker.logs.loader import EmptyRange
 from highway.broker.logs.next_messages import tails_of
 from highway.broker.sessions.session import Session
 from highway.broker.turns import Steps
@@ -202,9 +202,9 @@ class Handover:
         Both nodes of a move do that, so that a sensor which has missed nothing needs no search.
         """
         reader = session.subscriptions.ordinary
-        for feed, cursor in () if reader.paused or reader.held else reader.cursors.items():
+        for feed, cursor in () if reader.paused or reader.postponed else reader.cursors.items():
             start = cursor.next_offset
-            if not feed.log.log_start_offset <= start < feed.visible:
+            if not feed.log.log_start_offset <= start < feed.visible_end:
                 continue
             tails = tails_of(reader, feed, start, self._registry.router)
             if tails is not None:
@@ -213,4 +213,4 @@ class Handover:
                 missed = [feed.log.first_match(start, reader.filters)]
             else:
                 continue
-            cursor.cross(Searched(start, min([feed.visible, *missed])))
+            cursor.cross(EmptyRange(start, min([feed.visible_end, *missed])))

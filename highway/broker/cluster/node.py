@@ -8,7 +8,7 @@ from typing import NamedTuple, cast
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
-from highway.broker.awaited_messages import Keeper
+from highway.broker.awaited_messages import AwaitedMessages
 from highway.broker.connections.registry import Registry
 from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Group
@@ -19,13 +19,13 @@ from highway.broker.publishing.retained import Retained
 from highway.broker.turns import Steps
 from highway.storage import Cluster, Engine, Log, Wish
 
-from .awaited_messages import SharedKeeper
+from .awaited_messages import SharedAwaitedMessages
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
 from .feed import SharedFeed
 from .groups import SharedGroup
 from .handover import Handover
 from .retained import SharedRetained
-from .session_shares import Shares
+from .session_shares import SessionShares
 
 logger = logging.getLogger("highway.broker")
 
@@ -42,13 +42,13 @@ class Parts(NamedTuple):
     feed_type: type[Feed]
     group_type: type[Group]
     retained_type: type[Retained]
-    start: Callable[[Registry], Keeper]  # to call when the sessions are loaded
+    start: Callable[[Registry], AwaitedMessages]  # to call when the sessions are loaded
 
 
 def parts_for(storage: Engine) -> Parts:
     """Return the parts of a broker on an engine. No other code of the broker asks whether there is a cluster."""
     if storage.cluster is None:
-        return Parts(Peers(), Feed, Group, Retained, Keeper)
+        return Parts(Peers(), Feed, Group, Retained, AwaitedMessages)
     peers = ClusterPeers(storage.cluster)
     return Parts(peers, SharedFeed, SharedGroup, SharedRetained, peers.start)
 
@@ -76,19 +76,19 @@ class ClusterPeers(Peers):
         self._had_lease = True  # at the last tick
         self._loading = 0  # the number of runs of `_continue_sessions` that haven't ended
 
-    def start(self, registry: Registry) -> Keeper:
+    def start(self, registry: Registry) -> AwaitedMessages:
         """Begin to work with the other nodes."""
         cluster = self._cluster
         self._registry = registry
         self._core = registry.core
         self._handover = Handover(cluster, registry)
-        self._shares = Shares(cluster, registry, self._handover)
+        self._shares = SessionShares(cluster, registry, self._handover)
         cluster.serve(self)
         cluster.handlers["may_get"] = self._may_get
         delete_abandoned(self._core, cluster.claims, registry.groups)
         self._core.storage.on_changes = self._apply_changes
-        self._keeper = SharedKeeper(registry, self._when_loaded)
-        return self._keeper
+        self._awaited = SharedAwaitedMessages(registry, self._when_loaded)
+        return self._awaited
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
         return from_shared_state(state | dict(self._cluster.claims.items(GROUPS)))
@@ -202,7 +202,7 @@ class ClusterPeers(Peers):
             elif kind in (b"r/", b"d/"):
                 cast("SharedRetained", self._registry.dispatcher.retained).follow(key, value)
             elif kind in (b"k/", b"K/"):
-                self._keeper.follow(key, value)
+                self._awaited.follow(key, value)
             elif key.startswith(GROUPS):
                 group = self._registry.groups.get(source_of(key))
                 feed = self._registry.router.logs.feeds.get(log_of(key))

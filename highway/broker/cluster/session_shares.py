@@ -20,7 +20,7 @@ _AT_ONCE = 200
 _TAKE_S = 10.0
 
 
-class Shares:
+class SessionShares:
     """The sessions that this node has, compared with the others."""
 
     def __init__(self, cluster: Cluster, registry: Registry, handover: Handover) -> None:

@@ -128,7 +128,7 @@ class Resumption:
         for feed in logs.read_by(then):
             offset = bookmark.offsets.get(self._signer.alias(feed.log.name))
             if offset is not None:
-                offset = yield from _end_of_older(feed.log, min(offset, feed.accepted), known_ms)
+                offset = yield from _end_of_older(feed.log, min(offset, feed.subscription_start), known_ms)
                 offsets[feed] = max(offset, feed.origin) if feed.topic_name else offset
         return offsets
 
@@ -185,7 +185,7 @@ class Resumption:
         """Return the position of a subscription; None while one offset for each log doesn't describe it."""
         session, reader = self._session, self._reader
         inflight = session.inflight
-        if inflight.resend or inflight.withheld or session.notices.messages or self._recipient.holds_packets:
+        if inflight.resend or inflight.withheld or session.notices.messages or self._recipient.has_queued_packets:
             return None  # the client hasn't got all that the cursors have passed
         offsets = {}
         for feed in reader.logs.read_by(subscription):

@@ -151,7 +151,8 @@ def _take_fetch(client: Client, recipient: Recipient, packet: PublishPacket) -> 
             durability = Durability.BALANCED
     if packet.qos:
         is_unheard = (
-            packet.qos == 1 and not client.router.audience(client.router.route(packet.topic_name)).has_subscribers
+            packet.qos == 1
+            and not client.router.matching_filters(client.router.route(packet.topic_name)).has_subscribers
         )
         reason_code = ReasonCode.NO_MATCHING_SUBSCRIBERS if is_unheard else 0
         queue_answer(client, ACKNOWLEDGEMENTS[packet.qos]([packet_id], reason_code), durability=durability)

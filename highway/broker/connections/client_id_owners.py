@@ -84,10 +84,10 @@ class Ownership:
         if settings.acl is None:
             return True
         if session.owner is not None:
-            held = settings.possible_rights(session.owner, session.user, session.client_id)
+            earlier = settings.possible_rights(session.owner, session.user, session.client_id)
         elif session.listener:
-            held = [settings.rights_for(Identity(session.user, listener=session.listener), session.client_id)]
+            earlier = [settings.rights_for(Identity(session.user, listener=session.listener), session.client_id)]
         else:
             return True  # an earlier release stored the session, and its own client must not be locked out
         own = settings.rights_for(Identity(claim.user, claim.owner, listener=claim.listener), claim.client_id)
-        return all(has_all_rights(own, rights) for rights in held)
+        return all(has_all_rights(own, rights) for rights in earlier)

@@ -13,7 +13,7 @@ from typing import Any
 
 from highway.broker.access.authentication import Answer, Login
 from highway.broker.access.authorisation import Right, Rights, Undecided, is_brokers_own
-from highway.broker.delivery.groups.registry import groups_held
+from highway.broker.delivery.groups.registry import groups_in_flight
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bridge_properties import VERSION, BridgeKind, bridge_kind
 from highway.broker.memory_budget import why_refused
@@ -307,7 +307,7 @@ def _attach(client: Client, packet: ConnectPacket, rights: Rights | None) -> tup
         puts.append(session.put())
     elif dropped := session.drop_puts():  # the session must end with this connection, even if the broker crashes
         puts += dropped
-        for group in groups_held(session):  # its messages go to other members after a crash
+        for group in groups_in_flight(session):  # its messages go to other members after a crash
             group.active_holders.add(session)
             puts += group.puts()
     core.store(puts, FAST)  # the caller has them written

@@ -144,7 +144,7 @@ def _admits_long_topic(client: Client, packet: PublishPacket) -> bool:
     """Return whether a message with a long topic name, which may have or set an alias, is handled now."""
     publishes = client.protocol.publishes
     assert publishes is not None
-    if not client.core.holdings.take(client, client.identity.owner, publishes.alias_bytes - _USUAL_ALIAS_BYTES):
+    if not client.core.memory_budget.take(client, client.identity.owner, publishes.alias_bytes - _USUAL_ALIAS_BYTES):
         end_without_room(client, "topic aliases of this length")
         return False
     if client.waits_for_storage(partial(_handle, client, packet)):

@@ -60,7 +60,7 @@ def _take_single(client: Client, route: Route, packet_id: bytes, payload: bytes)
         if not client.window.take(1, ()):
             end_for_receive_maximum(client)
             return
-        if not client.router.audience(route).has_subscribers:
+        if not client.router.matching_filters(route).has_subscribers:
             puback = ack_bytes([packet_id], reason_code=ReasonCode.NO_MATCHING_SUBSCRIBERS)
     client.buffer.batch.append(route, 1, b"", payload)
     client.buffer.answer(client, puback, 1, pubacks=1)

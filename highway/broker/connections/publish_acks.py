@@ -86,8 +86,8 @@ def _acknowledgements(client: Client, begin: int, packet_ids: list[bytes], exact
     if len(exactly_once) == len(packet_ids):
         return ack_bytes(packet_ids, PUBREC)
     batch, router = client.buffer.batch, client.router
-    audiences = router.audiences(batch.routes[begin:]) if client.version == V5 else None
-    found = {audience.has_subscribers for audience in audiences or ()}
+    all_matching = router.all_matching_filters(batch.routes[begin:]) if client.version == V5 else None
+    found = {matching.has_subscribers for matching in all_matching or ()}
     if len(found) < 2 and not exactly_once:
         return ack_bytes(packet_ids, reason_code=ReasonCode.NO_MATCHING_SUBSCRIBERS if found == {False} else 0)
     acks = []
@@ -95,7 +95,7 @@ def _acknowledgements(client: Client, begin: int, packet_ids: list[bytes], exact
     for index, packet_id in zip(numbered, packet_ids, strict=True):
         if index in exactly_once:
             acks.append(ack_bytes([packet_id], PUBREC))
-        elif found and not router.audience(batch.routes[index]).has_subscribers:
+        elif found and not router.matching_filters(batch.routes[index]).has_subscribers:
             acks.append(ack_bytes([packet_id], reason_code=ReasonCode.NO_MATCHING_SUBSCRIBERS))
         else:
             acks.append(ack_bytes([packet_id]))
@@ -133,7 +133,7 @@ def on_pubrel(client: Client, recipient: Recipient, packet: PubrelPacket) -> Non
     if client.window is not None:
         client.window.released(packet_ids)
     known = [packet_id for packet_id in packet_ids if session.received.pop(packet_id, None) is not None]
-    if session in client.core.holdings:
+    if session in client.core.memory_budget:
         session.count_received()
     durability = Durability.FAST
     if session.persistent:

@@ -22,7 +22,7 @@ from highway.broker.connections.idle_sessions import IdleSessions
 from highway.broker.connections.stored_sessions import load_sessions
 from highway.broker.core import Core, Puts, serve
 from highway.broker.delivery.groups.group import Group
-from highway.broker.delivery.groups.registry import Groups, groups_held, return_to_group
+from highway.broker.delivery.groups.registry import Groups, groups_in_flight, return_to_group
 from highway.broker.delivery.paused_subscriptions import change_rights
 from highway.broker.extensions.bridge_properties import BridgeKind
 from highway.broker.logs.feed import Route
@@ -36,7 +36,7 @@ from highway.broker.sessions.link import Link
 from highway.broker.sessions.recipient import ANSWER, SOCKET, Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
-from highway.broker.topic_tables import Remembered
+from highway.broker.topic_tables import TopicCache
 from highway.broker.turns import Steps
 from highway.errors import StorageError
 from highway.log_lines import about
@@ -108,6 +108,7 @@ class Client:
         "_is_lost",
         "_known_topics",
         "ack_offsets",
+        "answers_wait_for",
         "bridge",
         "buffer",
         "client_id",
@@ -116,8 +117,6 @@ class Client:
         "has_more",
         "has_published",
         "has_will",
-        "held_answers",
-        "held_until",
         "identity",
         "is_waiting",
         "leaves_will",
@@ -128,6 +127,7 @@ class Client:
         "registry",
         "router",
         "session",
+        "unsent_answers",
         "version",
         "wants_reasons",
         "window",
@@ -170,8 +170,8 @@ class Client:
         self._known_topics: dict[bytes, Route] | None = None  # that of `protocol`, from its first topic on
         self.has_published = False  # since its reading was last paused because storage was behind
         self.window: ReceiveWindow | None = None  # for MQTT 5 only
-        self.held_answers = 0  # answers that wait for the disk
-        self.held_until = FAST  # the durability that the last of them waits for
+        self.unsent_answers = 0  # answers that wait for the disk
+        self.answers_wait_for = FAST  # the durability that the last of them waits for
 
     # Waiting.
 
@@ -418,7 +418,7 @@ class Registry(dict[str, Session]):
         self.clients: dict[str, Client] = {}
         self._idle = IdleSessions()
         # What happened to sessions that have ended, by client id. The client's next session continues it.
-        self.histories: Remembered[Events] = Remembered(MAX_HISTORIES)
+        self.histories: TopicCache[Events] = TopicCache(MAX_HISTORIES)
         self._is_closing = False
         self._reconnects = TokenBuckets()  # by client id and user
         dispatcher.buffer.on_append_failed.append(self._forget_received)
@@ -552,8 +552,8 @@ class Registry(dict[str, Session]):
         if observer is not None:
             observer.disconnected()
         del self.clients[client.client_id]
-        if client in core.holdings:
-            core.holdings.release(client)
+        if client in core.memory_budget:
+            core.memory_budget.release(client)
         core.store(detach(recipient, core.time.now_ms()))
         if session.persistent:  # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]
             self._idle.add(session)
@@ -617,7 +617,7 @@ class Registry(dict[str, Session]):
         self._idle.remove(session)
         self.wills.session_ended(session.client_id)
         puts = session.drop_puts()
-        groups = groups_held(session) if puts else []
+        groups = groups_in_flight(session) if puts else []
         for entry in session.inflight.clear():  # other members of the groups get these messages
             return_to_group(entry)
         for name in list(session.subscriptions.groups):
@@ -625,9 +625,9 @@ class Registry(dict[str, Session]):
         for group in groups:
             puts += group.puts()  # messages that were stored as in flight belong to the groups again
         session.subscriptions.clear()
-        if self.core.holdings:
+        if self.core.memory_budget:
             for holder in (session, session.subscriptions, session.inflight):
-                self.core.holdings.release(holder)
+                self.core.memory_budget.release(holder)
         self._count()
         return puts
 

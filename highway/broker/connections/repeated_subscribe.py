@@ -29,7 +29,7 @@ def changes_nothing(client: Client, recipient: Recipient, packet: SubscribePacke
     # After a fault, or during the look-ups of an earlier SUBSCRIBE, a subscription may exist only in memory.
     if client.core.storage.fault is not None or client.withdrawals:
         return False
-    if client.held_answers or reader.paused or subscriptions.snapshots:
+    if client.unsent_answers or reader.paused or subscriptions.snapshots:
         return False
     if len(packet.subscriptions) * (len(reader.cursors) or 1) > MAX_CHECKS:
         return False

@@ -34,7 +34,7 @@ def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
         router.filters[subscription.topic_filter].set(reader, subscription, is_online=not subscription.is_paused)
     # Most sensors have missed nothing, and need no turn to find that out.
     is_small = len(reader.subscriptions) * len(reader.cursors) <= MANY_SUBSCRIPTIONS
-    needs_turn = not is_small or reader.source or reader.paused or reader.held or recipient.inflight.resend
+    needs_turn = not is_small or reader.source or reader.paused or reader.postponed or recipient.inflight.resend
     for feed, cursor in reader.cursors.items():
         if needs_turn or not go_live_if_nothing_waits(cursor, router):
             reader.place(feed, cursor.next_offset)

@@ -19,9 +19,9 @@ from highway.broker.logs.subscription import Subscription
 from highway.broker.logs.topic_marks import load_marks
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, NO_CONTENT, RELEASED, SENT_1, Entry, decode_entry
-from highway.broker.sessions.positions import convert_starts, restore_hold
+from highway.broker.sessions.positions import convert_starts, restore_postponed
 from highway.broker.sessions.reader import SessionCursor, SessionReader
-from highway.broker.sessions.retained_snapshot import Snapshot
+from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored_format import decode_offsets, parse_row
 from highway.broker.small_mappings import NO_ITEMS
@@ -92,7 +92,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
         _load_groups(groups)
     _load_packet_ids(groups, sessions, prefix)
     for session, row in rows_with_more:
-        _load_notices_and_held(session, row)
+        _load_notices_and_postponed(session, row)
     converted = {sessions[name]: None for name, value in stored.items() if b'"subscriptions"' in value}
     for reader, starts in marked.items():
         _examine_marks(reader)
@@ -102,7 +102,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     return sessions
 
 
-def _load_notices_and_held(session: Session, row: dict[str, Any]) -> None:
+def _load_notices_and_postponed(session: Session, row: dict[str, Any]) -> None:
     if "notices" in row:
         session.own_notices().load(row, session.inflight)
     for source, log, topic_filter, offset in row.get("held", ()):
@@ -111,7 +111,7 @@ def _load_notices_and_held(session: Session, row: dict[str, Any]) -> None:
             session.subscriptions.router.logs.feeds.get(log),
         )
         if reader is not None and feed is not None:
-            restore_hold(reader, feed, topic_filter.encode(), offset)
+            restore_postponed(reader, feed, topic_filter.encode(), offset)
 
 
 def _examine_marks(reader: SessionReader) -> None:
@@ -165,7 +165,7 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, ma
     _load_options(reader, row)
     if row["retained_owed"]:
         feeds = groups.router.logs.holding([subscription.topic_filter])
-        session.subscriptions.send_retained(Snapshot(subscription, feeds, *groups.core.order.take(1)))
+        session.subscriptions.send_retained(RetainedSnapshot(subscription, feeds, *groups.core.order.take(1)))
 
 
 def _load_options(reader: SessionReader, row: dict[str, Any]) -> None:
@@ -176,7 +176,7 @@ def _load_options(reader: SessionReader, row: dict[str, Any]) -> None:
             with_offset=replay["with_offset"],
             until_text=replay.get("until_text", "").encode(),
         )
-        reader.set_options(options, replay["until"], replay.get("until_ms", 0))
+        reader.set_replay_options(options, replay["until"], replay.get("until_ms", 0))
 
 
 def _load_groups(groups: Groups) -> None:

@@ -37,7 +37,7 @@ from highway.broker.extensions.replay_requests import (
 )
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.replay_start import find_starts
-from highway.broker.logs.subscription import Plan, Subscription
+from highway.broker.logs.subscription import DeliveryOptions, Subscription
 from highway.broker.memory_budget import why_refused
 from highway.broker.message import Message
 from highway.broker.publishing.fetch_requests import UNREADABLE, fetch, reach
@@ -45,7 +45,7 @@ from highway.broker.sessions import positions
 from highway.broker.sessions.notices import ANY_READER, NOTICE_TOPICS
 from highway.broker.sessions.reader import ORDINARY, SessionReader
 from highway.broker.sessions.recipient import ANSWER, Recipient
-from highway.broker.sessions.retained_snapshot import Snapshot
+from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.broker.turns import Steps
@@ -61,6 +61,7 @@ from highway.mqtt import (
     parse_shared,
 )
 from highway.mqtt.reason_codes import REASON_CODES, PacketType
+from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
 
 from .bridge_bookmarks import Resumption
@@ -302,7 +303,7 @@ class SubscribeOperation:
             if is_owed:
                 known = subscriptions.snapshots[name].known
             (order,) = self._core.order.take(1)
-            subscriptions.send_retained(Snapshot(subscription, feeds, order, known))
+            subscriptions.send_retained(RetainedSnapshot(subscription, feeds, order, known))
 
     def _note_changed(self, names: list[bytes]) -> None:
         self._changed.update(dict.fromkeys(names))
@@ -325,7 +326,7 @@ class SubscribeOperation:
         subscription.history_ms = subscription.begun_ms or self._core.time.now_ms()
         self._note_changed(positions.take_over(reader, subscription, starts, replay, before))
         for feed in starts:
-            reader.examine_until(feed, feed.accepted)  # for `history_ms`
+            reader.examine_until(feed, feed.subscription_start)  # for `history_ms`
         session.notices.move(replay.source, ORDINARY)
         self._puts += session.subscriptions.end(replay)
         self._has_moved = True
@@ -333,9 +334,9 @@ class SubscribeOperation:
     def _begin(self, feed: Feed) -> int:
         """Return the start of a new subscription in a log, which is after all messages that were published before."""
         feed.check_known()
-        if feed.accepted > feed.visible:
+        if feed.subscription_start > feed.visible_end:
             self._due = max(self._due, feed.log.acknowledge_at)
-        return feed.accepted
+        return feed.subscription_start
 
     # Shared subscriptions: 3.1.1 clients may use them too.
 
@@ -359,11 +360,13 @@ class SubscribeOperation:
         self._check_count(request.topic_filter, len(starts) if is_new else 0)  # others may have been added
         self._check_positions(len(starts) if is_new else 0)
         group = self._groups.join(self._session, source, subscription)
-        group.members[self._session].set_options(options, until, until_ms)
+        group.members[self._session].set_replay_options(options, until, until_ms)
         if is_new:
             self._session.subscriptions.count_positions(request.topic_filter, len(starts))
             for feed, offset in self._still_there(starts).items():
-                group.place(feed, offset).history_until = feed.accepted if offset < feed.accepted else 0
+                group.place(feed, offset).history_until = (
+                    feed.subscription_start if offset < feed.subscription_start else 0
+                )
         group.enter_new_logs()
         self._changed[request.topic_filter] = None
         self._joined.append(group)
@@ -395,7 +398,7 @@ class SubscribeOperation:
         if not feeds:
             why = f"no log stores topic {special.topic_filter.decode()!r}"
             raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
-        if not is_range and all(special.start.value >= feed.visible for feed in feeds):
+        if not is_range and all(special.start.value >= feed.visible_end for feed in feeds):
             raise _no_offset(OffsetNotFoundError.status, feeds, special)
         yield None
         if self._room <= 0:
@@ -428,15 +431,15 @@ class SubscribeOperation:
         wall_ms = self._core.time.wall_ms
         # If the topic has moved to another log, its oldest messages are in the log with the lowest offsets.
         first = min(feeds, key=lambda feed: feed.log.log_start_offset).log
-        last = max(feeds, key=lambda feed: feed.visible)
-        start, end = first.log_start_offset, last.visible
+        last = max(feeds, key=lambda feed: feed.visible_end)
+        start, end = first.log_start_offset, last.visible_end
         found: RecordBatch | StorageError | None = (yield partial(first.load, start)) if start < end else None
         records = found.records() if isinstance(found, RecordBatch) else []
         return {
             "log": last.log.name,
             "log_start_offset": start,
             "high_watermark": end,
-            "oldest": next((wall_ms(record[2]) for record in records if start <= record[0] < end), None),
+            "oldest": next((wall_ms(record[COMMIT_MS]) for record in records if start <= record[OFFSET] < end), None),
             "newest": wall_ms(last.log.last_ms) if records else None,
         }
 
@@ -445,7 +448,7 @@ class SubscribeOperation:
         session, name, options = self._session, request.topic_filter, self._options
         subscription = self._subscription(request, special.topic_filter, special)
         reader = session.subscriptions.replays.get(source_of(name))
-        if reader and name in reader.subscriptions and options.start_text in (b"", reader.options.start_text):
+        if reader and name in reader.subscriptions and options.start_text in (b"", reader.replay_options.start_text):
             # The same <from> again, or none, does not move the position; only the options may change.
             until, until_ms = yield from self._find_end(special.topic_filter, reader)
             if session.subscriptions.reader_of(name) is reader:  # another SUBSCRIBE may have replaced it meanwhile
@@ -469,14 +472,14 @@ class SubscribeOperation:
         for other in list(reader.subscriptions):
             reader.remove(other)
             self._changed[other] = None
-        reader.set_options(options, {})
+        reader.set_replay_options(options, {})
         positions.start_over(reader)
         for feed, offset in starts.items():
             reader.place(feed, offset)
         self._changed[name] = None
         reader.add(subscription)
         reader.enter_logs(None)  # those that began during the look-up
-        reader.set_options(options, until, until_ms)
+        reader.set_replay_options(options, until, until_ms)
         if before is not None:  # only now, so that the filter keeps its backlogs
             self._note_changed(positions.end(ordinary, [before]))
             session.notices.move(ORDINARY, ANY_READER)
@@ -496,9 +499,9 @@ class SubscribeOperation:
         if reader.until and reader.until is not until:  # it continues in the logs in which it had reached its end
             for feed in self._logs.read_by(subscription) - reader.cursors.keys():
                 reader.place(feed, reader.until.get(feed.log.name, reader.position_in(feed)))
-        if reader.options.start_text:
-            options = replace(options, start_text=reader.options.start_text)
-        reader.set_options(options, until, until_ms)
+        if reader.replay_options.start_text:
+            options = replace(options, start_text=reader.replay_options.start_text)
+        reader.set_replay_options(options, until, until_ms)
 
     def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> Steps[tuple[dict[str, int], int]]:
         """Return the end of a replay as (offset by log, time in the future); see `delivery.replay_end`.
@@ -508,13 +511,17 @@ class SubscribeOperation:
         end, filters = self._options.until, [topic_filter]
         if end is None:
             return {}, 0
-        if before is not None and before.has_end and before.options.until_text in (b"", self._options.until_text):
+        if (
+            before is not None
+            and before.has_end
+            and before.replay_options.until_text in (b"", self._options.until_text)
+        ):
             return before.until, before.until_ms
         if end.kind is FromKind.TIME and end.value > self._core.clock.now_ms():
             return {}, end.value
         feeds, taking = self._logs.holding(filters), self._logs.feeds_of(filters)
         if end.kind is FromKind.OFFSET and len(taking) == 1:
-            ends = {feed: end.value if feed in taking else min(end.value, feed.visible) for feed in feeds}
+            ends = {feed: end.value if feed in taking else min(end.value, feed.visible_end) for feed in feeds}
         else:
             ends = yield from find_starts(end, filters, feeds, taking=taking)
         return {feed.log.name: offset for feed, offset in ends.items()}, 0
@@ -592,8 +599,8 @@ class SubscribeOperation:
         for message in replies:
             # A client that asks for one message gets it even if it has expired.
             reply = message._replace(stored_ms=self._core.time.now_ms())
-            if not send_message(recipient, reply, Plan(reply.qos)):
-                send_message(recipient, reply, Plan(0))  # the window is full, and no log holds the reply
+            if not send_message(recipient, reply, DeliveryOptions(reply.qos)):
+                send_message(recipient, reply, DeliveryOptions(0))  # the window is full, and no log holds the reply
         for group in self._joined:
             member = group.members.get(self._session)
             if member is not None:  # it may have unsubscribed in the meantime
@@ -606,8 +613,8 @@ def _ask(rights: Rights, question: Question, done: Callable[[None], None]) -> No
 
 def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolError:
     logs = ", ".join(sorted(repr(feed.log.name) for feed in feeds))
-    held = describe_range(*reach(feeds))
-    error = f"{status}: the topic has no message at offset {special.start.value} of log {logs}: {held}"
+    stored = describe_range(*reach(feeds))
+    error = f"{status}: the topic has no message at offset {special.start.value} of log {logs}: {stored}"
     return ProtocolError(error, ReasonCode.TOPIC_FILTER_INVALID)
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from highway.broker.extensions.ages import age
 from highway.broker.extensions.bridge_properties import origin
 from highway.broker.extensions.replay_requests import user_property
-from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
+from highway.broker.logs.subscription import DENIED, POSTPONED, UNDECIDED, DeliveryOptions
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.mqtt import V5, PropertyId, encode_publish
@@ -35,7 +35,14 @@ _LONGER_LENGTHS = 6
 
 
 def encode_packet(
-    online: OnlineReader, plan: Plan, record: Record, properties: bytes, qos: int, packet_id: int, *, dup: bool = False
+    online: OnlineReader,
+    options: DeliveryOptions,
+    record: Record,
+    properties: bytes,
+    qos: int,
+    packet_id: int,
+    *,
+    dup: bool = False,
 ) -> bytes:
     """Encode one PUBLISH; return b"" if it is larger than the client accepts. 5.0 [MQTT-3.1.2-24]"""
     reader, recipient = online.reader, online.recipient
@@ -46,12 +53,12 @@ def encode_packet(
             return b""
     name, raw, new_alias = topic_name, b"", 0
     if recipient.version == V5:
-        raw = plan.identifiers + properties
+        raw = options.identifiers + properties
         if recipient.bridge and recipient.bridge.is_highway:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
             raw += age(recipient.bridge, recipient.core, stored_ms)
-        elif plan.with_offset:
+        elif options.with_offset:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += user_property("offset", str(offset)) + user_property("timestamp", str(timestamp_ms))
         aliases = recipient.topic_aliases
@@ -64,7 +71,7 @@ def encode_packet(
             if alias:
                 raw = _TOPIC_ALIAS + alias.to_bytes(2, "big") + raw
     # 3.1.1 [MQTT-3.3.1-9]; 5.0 [MQTT-3.3.1-12], [MQTT-3.3.1-13]
-    retain = plan.retain_as_published and bool(flags & FLAG_RETAIN)
+    retain = options.retain_as_published and bool(flags & FLAG_RETAIN)
     version = recipient.version
     packet = encode_publish(
         version, name, payload, qos=qos, retain=retain, dup=dup, packet_id=packet_id, properties=raw
@@ -111,31 +118,33 @@ def find_slice(batch: RecordBatch, online: OnlineReader, first: int) -> Slice | 
     return found
 
 
-def depends_on_publisher(plans: Iterable[Plan], flags: Collection[int]) -> bool:
+def depends_on_publisher(all_options: Iterable[DeliveryOptions], flags: Collection[int]) -> bool:
     """Return whether No Local may exclude one of some messages, which have these flags."""
-    return any(plan.without_no_local for plan in plans) and any(flag & FLAG_PUBLISHER for flag in set(flags))
+    return any(options.without_no_local for options in all_options) and any(
+        flag & FLAG_PUBLISHER for flag in set(flags)
+    )
 
 
 def make_slice(online: OnlineReader, columns: Columns) -> Slice | None:
     """Encode records for readers of one kind; return None if they must be examined for each reader."""
     names = set(columns.topics)
-    found: dict[bytes, Plan] = {}
-    plans = set(map(online.plans.get, names, repeat(UNDECIDED)))
-    if len(plans) > 1 or min(plan.qos for plan in plans) < 0:
-        found = {name: online.plan(name) for name in names}
-        plans = set(found.values())
+    found: dict[bytes, DeliveryOptions] = {}
+    all_options = set(map(online.options_by_topic.get, names, repeat(UNDECIDED)))
+    if len(all_options) > 1 or min(options.qos for options in all_options) < 0:
+        found = {name: online.options_for(name) for name in names}
+        all_options = set(found.values())
     blocks = set(zip(columns.flags, columns.properties, strict=True))
-    if UNDECIDED in plans or HELD in plans:
+    if UNDECIDED in all_options or POSTPONED in all_options:
         return None
     if any(expires(split_publisher(flags, stored)[1]) for flags, stored in blocks):
         return None
-    if depends_on_publisher(plans, columns.flags) or any(plan.with_offset for plan in plans):
+    if depends_on_publisher(all_options, columns.flags) or any(options.with_offset for options in all_options):
         return None
-    wanted = [plan for plan in plans if plan.qos >= 0]
+    wanted = [options for options in all_options if options.qos >= 0]
     denied: Sequence[tuple[int, bytes]] = ()
-    if DENIED in plans:
+    if DENIED in all_options:
         denied = [pair for pair in zip(columns.offsets, columns.topics, strict=True) if found[pair[1]] is DENIED]
-    if len(wanted) < len(plans):
+    if len(wanted) < len(all_options):
         columns = columns.select([index for index, name in enumerate(columns.topics) if found[name].qos >= 0])
     if not wanted:
         return Slice((), None, (), denied)

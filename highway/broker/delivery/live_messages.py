@@ -14,7 +14,7 @@ from highway.broker.logs.feed import Batch, Feed
 from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscribers import Subscribers
-from highway.broker.logs.subscription import Plan
+from highway.broker.logs.subscription import DeliveryOptions
 from highway.broker.sessions.online_reader import EncodingKey, OnlineReader
 from highway.mqtt import V5
 from highway.storage import pick
@@ -32,11 +32,11 @@ Matched: TypeAlias = "tuple[Subscribers, ...]"  # the filters of one reader that
 
 
 class _Kind(NamedTuple):
-    """All that the packets of a reader depend on if one plan applies to all its messages."""
+    """All that the packets of a reader depend on if the same options apply to all its messages."""
 
     is_mqtt_5: bool
     prefix: bytes
-    plan: Plan
+    options: DeliveryOptions
 
 
 def deliver_live(feed: Feed, batch: Batch, router: Router) -> None:
@@ -103,17 +103,17 @@ class _Delivery:
                 reached = self._send(online, cursor, matched)
             except Exception as error:  # noqa: BLE001  it is logged
                 online.recipient.failed(error)  # the reader continues after its client reconnects
-        if reached < feed.visible:
+        if reached < feed.visible_end:
             cursor.fall_back(reached)
         return cursor.live
 
     def _send(self, online: OnlineReader, cursor: Cursor, matched: Matched) -> int:
         """Return the offset of the first message that the reader can't take now, or the end of the batch."""
-        batch, end = self._batch, self._feed.visible
+        batch, end = self._batch, self._feed.visible_end
         indexes = self._indexes_of[matched[0]]
         if len(matched) > 1:
             indexes = sorted(set(chain.from_iterable(map(self._indexes_of.__getitem__, matched))))
-        if self._feed.read_first and MovedTopics(cursor).may_concern(batch.routes[at].topic_name for at in indexes):
+        if self._feed.former_logs and MovedTopics(cursor).may_concern(batch.routes[at].topic_name for at in indexes):
             return batch.base_offset
         recipient = online.recipient
         recipient.session.dirty = True
@@ -132,7 +132,7 @@ class _Delivery:
             outlet = Outlet(recipient)
             reached = outlet.add_slice(cursor, shared, batch.base_offset, end)
         outlet.flush()
-        if online.reader.marked_until and reached == end:
+        if online.reader.check_until and reached == end:
             online.reader.pass_marks(cursor)
         return reached
 
@@ -144,14 +144,14 @@ class _Delivery:
             done = 0 if is_late else outlet.add(online, cursor, map(batch.record, part))
             if done < len(part):
                 return batch.base_offset + part[done]
-        return self._feed.visible
+        return self._feed.visible_end
 
     def _slice(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Slice | None:
         """Return the packets of a reader, encoded once for all that get the same; None if they can't be shared."""
-        plan = self._only_plan(online, matched, indexes)
-        if plan is not None:
+        options = self._common_options(online, matched, indexes)
+        if options is not None:
             # Most readers are like the one before, and comparing takes a fraction of the time of a look-up.
-            fields = online.recipient.version == V5, online.reader.prefix, plan
+            fields = online.recipient.version == V5, online.reader.prefix, options
             if (fields, matched) != self._last_key:
                 kind = _Kind(*fields)
                 if (kind, matched) not in self._slices:
@@ -165,22 +165,24 @@ class _Delivery:
             self._slices[key] = make_slice(online, self._batch.columns(indexes))
         return self._slices[key]
 
-    def _only_plan(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Plan | None:
-        """Return the plan for all messages of a reader; None if it depends on the topic."""
+    def _common_options(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> DeliveryOptions | None:
+        """Return the options for all messages of a reader; None if they depend on the topic."""
         reader = online.reader
-        plan, rights = matched[0].online[reader].plan, online.recipient.rights
-        if len(matched) > 1 and (plan.identifiers or any(other.online[reader].plan != plan for other in matched)):
+        options, rights = matched[0].online[reader].options, online.recipient.rights
+        if len(matched) > 1 and (
+            options.identifiers or any(other.online[reader].options != options for other in matched)
+        ):
             return None
         if rights is None:
-            return plan
+            return options
         key = rights, reader.right, matched
         if key not in self._allowed:
             self._allowed[key] = self._router.allows(rights, reader.right, pick(self._batch.routes, indexes))
-        return plan if self._allowed[key] else None
+        return options if self._allowed[key] else None
 
     def _encode(self, kind: _Kind, indexes: Sequence[int]) -> Slice | None:
         batch = self._batch
-        if self._may_expire or kind.plan.with_offset or depends_on_publisher([kind.plan], batch.flags):
+        if self._may_expire or kind.options.with_offset or depends_on_publisher([kind.options], batch.flags):
             return None
         offsets = pick(range(batch.base_offset, batch.end_offset), indexes)
         # Once the parts for a kind cost half as much as the whole batch, the others are taken from the whole.
@@ -199,4 +201,4 @@ def _pack(kind: _Kind, batch: Batch) -> Packets | None:
     topic_names = with_prefix(kind.prefix, [route.topic_name for route in batch.routes])
     if topic_names is None:
         return None
-    return pack(batch.flags, topic_names, batch.properties, batch.payloads, [kind.plan], is_mqtt_5=kind.is_mqtt_5)
+    return pack(batch.flags, topic_names, batch.properties, batch.payloads, [kind.options], is_mqtt_5=kind.is_mqtt_5)

@@ -7,13 +7,14 @@ import enum
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from highway.broker.logs.cursor import Cursor, Found
-from highway.broker.logs.feed import Listed
+from highway.broker.logs.cursor import Cursor, NextMessages
+from highway.broker.logs.feed import BacklogEntry
 from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.next_messages import find_next, go_live, keep_next
 from highway.broker.sessions import positions
 from highway.broker.sessions.log_order import INTERRUPTED
 from highway.broker.sessions.online_reader import OnlineReader
+from highway.record_fields import TOPIC
 from highway.storage import Durability, Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
@@ -93,10 +94,10 @@ class Turn:
         reader, feed = self._reader, cursor.feed
         if feed in self._recipient.stopped_logs:
             return _OTHER_LOG
-        if feed in reader.held:
+        if feed in reader.postponed:
             self._release(cursor)
         start = cursor.next_offset
-        end = min(feed.visible, reader.end_in(feed))
+        end = min(feed.visible_end, reader.end_in(feed))
         if start >= end:
             self._at_end(cursor)
             return _OTHER_LOG
@@ -119,8 +120,8 @@ class Turn:
 
     def _at_end(self, cursor: Cursor) -> None:
         reader, feed = self._reader, cursor.feed
-        if feed in reader.held:
-            feed.waiting.add(cursor)  # a LIVE cursor would not pass over the held topics
+        if feed in reader.postponed:
+            feed.waiting.add(cursor)  # a LIVE cursor would not pass over the postponed topics
         elif cursor.next_offset >= reader.end_in(feed):
             end_replay(self._recipient.session, reader, feed)
             self._online.behind.has_moved = True
@@ -129,26 +130,26 @@ class Turn:
         else:
             go_live(cursor, reader.router)
 
-    def _send(self, cursor: Cursor, found: Found | RecordBatch, end: int, last: int) -> _Step:
+    def _send(self, cursor: Cursor, found: NextMessages | RecordBatch, end: int, last: int) -> _Step:
         feed = cursor.feed
-        if isinstance(found, Found):
+        if isinstance(found, NextMessages):
             _, order, _ = found.entries[0]
         else:
             order = feed.order_at(found.columns().times[found.index_of(cursor.next_offset)])
         if order > last:
             self._online.behind.add(cursor, order)
             return _OTHER_LOG
-        may_wait = feed.read_first or feed in self._reader.held
+        may_wait = feed.former_logs or feed in self._reader.postponed
         moved = MovedTopics(cursor, self._recipient.stopped_logs) if may_wait else None
-        if isinstance(found, Found):
+        if isinstance(found, NextMessages):
             return self._send_each(cursor, found.entries, min(end, found.end), last, moved)
         return self._send_batch(cursor, found, end, last, moved)
 
     def _release(self, cursor: Cursor) -> None:
-        """Step back for the held topics that wait neither for a former log nor for a right any more."""
+        """Step back for the postponed topics that wait neither for a former log nor for a right any more."""
         reader, session = self._reader, self._recipient.session
         released = MovedTopics(cursor).released()
-        if due := [topic_filter for topic_filter in released if not self._online.must_hold(cursor, topic_filter)]:
+        if due := [topic_filter for topic_filter in released if not self._online.must_postpone(cursor, topic_filter)]:
             self._core.store(session.change_puts(positions.release(reader, cursor.feed, due)), Durability.FAST)
 
     def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int, moved: MovedTopics | None) -> _Step:
@@ -169,18 +170,18 @@ class Turn:
         return _SAME_LOG if cursor.next_offset == end or self._recipient.inflight.free_id() else _WAIT
 
     def _send_each(
-        self, cursor: Cursor, entries: Sequence[Listed], end: int, last: int, moved: MovedTopics | None
+        self, cursor: Cursor, entries: Sequence[BacklogEntry], end: int, last: int, moved: MovedTopics | None
     ) -> _Step:
         records: list[Record] = []
         for offset, order, record in entries:
             if offset >= end or record is None or order > last or len(records) == _STEP_RECORDS:
                 end = min(end, offset)
                 break
-            held = None if moved is None else moved.examine(record[3], offset)
-            if held is None:
+            postponed = None if moved is None else moved.examine(record[TOPIC], offset)
+            if postponed is None:
                 records.append(record)
-            elif held:
-                positions.hold(self._reader, cursor.feed, held, offset)
+            elif postponed:
+                positions.postpone(self._reader, cursor.feed, postponed, offset)
             elif offset > cursor.next_offset:
                 end = offset
                 break

@@ -13,16 +13,17 @@ from highway.broker.extensions.ages import age
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
-from highway.broker.logs.subscription import DENIED, HELD, UNDECIDED, Plan
+from highway.broker.logs.subscription import DENIED, POSTPONED, UNDECIDED, DeliveryOptions
 from highway.broker.memory_budget import why_refused
 from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
-from highway.broker.sessions.positions import hold
+from highway.broker.sessions.positions import postpone
 from highway.broker.sessions.recipient import Recipient
 from highway.log_lines import about
 from highway.mqtt import V5
 from highway.mqtt.publish_encoder import publish_bytes
+from highway.record_fields import COMMIT_MS, FLAGS, PAYLOAD, PROPERTIES
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
 from .encoding import Slice, encode_packet
@@ -62,49 +63,49 @@ class Outlet:
 
         The others must wait. It stops early when the outlet has `budget` bytes.
         """
-        recipient, plans = self.recipient, online.plans
+        recipient, options_by_topic = self.recipient, online.options_by_topic
         inflight, is_mqtt_5 = recipient.inflight, recipient.version == V5
-        # For most readers and messages, the plan alone decides about the packet, as for those of a slice.
+        # For most readers and messages, the options alone decide about the packet, as for those of a slice.
         is_simple = not online.reader.prefix and online.shares_packets()
         done = qos = packet_id = 0
         for record in records:
             offset, flags, _, topic_name, properties, payload = record
-            plan = plans.get(topic_name) or online.make_plan(topic_name)
+            options = options_by_topic.get(topic_name) or online.compute_options(topic_name)
             packet = b""
-            if is_simple and plan.qos >= 0 and not (properties or plan.with_offset):
-                first_byte = first_bytes_for(plan.qos, plan.retain_as_published)[flags]
+            if is_simple and options.qos >= 0 and not (properties or options.with_offset):
+                first_byte = first_bytes_for(options.qos, options.retain_as_published)[flags]
                 qos, packet_id = first_byte >> 1 & 3, 0
                 if qos and not (packet_id := inflight.free_id()):
                     break
-                block = plan.identifiers if is_mqtt_5 else None
+                block = options.identifiers if is_mqtt_5 else None
                 packet = publish_bytes(first_byte, topic_name, packet_id, block, payload)
             if packet and len(packet) <= recipient.max_packet_bytes:
                 if qos:
                     inflight.take_one(packet_id, cursor, offset, qos)
                     self.has_qos_2 |= qos == 2
                 self._append(packet, 1, len(payload))
-            elif not self._add_examined(online, cursor, record, plan):
+            elif not self._add_examined(online, cursor, record, options):
                 break
             done += 1
             if self.size >= budget:
                 break
         return done
 
-    def _add_examined(self, online: OnlineReader, cursor: Cursor, record: Record, plan: Plan) -> bool:
-        """Handle one record for `add`, with any options; `plan` is that of its topic. Return False if it must wait."""
+    def _add_examined(self, online: OnlineReader, cursor: Cursor, record: Record, options: DeliveryOptions) -> bool:
+        """Handle one record for `add`, with any options; `options` are those of its topic. Return False if it must wait."""
         recipient = self.recipient
         offset, flags, stored_ms, topic_name, stored, payload = record
-        if cursor.feed in online.reader.marked_until:
-            plan = online.plan_at(plan, cursor.feed, record)
+        if cursor.feed in online.reader.check_until:
+            options = online.options_at(options, cursor.feed, record)
         if stored:
-            plan, stored = self._without_publisher(plan, record)
-        if plan.qos < 0:
-            return self._pass_over(online, cursor, record, plan)
+            options, stored = self._without_publisher(options, record)
+        if options.qos < 0:
+            return self._pass_over(online, cursor, record, options)
         if recipient.session.notices.messages:
             self.add_notices()
         if online.pace and not online.may_go_on():
             return False
-        qos = min(flags & FLAG_QOS_MASK, plan.qos)  # 5.0 [MQTT-4.8.2-3]
+        qos = min(flags & FLAG_QOS_MASK, options.qos)  # 5.0 [MQTT-4.8.2-3]
         packet_id = recipient.inflight.free_id() if qos else 0
         properties = stored and remaining(stored, stored_ms, recipient.core.time.age_ms)
         if properties is None:
@@ -115,7 +116,7 @@ class Outlet:
             return True
         if qos and not packet_id:
             return False
-        packet = encode_packet(online, plan, record, properties, qos, packet_id)
+        packet = encode_packet(online, options, record, properties, qos, packet_id)
         if not packet:
             recipient.skip("too_large", topic_name, cursor.feed.log.name, offset)  # 5.0 [MQTT-3.1.2-25]
             return True
@@ -127,21 +128,21 @@ class Outlet:
         self._append(packet, 1, len(payload))
         return True
 
-    def _pass_over(self, online: OnlineReader, cursor: Cursor, record: Record, plan: Plan) -> bool:
-        """Handle a record that the plan doesn't send; return False if it must wait."""
+    def _pass_over(self, online: OnlineReader, cursor: Cursor, record: Record, options: DeliveryOptions) -> bool:
+        """Handle a record that the options don't send; return False if it must wait."""
         offset, _, _, topic_name, _, _ = record
-        if plan is HELD:
+        if options is POSTPONED:
             if cursor.live:
-                return False  # only a cursor in CATCHUP holds topics
-            hold(online.reader, cursor.feed, online.denied_filter(cursor, topic_name), offset)
-        elif plan is DENIED:
+                return False  # only a cursor in CATCHUP postpones topics
+            postpone(online.reader, cursor.feed, online.denied_filter(cursor, topic_name), offset)
+        elif options is DENIED:
             self.recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
-        return plan is not UNDECIDED
+        return options is not UNDECIDED
 
-    def _without_publisher(self, plan: Plan, record: Record) -> tuple[Plan, bytes]:
-        """Return the plan for the publisher of a record (5.0 [MQTT-3.8.3-3]), and the properties of its message."""
-        publisher, properties = split_publisher(record[1], record[4])
-        return plan.own if publisher == self.recipient.name else plan, properties
+    def _without_publisher(self, options: DeliveryOptions, record: Record) -> tuple[DeliveryOptions, bytes]:
+        """Return the options for the publisher of a record (5.0 [MQTT-3.8.3-3]), and the properties of its message."""
+        publisher, properties = split_publisher(record[FLAGS], record[PROPERTIES])
+        return options.own if publisher == self.recipient.name else options, properties
 
     def add_slice(self, cursor: Cursor, shared: Slice, start: int, end: int, budget: int = NO_LIMIT) -> int:
         """Send about `budget` bytes of the messages in [start, end); return the offset at which they must wait, or `end`.
@@ -192,34 +193,36 @@ class Outlet:
         self._append(head + tail, 1, payload_bytes)
         return True
 
-    def add_again(self, online: OnlineReader, plan: Plan, record: Record, qos: int, packet_id: int) -> bool:
+    def add_again(
+        self, online: OnlineReader, options: DeliveryOptions, record: Record, qos: int, packet_id: int
+    ) -> bool:
         """Resend an unacknowledged message; return False if it is larger than this connection accepts."""
-        plan, stored = self._without_publisher(plan, record)
-        properties = remaining(stored, record[2], self.recipient.core.time.age_ms, is_resent=True) or b""
+        options, stored = self._without_publisher(options, record)
+        properties = remaining(stored, record[COMMIT_MS], self.recipient.core.time.age_ms, is_resent=True) or b""
         # [MQTT-3.3.1-1] DUP tells the client that it may have received the message before.
-        packet = encode_packet(online, plan, record, properties, qos, packet_id, dup=True)
+        packet = encode_packet(online, options, record, properties, qos, packet_id, dup=True)
         if packet:
-            self._append(packet, 1, len(record[5]))
+            self._append(packet, 1, len(record[PAYLOAD]))
         return bool(packet)
 
-    def add_message(self, message: Message, plan: Plan) -> bool:
+    def add_message(self, message: Message, options: DeliveryOptions) -> bool:
         """Send a message that no log holds, or skip it for good; return False if the client can't take it now."""
         recipient = self.recipient
         if message.publisher and message.publisher == recipient.name:
-            plan = plan.own  # 5.0 [MQTT-3.8.3-3]
-        if plan.qos < 0:
+            options = options.own  # 5.0 [MQTT-3.8.3-3]
+        if options.qos < 0:
             return True
         left = remaining(message.properties, message.stored_ms, recipient.core.time.age_ms)
         if left is None:
             recipient.skip("expired", message.topic_name, message.log, message.offset)
             return True
-        qos = min(message.qos, plan.qos)
-        retain = message.retain and plan.retain_as_published
+        qos = min(message.qos, options.qos)
+        retain = message.retain and options.retain_as_published
         added = b""
-        if plan.with_offset and message.stored_ms:  # the broker's own messages have no time
+        if options.with_offset and message.stored_ms:  # the broker's own messages have no time
             added = user_property("timestamp", str(recipient.core.time.wall_ms(message.stored_ms)))
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
-        kept = message._replace(properties=plan.identifiers + message.properties + added, retain=retain)
+        kept = message._replace(properties=options.identifiers + message.properties + added, retain=retain)
         if qos and recipient.inflight.has_room and not recipient.session.has_room_for(kept):
             subject = about(client=recipient.name, topic=message.topic_name)
             logger.warning("a message is sent with QoS 0: %s", why_refused("its copy"), extra=subject)
@@ -229,7 +232,7 @@ class Outlet:
             return False
         if recipient.bridge:
             added += age(recipient.bridge, recipient.core, message.stored_ms)
-        packet = kept._replace(properties=plan.identifiers + left + added).encode(recipient.version, qos, packet_id)
+        packet = kept._replace(properties=options.identifiers + left + added).encode(recipient.version, qos, packet_id)
         if len(packet) > recipient.max_packet_bytes:  # 5.0 [MQTT-3.1.2-24]
             recipient.inflight.remove([packet_id])
             recipient.skip("too_large", message.topic_name, message.log, message.offset)
@@ -256,21 +259,21 @@ class Outlet:
             if not allowed:
                 notices.message_sent()
                 continue
-            plan = session.notice_plan(topic_name)
-            if unasked and plan.qos < 0:
-                plan = Plan(0)
-            qos = int(session.persistent and plan.qos > 0 and inflight.quota > 1 and inflight.has_room)
-            is_sent = self.add_message(Message(topic_name, payload, qos, False, b""), plan)
+            options = session.notice_options(topic_name)
+            if unasked and options.qos < 0:
+                options = DeliveryOptions(0)
+            qos = int(session.persistent and options.qos > 0 and inflight.quota > 1 and inflight.has_room)
+            is_sent = self.add_message(Message(topic_name, payload, qos, False, b""), options)
             in_window = inflight.limit - inflight.quota
             notices.message_sent(0 if qos and is_sent else in_window + 1)
         if session.persistent:
             session.core.store([*inflight.puts(with_logged=False), session.put()], Durability.FAST)
 
 
-def send_message(recipient: Recipient, message: Message, plan: Plan) -> bool:
+def send_message(recipient: Recipient, message: Message, options: DeliveryOptions) -> bool:
     """Send one message that no log holds; see `Outlet.add_message`."""
     outlet = Outlet(recipient)
-    is_handled = outlet.add_message(message, plan)
+    is_handled = outlet.add_message(message, options)
     outlet.flush()
     return is_handled
 

@@ -6,7 +6,7 @@ Live messages and messages that are read from a log are encoded here.
 from collections.abc import Sequence
 from functools import cache
 
-from highway.broker.logs.subscription import Plan
+from highway.broker.logs.subscription import DeliveryOptions
 from highway.broker.message import FLAG_PUBLISHER, split_publisher
 from highway.mqtt import property_block, publish_first_byte
 from highway.mqtt.publish_encoder import QOS_BITS, join_publishes
@@ -94,11 +94,11 @@ def pack(
     topic_names: Sequence[bytes],
     properties: Sequence[bytes],
     payloads: Sequence[bytes],
-    plans: Sequence[Plan],
+    all_options: Sequence[DeliveryOptions],
     *,
     is_mqtt_5: bool,
 ) -> Packets:
-    """Return the packets of stored messages, with the plan for each of them, or one plan for all.
+    """Return the packets of stored messages, with the options for each of them, or the same options for all.
 
     DUP is 0, whatever the publisher sent: [MQTT-3.3.1-3], 3.1.1 [MQTT-4.3.2-1], [MQTT-4.3.3-1], 5.0 [MQTT-4.3.2-2],
     [MQTT-4.3.3-2]. The publisher's properties are sent unchanged: 5.0 [MQTT-3.3.2-4], [MQTT-3.3.2-15], [MQTT-3.3.2-16],
@@ -107,15 +107,15 @@ def pack(
     if max(flags) >= FLAG_PUBLISHER:  # it is the highest flag
         properties = [block for _, block in map(split_publisher, flags, properties)]
     first_bytes: Sequence[int]
-    if len(plans) == 1:
-        (plan,) = plans
-        first_bytes = bytes(flags).translate(first_bytes_for(plan.qos, plan.retain_as_published))
-        if plan.identifiers:
-            properties = [plan.identifiers + block for block in properties]
+    if len(all_options) == 1:
+        (options,) = all_options
+        first_bytes = bytes(flags).translate(first_bytes_for(options.qos, options.retain_as_published))
+        if options.identifiers:
+            properties = [options.identifiers + block for block in properties]
     else:
-        tables = [first_bytes_for(plan.qos, plan.retain_as_published) for plan in plans]
+        tables = [first_bytes_for(options.qos, options.retain_as_published) for options in all_options]
         first_bytes = [table[flag] for table, flag in zip(tables, flags, strict=True)]
-        properties = [plan.identifiers + block for plan, block in zip(plans, properties, strict=True)]
+        properties = [options.identifiers + block for options, block in zip(all_options, properties, strict=True)]
     return Packets(first_bytes, topic_names, properties if is_mqtt_5 else None, payloads)
 
 

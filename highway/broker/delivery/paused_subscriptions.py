@@ -2,7 +2,7 @@
 
 An access rule may be wrong for a minute, or a plugin may fail. This must not cost a session its messages:
 
-    a message is denied    `plan_of` finds that the client may not subscribe to the filter any more. The message waits in
+    a message is denied    `decide_options` finds that the client may not subscribe to the filter any more. The message waits in
                            the log, and the subscription is added to `Recipient.lost_rights`
     the next delivery      all subscriptions without a right are paused, with their position in each log. The others
                            continue
@@ -10,7 +10,7 @@ An access rule may be wrong for a minute, or a plugin may fail. This must not co
 
 It is a different case if a rule denies only some topics of a subscription: the client may subscribe to `a/#`, but not
 read `a/secret`. Such messages are skipped for good, counted and logged (`Recipient.skip`), unless a paused
-subscription waits for them too: then the reader holds their topic.
+subscription waits for them too: then the reader postpones their topic.
 """
 
 from highway.broker.access.authorisation import Rights

@@ -10,7 +10,7 @@ from highway.broker.logs.loader import release_reads
 from highway.broker.logs.subscription import UNDECIDED
 from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.recipient import Recipient
-from highway.broker.sessions.retained_snapshot import Snapshot
+from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.storage import Durability
 
 from .groups.group import Group
@@ -58,7 +58,7 @@ def _send_what_can_go(recipient: Recipient) -> bool:
     return _send_snapshots(recipient) if _is_due(recipient, snapshot) else has_more
 
 
-def _catch_up(recipient: Recipient, snapshot: Snapshot | None) -> bool:
+def _catch_up(recipient: Recipient, snapshot: RetainedSnapshot | None) -> bool:
     """Give each reader that is due a turn, up to the retained messages that wait; return True if more can be sent."""
     core, due, stalled = recipient.core, recipient.due, recipient.stalled
     for count, online in enumerate(list(due)):
@@ -81,7 +81,7 @@ def _catch_up(recipient: Recipient, snapshot: Snapshot | None) -> bool:
     return bool(due) and not recipient.paused
 
 
-def _is_due(recipient: Recipient, snapshot: Snapshot) -> bool:
+def _is_due(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
     return snapshot.is_due(recipient.session.subscriptions.ordinary, recipient.stopped_logs)
 
 
@@ -90,7 +90,7 @@ def _send_snapshots(recipient: Recipient) -> bool:
     core, subscriptions, left = recipient.core, recipient.session.subscriptions, TURN_RETAINED
     while (snapshot := subscriptions.next_snapshot()) and _is_due(recipient, snapshot):
         # A retained message with QoS 0 would be lost if the connection ended while it waits behind other packets.
-        if recipient.paused or not recipient.inflight.has_room or recipient.holds_packets:
+        if recipient.paused or not recipient.inflight.has_room or recipient.has_queued_packets:
             return False
         # A search that finds nothing may take as long as hundreds of messages.
         if not left or (left < TURN_RETAINED and core.clock.monotonic() >= core.deliveries.turn_ends):
@@ -103,7 +103,7 @@ def _send_snapshots(recipient: Recipient) -> bool:
     return False
 
 
-def _send_retained(recipient: Recipient, snapshot: Snapshot) -> bool:
+def _send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
     """Send the next retained message for a new subscription, with its current value.
 
     Returns False if the decision about the client's right to it is pending.
@@ -115,16 +115,16 @@ def _send_retained(recipient: Recipient, snapshot: Snapshot) -> bool:
         return True
     # They need the right of an ordinary subscription, even if a replay has replaced that.
     online = online_part(recipient.session.subscriptions.ordinary)
-    plan = online.plan_of(message.topic_name, [snapshot.subscription])
-    if plan is UNDECIDED:
+    options = online.decide_options(message.topic_name, [snapshot.subscription])
+    if options is UNDECIDED:
         return False
-    if plan.qos >= 0 and not send_message(recipient, message, snapshot.plan):
+    if options.qos >= 0 and not send_message(recipient, message, snapshot.options):
         return False
     snapshot.advance()
     return True
 
 
-def _end_snapshot(recipient: Recipient, snapshot: Snapshot) -> None:
+def _end_snapshot(recipient: Recipient, snapshot: RetainedSnapshot) -> None:
     """Forget a snapshot whose messages were all sent. Those that the client hasn't acknowledged are stored."""
     session, name = recipient.session, snapshot.subscription.name
     del session.subscriptions.snapshots[name]

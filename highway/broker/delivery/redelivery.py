@@ -2,8 +2,8 @@
 
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.loader import READ_RETRY_S, Searched
-from highway.broker.logs.subscription import DENIED, NOTHING, Plan
+from highway.broker.logs.loader import READ_RETRY_S, EmptyRange
+from highway.broker.logs.subscription import DENIED, NOTHING, DeliveryOptions
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, SENT_1, SENT_2, Entry
 from highway.broker.sessions.notices import NOTICE_TOPICS, log_of_notice
@@ -11,6 +11,7 @@ from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import PubrelPacket
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage import FLAG_RETAIN, Durability, Record
 
 from .groups.cursor import GroupCursor
@@ -58,7 +59,7 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
             return True
         topic_name, payload, _, retain, properties, stored_ms, _, _, offset = where
         record = (offset, FLAG_RETAIN * retain, stored_ms, topic_name, properties, payload)
-        plan = Plan(2, retain_as_published=True)
+        options = DeliveryOptions(2, retain_as_published=True)
     else:
         assert cursor is not None
         loader = recipient.resend_loader(cursor.feed)
@@ -70,22 +71,24 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
         if batch is None:
             return False
         found = (
-            ordinary.router.kept.record(cursor.feed, where) if isinstance(batch, Searched) else batch.record_at(where)
+            ordinary.router.copies.record(cursor.feed, where)
+            if isinstance(batch, EmptyRange)
+            else batch.record_at(where)
         )
         if found is None:
             _report_deleted(recipient, cursor, where)
             return True
         record = found
         own = _sender(recipient, cursor)
-        online, plan = (online, NOTHING) if own is None else (own, own.plan(record[3]))
-    allowed = recipient.may(online.reader.right, record[3])
+        online, options = (online, NOTHING) if own is None else (own, own.options_for(record[TOPIC]))
+    allowed = recipient.may(online.reader.right, record[TOPIC])
     if allowed is None:
         return False
     if allowed:
-        _resend(recipient, packet_id, entry, online, plan, record)
+        _resend(recipient, packet_id, entry, online, options, record)
     elif isinstance(cursor, GroupCursor) and state == SENT_1:
         _return_first(recipient)  # another member may have the right
-    elif (state == SENT_2 and plan is DENIED) or len(inflight.withheld) >= MAX_WITHHELD:
+    elif (state == SENT_2 and options is DENIED) or len(inflight.withheld) >= MAX_WITHHELD:
         _skip_first(recipient, "denied", record)  # like new messages on this topic; an exchange must not stay open
     else:  # the client had the right on its previous connection
         _withhold(recipient, packet_id)
@@ -132,15 +135,17 @@ def _retry_stopped_logs(recipient: Recipient) -> None:
 
 
 def _resend(
-    recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, plan: Plan, record: Record
+    recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, options: DeliveryOptions, record: Record
 ) -> None:
     """Resend a message; drop it if it is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
-    if plan.qos < 0 and isinstance(entry[1], int):  # the subscription has ended, but a replay still knows its options
-        plan = plan._replace(with_offset=online.reader.options.with_offset)
+    if options.qos < 0 and isinstance(
+        entry[1], int
+    ):  # the subscription has ended, but a replay still knows its options
+        options = options._replace(with_offset=online.reader.replay_options.with_offset)
     outlet = Outlet(recipient)
     if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one
-    if outlet.add_again(online, plan, record, entry[2], packet_id):
+    if outlet.add_again(online, options, record, entry[2], packet_id):
         del recipient.inflight.resend[packet_id]
     else:
         _skip_first(recipient, "too_large", record)
@@ -149,14 +154,14 @@ def _resend(
 
 def _skip_first(recipient: Recipient, reason: str, record: Record) -> None:
     _, (cursor, _, _) = recipient.inflight.first_to_resend()
-    recipient.skip(reason, record[3], "" if cursor is None else cursor.feed.log.name, record[0])
+    recipient.skip(reason, record[TOPIC], "" if cursor is None else cursor.feed.log.name, record[OFFSET])
     _return_first(recipient)
 
 
 def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
     """Report a gap, because retention or damage removed the first message to resend, and perhaps later ones."""
     inflight, end, start = recipient.inflight, offset, cursor.feed.log.log_start_offset
-    kept = recipient.session.subscriptions.router.kept
+    kept = recipient.session.subscriptions.router.copies
     start = min([start, *kept.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)])
     gone: list[int] = []
     for packet_id in inflight.resend:
@@ -165,13 +170,13 @@ def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
             not isinstance(where, int)
             or other is not cursor
             or state == RELEASED
-            or (gone and (not end <= where < start or where in kept.copies(cursor.feed)))
+            or (gone and (not end <= where < start or where in kept.in_log(cursor.feed)))
         ):
             break
         gone.append(packet_id)
         end = where + 1
     is_read = isinstance(cursor, SessionCursor) and cursor.reader.cursors.get(cursor.feed) is cursor
-    if is_read and not cursor.live and end == cursor.next_offset < start <= cursor.feed.visible:
+    if is_read and not cursor.live and end == cursor.next_offset < start <= cursor.feed.visible_end:
         cursor.report_gap(offset, start)  # these messages and the rest of the gap as one
         cursor.handed_over(start)
     else:

@@ -54,7 +54,7 @@ def _found(online: OnlineReader, until_ms: int, outcome: dict[str, int] | Except
         recipient.wake_after(READ_RETRY_S)
     elif outcome is not None:
         if reader.until_ms == until_ms:  # the client may have chosen another end meanwhile
-            reader.set_options(reader.options, outcome)
+            reader.set_replay_options(reader.replay_options, outcome)
             if session.persistent:
                 session.core.store(session.subscriptions.puts(reader.subscriptions))
         recipient.wake_all()

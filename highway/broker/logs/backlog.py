@@ -21,7 +21,7 @@ from itertools import chain
 from highway.broker.arrival_order import COUNTER_BITS
 from highway.broker.small_mappings import NO_ITEMS
 
-from .feed import Feed, Listed
+from .feed import BacklogEntry, Feed
 
 # Messages in one backlog. A reader that has missed more gets them about as fast from the log, in batches.
 MAX_BACKLOG = 1000
@@ -36,7 +36,7 @@ _HEAD_BYTES = _HEAD.size
 _OFFSET_BYTES = 8
 
 
-def _pack(listed: Listed, room: int) -> bytes:
+def _pack(listed: BacklogEntry, room: int) -> bytes:
     """Return an entry; with its record if that has no more than `room` bytes."""
     offset, order, record = listed
     if record is not None:
@@ -50,7 +50,7 @@ def _pack(listed: Listed, room: int) -> bytes:
     return _HEAD.pack(offset, counter, commit_ms, 0, 0, 0)
 
 
-def unpack(entry: bytes) -> Listed:
+def unpack(entry: bytes) -> BacklogEntry:
     """Return the message of an entry."""
     offset, later, commit_ms, flags, topic_end, properties_end = _HEAD.unpack_from(entry)
     order = (commit_ms << COUNTER_BITS) + later
@@ -78,7 +78,7 @@ class Backlog:
     # Readers below this offset have missed too much for a backlog, so no entries are kept or searched for them.
     floor: int = 0
     entries: list[bytes] = field(default_factory=list)  # by offset, none below `start`
-    held_bytes: int = 0  # of their records
+    record_bytes: int = 0  # of their records
 
     def index_of(self, offset: int) -> int:
         """Return the index of the first entry at or above an offset."""
@@ -94,7 +94,7 @@ class Backlogs:
 
     def __init__(self) -> None:
         self.entries = 0
-        self.held_bytes = 0
+        self.record_bytes = 0
         # By log first, because a fleet has a filter for each sensor, and a dict for each would double their memory.
         self._by_feed: dict[Feed, dict[bytes, Backlog]] = {}
         self._shared_feeds: set[Feed] = set()  # those of them that have several topics, which are few
@@ -103,8 +103,8 @@ class Backlogs:
     def add_filter(self, topic_filter: bytes, holding: Iterable[Feed]) -> None:
         """Begin the backlogs of a filter that is routed from now on; the logs `holding` may have older messages."""
         for feed in holding:
-            if feed.visible > feed.routed_from:
-                self._create(topic_filter, feed, feed.visible)
+            if feed.visible_end > feed.routed_from:
+                self._create(topic_filter, feed, feed.visible_end)
 
     def _create(self, topic_filter: bytes, feed: Feed, start: int) -> Backlog:
         feeds = self._topic_feeds.setdefault(topic_filter, set()) if feed.topic_name else self._shared_feeds
@@ -136,28 +136,28 @@ class Backlogs:
         """Return the backlog of a filter in a log, and create it if there is none."""
         return self.find(topic_filter, feed) or self._create(topic_filter, feed, feed.routed_from)
 
-    def add(self, backlog: Backlog, entries: Sequence[Listed]) -> None:
+    def add(self, backlog: Backlog, entries: Sequence[BacklogEntry]) -> None:
         """Add the next messages to a backlog. Above a limit, the oldest ones are dropped."""
         if entries and entries[0][0] < backlog.start:
             # The readers took a part of the batch live. `prepend` would list these messages a second time.
             entries = entries[bisect_left(entries, (backlog.start,)) :]
-        before = room = min(MAX_RECORD_BYTES - self.held_bytes, MAX_BACKLOG_BYTES - backlog.held_bytes)
+        before = room = min(MAX_RECORD_BYTES - self.record_bytes, MAX_BACKLOG_BYTES - backlog.record_bytes)
         for listed in entries:
             entry = _pack(listed, room)
             room -= len(entry) - _HEAD_BYTES
             backlog.entries.append(entry)
-        backlog.held_bytes += before - room
-        self.held_bytes += before - room
+        backlog.record_bytes += before - room
+        self.record_bytes += before - room
         self.entries += len(entries)
         self._keep_limits(backlog)
 
     def prepend(self, backlog: Backlog, earlier: Backlog) -> None:
         """Move the entries of `earlier`, which ends at the start of `backlog`, to the front of that."""
         backlog.entries[:0] = earlier.entries
-        backlog.held_bytes += earlier.held_bytes
+        backlog.record_bytes += earlier.record_bytes
         backlog.start = min(backlog.start, earlier.start)
         backlog.floor = max(backlog.floor, earlier.floor)
-        earlier.entries, earlier.held_bytes = [], 0
+        earlier.entries, earlier.record_bytes = [], 0
         self._keep_limits(backlog)
 
     def trim(self, backlog: Backlog, offset: int) -> None:
@@ -171,9 +171,9 @@ class Backlogs:
         """Note that a batch had messages of a filter, and that all its readers have got them."""
         backlog = self._by_feed.get(feed, NO_ITEMS).get(topic_filter)
         if backlog is None or backlog.entries or backlog.routed_from != feed.routed_from:
-            self.trim(self.of(topic_filter, feed), feed.visible)
+            self.trim(self.of(topic_filter, feed), feed.visible_end)
         else:
-            backlog.start = feed.visible
+            backlog.start = feed.visible_end
 
     def give_up(self, backlog: Backlog, offset: int) -> None:
         """Leave the readers below an offset to the log."""
@@ -186,10 +186,10 @@ class Backlogs:
 
     def _drop(self, backlog: Backlog, count: int) -> None:
         is_all = count == len(backlog.entries)
-        size = backlog.held_bytes if is_all else _record_bytes(backlog.entries[:count])
+        size = backlog.record_bytes if is_all else _record_bytes(backlog.entries[:count])
         del backlog.entries[:count]
-        backlog.held_bytes -= size
-        self.held_bytes -= size
+        backlog.record_bytes -= size
+        self.record_bytes -= size
         self.entries -= count
 
     def _keep_limits(self, backlog: Backlog) -> None:

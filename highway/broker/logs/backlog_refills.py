@@ -13,7 +13,7 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from highway.broker.core import Core
-from highway.broker.topic_tables import Remembered, TopicMap
+from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.broker.turns import Steps
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
@@ -56,7 +56,7 @@ class _Pass:
         self._backlogs = filters.backlogs
         self._feed = feed
         self._parts: TopicMap[_Part] = TopicMap()
-        self._matching: Remembered[list[_Part]] = Remembered(_MAX_NAMES, self._parts.match)
+        self._matching: TopicCache[list[_Part]] = TopicCache(_MAX_NAMES, self._parts.match)
 
     def run(self) -> Steps[None]:
         """Refill the backlogs, as a lookup (see `turns.Lookups`). Raises StorageError if the log can't be read."""

@@ -22,8 +22,8 @@ from highway.log_lines import about
 from highway.mqtt.topics import intersection
 from highway.storage import RETENTION, Gap
 
-from .feed import Feed, Listed, gaps_between
-from .loader import Consumer, Loader, Searched
+from .feed import BacklogEntry, Feed, gaps_between
+from .loader import Consumer, EmptyRange, Loader
 from .losses import counts_as_lost, is_reported
 from .subscription import Subscription
 from .topic_logs import Logs
@@ -31,7 +31,7 @@ from .topic_logs import Logs
 logger = logging.getLogger("highway.broker")
 
 
-class Tracked(Protocol):
+class SessionOrGroup(Protocol):
     """A session or a group: its positions are stored."""
 
     dirty: bool  # positions moved since they were stored
@@ -59,7 +59,7 @@ class Reader(ABC):
 
     @property
     @abstractmethod
-    def owner(self) -> Tracked:
+    def session_or_group(self) -> SessionOrGroup:
         """Return the session or group that the positions belong to."""
 
     @property
@@ -132,7 +132,7 @@ class Reader(ABC):
         if position is None:
             position = self.logs.start_in(feed, subscription)
         if position is None:
-            return feed.accepted
+            return feed.subscription_start
         return max(position, subscription.marked_in(log)) if subscription.marks else position
 
     def position_in(self, feed: Feed) -> int:
@@ -140,7 +140,7 @@ class Reader(ABC):
         cursor = self.cursors.get(feed)
         if cursor is not None:
             return cursor.first_unread
-        return min((self.position_of(one, feed) for one in self.reading(feed)), default=feed.accepted)
+        return min((self.position_of(one, feed) for one in self.reading(feed)), default=feed.subscription_start)
 
     def missing_logs(self, begun: Iterable[Feed] | None) -> list[Feed]:
         """Return the logs that the reader reads and has no cursor in.
@@ -159,10 +159,10 @@ class Reader(ABC):
             self.place(feed, self.position_in(feed))
 
 
-class Found(NamedTuple):
+class NextMessages(NamedTuple):
     """The messages for a reader with `filters`, from its position up to `end`. It may include others."""
 
-    entries: list[Listed]
+    entries: list[BacklogEntry]
     end: int
     filters: frozenset[bytes]
 
@@ -183,7 +183,7 @@ class Cursor:
     def __init__(self, reader: Reader, feed: Feed, offset: int) -> None:
         self.reader = reader
         self.feed = feed
-        self.found: Found | None = None  # the result of the last search, until it is used up
+        self.found: NextMessages | None = None  # the result of the last search, until it is used up
         self.reads_alone = False  # it searches the log by itself, and waits for no shared pass
         self._offset = offset  # of the next message; while LIVE, a lower bound of it
         self.live = False
@@ -194,7 +194,7 @@ class Cursor:
     @property
     def next_offset(self) -> int:
         """Return the first offset that was not passed to a connection yet."""
-        return self.feed.visible if self.live and self.feed.visible > self._offset else self._offset
+        return self.feed.visible_end if self.live and self.feed.visible_end > self._offset else self._offset
 
     @property
     def first_unread(self) -> int:
@@ -206,7 +206,7 @@ class Cursor:
         return self.next_offset
 
     @property
-    def held(self) -> Mapping[bytes, int]:
+    def postponed(self) -> Mapping[bytes, int]:
         """Return the filters whose topics the cursor passes over for now, each with the first such offset."""
         return {}
 
@@ -214,7 +214,7 @@ class Cursor:
         """Return the parts of a filter whose messages below an offset may not have been passed to connections yet."""
         if self.first_waiting < end:
             return [topic_filter]
-        parts = (intersection(name, topic_filter) for name, start in self.held.items() if start < end)
+        parts = (intersection(name, topic_filter) for name, start in self.postponed.items() if start < end)
         return list(filter(None, parts))
 
     @property
@@ -238,11 +238,11 @@ class Cursor:
     def handed_over(self, end: int) -> None:
         """Move to `end`, because each message below it was sent, or skipped and counted."""
         assert not self.live
-        assert self._offset <= end <= self.feed.visible
+        assert self._offset <= end <= self.feed.visible_end
         self._offset = end
-        self.reader.owner.dirty = True
+        self.reader.session_or_group.dirty = True
 
-    def cross(self, searched: Searched, *, lost_nothing: bool = False) -> None:
+    def cross(self, searched: EmptyRange, *, lost_nothing: bool = False) -> None:
         """Report the gaps in a range that begins at the position, and move to its end.
 
         `lost_nothing` says that retention is known to have deleted only messages for other readers there.
@@ -257,7 +257,7 @@ class Cursor:
         """Continue at any offset, in CATCHUP."""
         self._stop_reading()
         self._offset, self.live = offset, False
-        self.reader.owner.dirty = True
+        self.reader.session_or_group.dirty = True
         if self.reader.is_online:
             self.feed.cursors.add(self)
             self._is_behind()
@@ -274,7 +274,7 @@ class Cursor:
         The position is above the visible end in two cases: a delayed log has not determined its visible end after a
         restart, or the reader began after messages that are not synced yet.
         """
-        assert self._offset >= self.feed.visible
+        assert self._offset >= self.feed.visible_end
         self.live = True
         self._stop_reading()
 
@@ -310,7 +310,7 @@ class Cursor:
 
     def report_gap(self, from_offset: int, to_offset: int, *, lost_nothing: bool = False) -> None:
         """Count, log and report the gaps in [from_offset, to_offset); see `cross`."""
-        log, core, name = self.feed.log, self.feed.core, self.reader.owner.name
+        log, core, name = self.feed.log, self.feed.core, self.reader.session_or_group.name
         for gap in self.gaps_to_report(from_offset, to_offset):
             if lost_nothing and gap.reason == RETENTION:
                 continue

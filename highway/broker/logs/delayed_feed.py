@@ -16,7 +16,7 @@ from highway.errors import StorageError
 from highway.storage import Log, RecordBatch
 
 from .delays import Span
-from .feed import NO_LIMIT, Batch, Deliver, Feed
+from .feed import NO_LIMIT, Batch, Feed, FeedCallbacks
 
 # Seconds between two updates of the visible end of a delayed log: a twentieth of the delay, within these bounds.
 MIN_STEP_S, MAX_STEP_S = 0.02, 1.0
@@ -29,7 +29,9 @@ class DelayedFeed(Feed):
 
     is_delayed = True
 
-    def __init__(self, log: Log, deliver: Deliver, core: Core, delay_ms: int, earlier: Sequence[Span] = ()) -> None:
+    def __init__(
+        self, log: Log, deliver: FeedCallbacks, core: Core, delay_ms: int, earlier: Sequence[Span] = ()
+    ) -> None:
         super().__init__(log, deliver, core, delay_ms)
         self._earlier = earlier
         self.is_known = log.log_start_offset == log.log_end_offset
@@ -37,18 +39,18 @@ class DelayedFeed(Feed):
         self._asked = False
         self._timer_set = False
         # Nothing is visible until the log has determined the visible end.
-        self.visible = self.routed_from = log.log_start_offset
+        self.visible_end = self.routed_from = log.log_start_offset
         self.advance()
 
     @property
-    def accepted(self) -> int:
+    def subscription_start(self) -> int:
         """Return the visible end, because a new subscription also gets the messages that are still delayed."""
-        return super().accepted if self._is_past_delays else self.visible
+        return super().subscription_start if self._is_past_delays else self.visible_end
 
     @property
     def _is_past_delays(self) -> bool:
         """Whether the delay was removed, and all messages that had one are visible."""
-        return not self.delay_ms and self.is_known and all(span.end <= self.visible for span in self._earlier)
+        return not self.delay_ms and self.is_known and all(span.end <= self.visible_end for span in self._earlier)
 
     def add_invisible(self, batch: Batch) -> None:
         """Add a batch only if it sets retained messages: all messages are read from the log when they are due."""
@@ -63,7 +65,7 @@ class DelayedFeed(Feed):
             self._show_due(self.log.high_watermark)
         elif not self._asked and not self._timer_set:
             self._asked = True
-            self._find_due(self.visible)
+            self._find_due(self.visible_end)
 
     def _span_at(self, offset: int) -> Span:
         return next((span for span in self._earlier if offset < span.end), None) or Span(NO_LIMIT, self.delay_ms, 0)
@@ -75,7 +77,7 @@ class DelayedFeed(Feed):
 
     def _set_visible(self, start: int, span: Span, found: int | StorageError) -> None:
         if isinstance(found, StorageError):
-            self._show_due(self.visible)  # the timer asks again
+            self._show_due(self.visible_end)  # the timer asks again
         elif found >= span.end:
             self._find_due(span.end)
             return
@@ -97,18 +99,18 @@ class DelayedFeed(Feed):
 
     def _show_due(self, end: int, loaded: RecordBatch | StorageError | None = None) -> None:
         """Read the messages below `end` from the log, and route them; `loaded` is the result of the last read."""
-        before, turn_ends = self.visible, self.core.clock.monotonic() + TURN_S
-        stored = loaded or self.log.read(self.visible)
-        while self.visible < end and stored is not None:
+        before, turn_ends = self.visible_end, self.core.clock.monotonic() + TURN_S
+        stored = loaded or self.log.read(self.visible_end)
+        while self.visible_end < end and stored is not None:
             if not self._show_stored(stored, end):
                 break
-            stored = self.log.read(self.visible) if self.core.clock.monotonic() < turn_ends else None
+            stored = self.log.read(self.visible_end) if self.core.clock.monotonic() < turn_ends else None
         while self.invisible and self._is_due(self.invisible[0]):
             self.deliver.retain(self, self.invisible.popleft())
-        if self.visible > before:
+        if self.visible_end > before:
             self._advanced()
-        if self.visible < end:
-            self.log.load(self.visible, partial(self._show_due, end))
+        if self.visible_end < end:
+            self.log.load(self.visible_end, partial(self._show_due, end))
         else:
             self._behind_since = None
             self._ask_later()
@@ -116,9 +118,9 @@ class DelayedFeed(Feed):
     def _is_due(self, batch: Batch) -> bool:
         """Return whether the retained messages of a batch may be set. The visible end passes deleted records early."""
         if batch.base_offset >= self.log.log_start_offset:
-            return batch.end_offset <= self.visible
+            return batch.end_offset <= self.visible_end
         age_ms = self.core.time.age_ms(batch.retained_changes[0].stored_ms)
-        return batch.end_offset <= self.visible and age_ms >= self._span_at(batch.base_offset).delay_ms
+        return batch.end_offset <= self.visible_end and age_ms >= self._span_at(batch.base_offset).delay_ms
 
     def _show_stored(self, stored: RecordBatch | StorageError, end: int) -> bool:
         """Make the messages of a batch below `end` visible; return False if their routing needs another turn."""
@@ -126,33 +128,33 @@ class DelayedFeed(Feed):
             self._jump(end)
             return True
         end = min(end, stored.end_offset)
-        indexes = range(stored.index_of(max(self.visible, self.log.log_start_offset)), stored.index_of(end))
+        indexes = range(stored.index_of(max(self.visible_end, self.log.log_start_offset)), stored.index_of(end))
         # Each reader must find a gap itself, to report it.
-        batch = self._batch_of(stored.columns().select(indexes)) if len(indexes) == end - self.visible else None
+        batch = self._batch_of(stored.columns().select(indexes)) if len(indexes) == end - self.visible_end else None
         if batch is None:
             self._jump(end)
         elif self.deliver.resolve(batch.routes):
             self._show(batch)
         elif self._behind_since is None:
             self._behind_since = self.core.clock.monotonic()
-        return self.visible >= end
+        return self.visible_end >= end
 
     def _jump(self, end: int) -> None:
         """Make the messages below `end` visible without routing them."""
-        if end > self.visible:
+        if end > self.visible_end:
             self._skip_routing(end)
-            self.visible = end
+            self.visible_end = end
             self._advanced()
 
     def _ask_later(self) -> None:
         self._asked = False
-        if self._is_past_delays and self.visible < self.log.high_watermark:
+        if self._is_past_delays and self.visible_end < self.log.high_watermark:
             self.advance()
             return
-        has_undue = self.visible < self.log.high_watermark or bool(self.invisible)
+        has_undue = self.visible_end < self.log.high_watermark or bool(self.invisible)
         if (has_undue or not self.is_known) and not self._timer_set:
             self._timer_set = True
-            step_s = min(MAX_STEP_S, max(MIN_STEP_S, self._span_at(self.visible).delay_ms / 20_000))
+            step_s = min(MAX_STEP_S, max(MIN_STEP_S, self._span_at(self.visible_end).delay_ms / 20_000))
             self.core.scheduler.call_later(step_s, self._step)
 
     def _step(self) -> None:

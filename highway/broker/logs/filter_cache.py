@@ -14,7 +14,7 @@ MAX_SHAPES = 4096
 MAX_LEVELS = 32
 
 
-class Shapes(Generic[T]):
+class FilterCache(Generic[T]):
     """The results of `compute`, which may depend only on how its filter overlaps the `known` ones."""
 
     def __init__(self, known: Iterable[bytes], compute: Callable[[bytes], T]) -> None:

@@ -26,28 +26,28 @@ from highway.broker.core import Puts
 from highway.broker.topic_tables import TopicMap
 from highway.storage import KeyValues
 
-from .feed import Feed, Former
-from .message_copies import Kept
+from .feed import Feed, FormerLog
+from .message_copies import MessageCopies
 
 _OFFSET_BYTES = 8
 
 
-class FormerLogs:
+class AllFormerLogs:
     """All former logs, with look-up by topic name and by filter."""
 
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
-        self._known: TopicMap[dict[bytes, Former]] = TopicMap()  # by stored key
+        self._known: TopicMap[dict[bytes, FormerLog]] = TopicMap()  # by stored key
         for key, value in meta.items(b"f/"):
             log, rest = key[2:].split(b"\0", 1)
             feed = feeds.get(log.decode())
             if feed is not None:
                 end = int.from_bytes(value or rest[:_OFFSET_BYTES], "big")
-                self.add(Former(feed, rest[_OFFSET_BYTES:], end), returns=bool(value))
+                self.add(FormerLog(feed, rest[_OFFSET_BYTES:], end), returns=bool(value))
 
-    def __iter__(self) -> Iterator[Former]:
-        return chain.from_iterable([[*formers.values()] for formers in self._known.values()])
+    def __iter__(self) -> Iterator[FormerLog]:
+        return chain.from_iterable([[*former_logs.values()] for former_logs in self._known.values()])
 
-    def add(self, former: Former, *, returns: bool = False) -> Puts:
+    def add(self, former: FormerLog, *, returns: bool = False) -> Puts:
         """Add a log whose topics now go to another log; return the changes to store.
 
         With `returns`, the topics went to this log only because another entry had no room for them.
@@ -60,20 +60,20 @@ class FormerLogs:
         self._known[topic_filter][key] = former
         return [(key, offset if returns else b"")]
 
-    def forget_deleted(self, kept: Kept, removed: Collection[Feed] = ()) -> Puts:
+    def forget_deleted(self, kept: MessageCopies, removed: Collection[Feed] = ()) -> Puts:
         """Remove entries whose messages are gone; return the changes to store."""
         puts: Puts = []
-        for topic_filter, formers in list(self._known.items()):
-            for key, former in list(formers.items()):
+        for topic_filter, former_logs in list(self._known.items()):
+            for key, former in list(former_logs.items()):
                 if former.feed in removed or not kept.holds_below(former.feed, former.end):
-                    del formers[key]
+                    del former_logs[key]
                     puts.append((key, None))
-            if not formers:
+            if not former_logs:
                 self._known.delete(topic_filter)
         return puts
 
-    def of(self, topic_filter: bytes) -> list[Former]:
+    def of(self, topic_filter: bytes) -> list[FormerLog]:
         """Return the former logs that may hold messages of topics that match a filter."""
         if is_all_reserved(topic_filter):
             return []
-        return [former for formers in self._known.match(topic_filter) for former in formers.values()]
+        return [former for former_logs in self._known.match(topic_filter) for former in former_logs.values()]

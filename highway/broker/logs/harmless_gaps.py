@@ -36,7 +36,7 @@ def _begin_at(log: str, known: _Range, start: int) -> Puts:
     return [(PREFIX + log.encode(), json.dumps([known.start, known.end, exceptions]).encode())]
 
 
-class Lossless:
+class HarmlessGaps:
     """One such range for each log. The methods that change it return the changes to store."""
 
     def __init__(self, meta: KeyValues) -> None:

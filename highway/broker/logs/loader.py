@@ -32,7 +32,7 @@ class Consumer(Served, Protocol):
         """Schedule a delivery."""
 
 
-class Searched(NamedTuple):
+class EmptyRange(NamedTuple):
     """The offsets [start, end), at which a log has no message for a reader. It says nothing about later offsets."""
 
     start: int
@@ -50,7 +50,7 @@ class Loader:
         self.has_failed = False  # the last read failed, and is being retried
         self._request: object = None  # the read from disk that is in progress
         # (requested offset, topic filters, result of the read from disk)
-        self._loaded: tuple[int, frozenset[bytes], RecordBatch | Searched] | None = None
+        self._loaded: tuple[int, frozenset[bytes], RecordBatch | EmptyRange] | None = None
 
     @property
     def has_result(self) -> bool:
@@ -61,7 +61,7 @@ class Loader:
         """Return whether reads may fail until an operator repairs the log, so that other logs must not wait for it."""
         return self.has_failed and self.feed.log.fault is not None
 
-    def read(self, offset: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | Searched | None:
+    def read(self, offset: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | EmptyRange | None:
         """Return the batch with `offset`, or the range from there that has no message.
 
         With `topic_filters`, the range may have messages that match none of them. Returns None while the log is read
@@ -69,9 +69,9 @@ class Loader:
         """
         log = self.feed.log
         if offset < log.log_start_offset:
-            return Searched(offset, log.log_start_offset)
+            return EmptyRange(offset, log.log_start_offset)
         first = log.first_match(offset, topic_filters) if topic_filters else offset
-        found: RecordBatch | Searched | None = Searched(offset, first) if first > offset else log.read(offset)
+        found: RecordBatch | EmptyRange | None = EmptyRange(offset, first) if first > offset else log.read(offset)
         if found is None and self._loaded is not None and self._loaded[:2] == (offset, topic_filters):
             found = self._loaded[2]
         self.release()
@@ -81,13 +81,13 @@ class Loader:
             return None
         self.cancel()
         if isinstance(found, RecordBatch) and found.base_offset > offset:
-            return Searched(offset, found.base_offset)
+            return EmptyRange(offset, found.base_offset)
         return found
 
     def _load(self, offset: int, topic_filters: frozenset[bytes]) -> None:
         consumer, core = self._consumer, self._consumer.core
         request = self._request = object()
-        searched = Searched(offset, self.feed.visible)  # the log may grow before the result is used
+        searched = EmptyRange(offset, self.feed.visible_end)  # the log may grow before the result is used
 
         def loaded(result: RecordBatch | StorageError) -> None:
             is_wanted = self._request is request
@@ -116,7 +116,7 @@ class Loader:
     def release(self) -> None:
         """Drop the loaded batch, and release its read slot for other readers."""
         loaded, self._loaded = self._loaded, None
-        if loaded is not None and not isinstance(loaded[2], Searched):
+        if loaded is not None and not isinstance(loaded[2], EmptyRange):
             self._consumer.core.reads.release()
 
     def cancel(self) -> None:

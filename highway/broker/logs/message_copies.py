@@ -65,7 +65,7 @@ class _OfLog:
     offsets: dict[bytes, list[int]] = field(default_factory=dict)  # by topic filter, ascending
 
 
-class Kept:
+class MessageCopies:
     """The kept messages of all logs."""
 
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
@@ -84,7 +84,7 @@ class Kept:
         if value is not None:
             merged = self.add(feed, Copy.load(offset, value))
             return [] if merged[1] == value else [merged]
-        if offset in self.copies(feed):
+        if offset in self.in_log(feed):
             self.remove(feed, offset)
         return []
 
@@ -93,15 +93,15 @@ class Kept:
         """Return the logs that have kept messages."""
         return self._logs.keys()
 
-    def copies(self, feed: Feed) -> Mapping[int, Copy]:
+    def in_log(self, feed: Feed) -> Mapping[int, Copy]:
         return self._logs[feed].copies if feed in self._logs else {}
 
     def holds_below(self, feed: Feed, end: int) -> bool:
         """Return whether a reader may still get a message of a log below an offset, from the log or as a copy."""
-        return feed.log.log_start_offset < end or any(offset < end for offset in self.copies(feed))
+        return feed.log.log_start_offset < end or any(offset < end for offset in self.in_log(feed))
 
     def record(self, feed: Feed, offset: int) -> Record | None:
-        copy = self.copies(feed).get(offset)
+        copy = self.in_log(feed).get(offset)
         return None if copy is None else copy.record
 
     def offsets(self, feed: Feed, topic_filters: Iterable[bytes], start: int = 0, most: int | None = None) -> list[int]:
@@ -117,7 +117,7 @@ class Kept:
     def add(self, feed: Feed, copy: Copy) -> tuple[bytes, bytes]:
         """Keep a message, also for the filters that it was kept for before; return the change to store."""
         offset = copy.offset
-        if (before := self.copies(feed).get(offset)) is not None:
+        if (before := self.in_log(feed).get(offset)) is not None:
             copy = Copy(copy.record, copy.topic_filters | before.topic_filters)
             self.remove(feed, offset)
         of_log = self._logs.setdefault(feed, _OfLog())

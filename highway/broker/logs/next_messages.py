@@ -6,13 +6,14 @@ from heapq import merge
 from itertools import groupby
 
 from highway.matching import FilterSet, join_names
+from highway.record_fields import COMMIT_MS, PAYLOAD
 from highway.storage import RecordBatch, skip_gaps
 
 from .backlog import Backlog, offset_of, unpack
-from .cursor import Cursor, Found, Reader
-from .feed import Feed, Listed
+from .cursor import Cursor, NextMessages, Reader
+from .feed import BacklogEntry, Feed
 from .harmless_gaps import own_exception
-from .loader import Searched
+from .loader import EmptyRange
 from .router import Router
 
 # A reader with more filters reads the whole log, because asking all its backlogs or the index takes too long.
@@ -22,13 +23,13 @@ MANY_RECORDS = 64
 # Logs that a reader reads in turns, and whose current batches the cache is expected to hold.
 MANY_LOGS = 16
 # What a reader copies out of batches, in all its logs together, and holds while its client is slow.
-HELD_BYTES = 256 * 1024
-MIN_HELD_BYTES = 4096  # in each log
+COPIED_BYTES = 256 * 1024
+MIN_COPIED_BYTES = 4096  # in each log
 _ENTRY_BYTES = 260
 
 
-def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> Found | RecordBatch | None:
-    """Return the next messages of a reader below `end`; the first one of a `Found` has its record.
+def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> NextMessages | RecordBatch | None:
+    """Return the next messages of a reader below `end`; the first one of a `NextMessages` has its record.
 
     The cursor crosses everything before them. The result is a whole batch if the reader wants most of it. It is None
     if the cursor has only crossed a range, or if it must wait for the disk; it is woken after such a wait. `logs` is
@@ -41,29 +42,29 @@ def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> Fou
     found = cursor.found
     if found is None or found.end <= offset or found.filters is not cursor.reader.filters:
         result = _search(cursor, end, router, logs)
-        if not isinstance(result, Found):
+        if not isinstance(result, NextMessages):
             return result
         found = cursor.found = result
     entries = found.entries
     del entries[: bisect_left(entries, (offset,))]
     first = min(entries[0][0] if entries else found.end, end)
     if first > offset:
-        cursor.cross(Searched(offset, first))
+        cursor.cross(EmptyRange(offset, first))
     if not entries or first == end:
         return None
     return found if entries[0][2] is not None or _load_records(cursor, entries, end, logs) else None
 
 
-def _cross_gap(cursor: Cursor, end: int, router: Router) -> Found | None:
+def _cross_gap(cursor: Cursor, end: int, router: Router) -> NextMessages | None:
     """Cross offsets that the log doesn't have, up to `end` or a message that was kept for the reader; return that."""
     offset, feed, filters = cursor.next_offset, cursor.feed, cursor.reader.filters
-    end = min([end, *router.kept.offsets(feed, filters, offset, most=1)])
+    end = min([end, *router.copies.offsets(feed, filters, offset, most=1)])
     if end > offset:
-        cursor.cross(Searched(offset, end), lost_nothing=has_lost_nothing(cursor, router, offset, end))
+        cursor.cross(EmptyRange(offset, end), lost_nothing=has_lost_nothing(cursor, router, offset, end))
         return None
-    record = router.kept.record(feed, offset)
+    record = router.copies.record(feed, offset)
     assert record is not None
-    return Found([(offset, feed.order_at(record[2]), record)], offset + 1, filters)
+    return NextMessages([(offset, feed.order_at(record[COMMIT_MS]), record)], offset + 1, filters)
 
 
 def keep_next(cursor: Cursor, batch: RecordBatch) -> None:
@@ -73,17 +74,17 @@ def keep_next(cursor: Cursor, batch: RecordBatch) -> None:
     in turns for ever.
     """
     index = batch.index_of(cursor.next_offset)
-    if index < batch.count and (offset := batch.columns().offsets[index]) < cursor.feed.visible:
-        cursor.found = Found(cursor.feed.listed(batch.columns(), [index]), offset + 1, cursor.reader.filters)
+    if index < batch.count and (offset := batch.columns().offsets[index]) < cursor.feed.visible_end:
+        cursor.found = NextMessages(cursor.feed.listed(batch.columns(), [index]), offset + 1, cursor.reader.filters)
 
 
-def _search(cursor: Cursor, end: int, router: Router, logs: int) -> Found | RecordBatch | None:
+def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages | RecordBatch | None:
     offset, feed = cursor.next_offset, cursor.feed
     tails = tails_of(cursor.reader, feed, offset, router)
     if tails is not None:
         count = sum([len(backlog.entries) - index for backlog, index in tails])
         # Batches are encoded once for all readers. But they don't have the order of arrival, which several logs need.
-        is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible - offset
+        is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible_end - offset
         if not is_dense:
             # A gap ends the result, so that it is reported before the messages that follow it.
             for gap in feed.log.gaps:
@@ -139,16 +140,16 @@ def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
     return (max(equal, key=len) for _, equal in groupby(merge(*parts), offset_of))
 
 
-def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> Found:
+def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> NextMessages:
     """Return as many of the entries below `end` as a reader may hold."""
     room = _room(logs)
-    listed: list[Listed] = []
+    listed: list[BacklogEntry] = []
     for entry in entries:
         if room <= 0:
-            return Found(listed, offset_of(entry), filters)
+            return NextMessages(listed, offset_of(entry), filters)
         room -= _ENTRY_BYTES + len(entry)
         listed.append(unpack(entry))
-    return Found(listed, end, filters)
+    return NextMessages(listed, end, filters)
 
 
 def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bool:
@@ -156,17 +157,19 @@ def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bo
     tails = tails_of(cursor.reader, cursor.feed, start, router)
     if tails is None:
         reader = cursor.reader
-        names = [*reader.filters, own_exception(reader.owner.name)]
-        return reader.has_only_waited(cursor.feed, start) and router.lossless.covers(cursor.feed, names, start, end)
+        names = [*reader.filters, own_exception(reader.session_or_group.name)]
+        return reader.has_only_waited(cursor.feed, start) and router.harmless_gaps.covers(
+            cursor.feed, names, start, end
+        )
     waiting = set(map(offset_of, merged(tails, end)))
-    return not waiting or waiting.issubset(router.kept.offsets(cursor.feed, cursor.reader.filters, start))
+    return not waiting or waiting.issubset(router.copies.offsets(cursor.feed, cursor.reader.filters, start))
 
 
 def _may_share(cursor: Cursor, router: Router) -> bool:
     """Return whether a shared pass may help a reader that the backlogs can't serve now."""
     feed, offset = cursor.feed, cursor.next_offset
     topic_filters = filters_in(cursor.reader, cursor.feed)
-    if cursor.reads_alone or feed.topic_name or topic_filters is None or feed.visible - offset < MANY_RECORDS:
+    if cursor.reads_alone or feed.topic_name or topic_filters is None or feed.visible_end - offset < MANY_RECORDS:
         return False
     if feed.log.finds_quickly(offset):
         return False
@@ -177,10 +180,13 @@ def _may_share(cursor: Cursor, router: Router) -> bool:
 def go_live_if_nothing_waits(cursor: Cursor, router: Router) -> bool:
     """Let a returning reader take live messages at once if the backlogs show that it has missed none in a log."""
     offset, feed = cursor.next_offset, cursor.feed
-    if not feed.log.log_start_offset <= offset <= feed.visible or tails_of(cursor.reader, feed, offset, router) != []:
+    if (
+        not feed.log.log_start_offset <= offset <= feed.visible_end
+        or tails_of(cursor.reader, feed, offset, router) != []
+    ):
         return False
-    if offset < feed.visible:
-        cursor.cross(Searched(offset, feed.visible))
+    if offset < feed.visible_end:
+        cursor.cross(EmptyRange(offset, feed.visible_end))
     feed.cursors.add(cursor)
     cursor.go_live()
     return True
@@ -199,13 +205,13 @@ def go_live(cursor: Cursor, router: Router) -> None:
 def _read(cursor: Cursor, end: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | None:
     """Return the batch at the position; None after crossing a range without messages, or while the disk is read."""
     result = cursor.loader.read(cursor.next_offset, topic_filters)
-    if isinstance(result, Searched):
+    if isinstance(result, EmptyRange):
         cursor.cross(result._replace(end=min(result.end, end)))
         return None
     return result
 
 
-def _load_records(cursor: Cursor, entries: list[Listed], end: int, logs: int) -> bool:
+def _load_records(cursor: Cursor, entries: list[BacklogEntry], end: int, logs: int) -> bool:
     """Read the records of the first entries from the log; return whether the first one has its record now."""
     batch = _read(cursor, end)
     if batch is None:
@@ -216,18 +222,18 @@ def _load_records(cursor: Cursor, entries: list[Listed], end: int, logs: int) ->
         if record is None:
             break
         entries[index] = offset, order, record
-        room -= _ENTRY_BYTES + len(record[5])
+        room -= _ENTRY_BYTES + len(record[PAYLOAD])
     offset, _, record = entries[0]
     if record is None:
-        cursor.cross(Searched(offset, offset + 1))  # compaction has removed it
+        cursor.cross(EmptyRange(offset, offset + 1))  # compaction has removed it
     return record is not None
 
 
 def _room(logs: int) -> int:
-    return max(MIN_HELD_BYTES, HELD_BYTES // logs)
+    return max(MIN_COPIED_BYTES, COPIED_BYTES // logs)
 
 
-def _search_log(cursor: Cursor, end: int, logs: int) -> Found | RecordBatch | None:
+def _search_log(cursor: Cursor, end: int, logs: int) -> NextMessages | RecordBatch | None:
     filters = cursor.reader.filters
     is_indexed = len(filters) <= MANY_FILTERS and not cursor.feed.topic_name
     batch = _read(cursor, end, filters if is_indexed else frozenset())
@@ -247,7 +253,7 @@ def _search_log(cursor: Cursor, end: int, logs: int) -> Found | RecordBatch | No
             indexes, end = indexes[:count], columns.offsets[index]
             break
         room -= _ENTRY_BYTES + len(columns.payloads[index])
-    return Found(cursor.feed.listed(columns, indexes), end, filters)
+    return NextMessages(cursor.feed.listed(columns, indexes), end, filters)
 
 
 def _few_matching(cursor: Cursor, batch: RecordBatch) -> Sequence[int] | None:

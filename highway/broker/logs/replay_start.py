@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from highway.broker.extensions.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
 from highway.broker.logs.feed import Feed
-from highway.broker.topic_tables import Remembered
+from highway.broker.topic_tables import TopicCache
 from highway.broker.turns import Steps
 from highway.errors import OffsetNotFoundError, ProtocolError, StorageError, describe_range
 from highway.mqtt.topics import matches
@@ -19,8 +19,8 @@ Starts: TypeAlias = "dict[Feed, int]"
 Match: TypeAlias = tuple[int, int]  # commit time and offset of a message
 
 # Matches that a search keeps in memory, 120 bytes each, and the minimum for each log.
-HELD_MATCHES = 16_384
-MIN_HELD_MATCHES = 64
+BUFFERED_MATCHES = 16_384
+MIN_BUFFERED_MATCHES = 64
 
 
 def find_starts(
@@ -46,11 +46,11 @@ def find_starts(
             found: int | StorageError = yield partial(feed.log.offset_at, start.value)
             if isinstance(found, StorageError):
                 raise found
-            starts[feed] = min(found, feed.visible)
+            starts[feed] = min(found, feed.visible_end)
         return starts
     if start.kind is not FromKind.LAST:
         return _known_starts(start, topic_filters, reachable, list(taking) or reachable)
-    if start.value >= sum(feed.visible - feed.log.log_start_offset for feed in reachable):
+    if start.value >= sum(feed.visible_end - feed.log.log_start_offset for feed in reachable):
         return {feed: feed.log.log_start_offset for feed in reachable}
     return (yield from _last_matching(start.value, topic_filters, reachable))
 
@@ -59,7 +59,7 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
     if start.kind is FromKind.EARLIEST:
         return {feed: feed.log.log_start_offset for feed in feeds}
     if start.kind is FromKind.LATEST:
-        return {feed: feed.visible for feed in feeds}
+        return {feed: feed.visible_end for feed in feeds}
     if len(taking) != 1:
         names = ", ".join(sorted(set(map(_entry_name, taking)))) or "none"
         filters = ", ".join(repr(topic_filter.decode()) for topic_filter in topic_filters)
@@ -68,16 +68,16 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
             TOPIC_FILTER_INVALID,
         )
     feed = taking[0]
-    if start.value > feed.visible:
-        holds = describe_range(feed.log.log_start_offset, feed.visible)
+    if start.value > feed.visible_end:
+        holds = describe_range(feed.log.log_start_offset, feed.visible_end)
         raise ProtocolError(
             f"offset {start.value} is beyond the end of log {_entry_name(feed)!r}: {holds}", TOPIC_FILTER_INVALID
         )
-    starts = {one: min(one.visible, max(start.value, one.log.log_start_offset)) for one in feeds}
+    starts = {one: min(one.visible_end, max(start.value, one.log.log_start_offset)) for one in feeds}
     # Only the log with the lowest start can report deleted messages as a gap. Later logs may start where an earlier one
     # ends.
     oldest = min(feeds, key=lambda one: one.log.log_start_offset)
-    starts[oldest] = min(oldest.visible, start.value)
+    starts[oldest] = min(oldest.visible_end, start.value)
     return starts
 
 
@@ -93,15 +93,15 @@ def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]
     matches of each log in memory, whatever `count` is.
     """
     yield None
-    starts: Starts = {feed: feed.visible for feed in feeds}
-    selects: Remembered[bool] = Remembered(
+    starts: Starts = {feed: feed.visible_end for feed in feeds}
+    selects: TopicCache[bool] = TopicCache(
         10_000, lambda name: not topic_filters or any(matches(one, name) for one in topic_filters)
     )
-    most = max(MIN_HELD_MATCHES, HELD_MATCHES // len(feeds))
+    most = max(MIN_BUFFERED_MATCHES, BUFFERED_MATCHES // len(feeds))
     find = partial(_matches_before, selects, frozenset(topic_filters), most)
     newest: list[tuple[int, int, list[Match]]] = []  # (negative time of the last match, index of the log, next matches)
     for index, feed in enumerate(feeds):
-        if found := (yield from find(feed.log, feed.visible)):
+        if found := (yield from find(feed.log, feed.visible_end)):
             heappush(newest, (-found[-1][0], index, found))
     while newest and count:
         yield None

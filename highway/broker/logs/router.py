@@ -1,9 +1,8 @@
 """Routing: map a topic name to its log and to the readers of its messages.
 
-A `Route` is computed once for each topic name. After that, one dict look-up with the bytes of the packet finds it. Its
-audience are the filters that match it. Only a new filter, or one that loses its last reader, changes audiences, and only
-those of the topics that it matches. Clients that connect, leave or subscribe again change none. The hot path never
-searches the trie.
+A `Route` is computed once for each topic name. After that, one dict look-up with the bytes of the packet finds it. It also
+remembers the filters that match the topic. These change only when a filter is new or loses its last reader, and not when
+clients connect, leave or subscribe again. So the hot path never searches the trie.
 """
 
 from collections import defaultdict
@@ -17,11 +16,12 @@ from weakref import WeakKeyDictionary
 from highway.broker.access.authorisation import ALARMS, Right, Rights
 from highway.broker.core import Core
 from highway.mqtt.topics import matches
+from highway.record_fields import TOPIC
 
 from .backlog_refills import Refills
 from .cursor import Reader
-from .feed import OWN_TOPIC, Audience, Route
-from .harmless_gaps import Lossless
+from .feed import OWN_TOPIC, MatchingFilters, Route
+from .harmless_gaps import HarmlessGaps
 from .message_copies import Copy
 from .subscribers import Filters, Subscribers
 from .subscription import Subscription
@@ -42,20 +42,20 @@ KNOWN_SLOTS = 4 * MAX_KNOWN
 # Limit for the topics in the tables of all clients, which clients with different rights don't share. An entry takes 100
 # bytes.
 MAX_KNOWN_TOPICS = 262_144
-# Limit for what is remembered about audiences, in items of about 100 bytes: the topics that have one and their nodes,
-# their filters, and the topics that readers were found to have the right to.
-MAX_AUDIENCE_ITEMS = 1_000_000
+# Limit for what is remembered about matching filters, in items of about 100 bytes: the topics and their nodes, the
+# filters, and the topics that readers were found to have the right to.
+MAX_MATCHING_ITEMS = 1_000_000
 NODE_ITEMS = 3
-# Time for the audiences of new topics in one turn. A gateway may send the first messages of a thousand devices at once,
+# Time for matching new topics in one turn. A gateway may send the first messages of a thousand devices at once,
 # which take RESOLVE_S each.
-AUDIENCES_S = 0.01
+MATCHING_S = 0.01
 RESOLVE_S = 3e-6
-# When slow searches for the topics of changed filters have cost as much as finding all audiences again, all are dropped.
+# When slow searches for the topics of changed filters have cost as much as matching all topics again, all results are dropped.
 SLOW_SEARCH_S = 50e-6
-# Finding one audience takes this long only if hundreds of filters match, also on a small machine.
+# Matching one topic takes this long only if hundreds of filters match, also on a small machine.
 SLOW_RESOLVE_S = 200e-6
 
-_AUDIENCE = attrgetter("audience")  # `map` with it takes half the time of a comprehension
+_MATCHING = attrgetter("matching")  # `map` with it takes half the time of a comprehension
 
 
 class Router:
@@ -73,16 +73,16 @@ class Router:
         self._routes: dict[bytes, Route] = {}
         self._route_bytes = 0  # estimated memory of the routes that were added since the table was thinned out
         self._known = mmap(-1, KNOWN_SLOTS)
-        self._resolved = TopicTree()  # routes that have or had an audience
-        self._audiences: dict[tuple[bytes, ...], Audience] = {}
+        self._resolved = TopicTree()  # routes that have or had their matching filters
+        self._matching: dict[tuple[bytes, ...], MatchingFilters] = {}
         self._allowed: WeakKeyDictionary[Rights, dict[Right, set[Route]]] = WeakKeyDictionary()
-        self._audience_items = 0
+        self._matching_items = 0
         self._slow_early_s = 0.0  # spent in slow calls of `resolve_early` since a batch was routed
-        self._forgetting_s = 0.0  # spent in slow searches since all audiences were dropped
+        self._forgetting_s = 0.0  # spent in slow searches since `_forget_all_matching`
         self.filters = Filters()
         self.refills = Refills(core, self.filters, logs)
-        self.kept = logs.kept
-        self.lossless = Lossless(core.storage.meta)
+        self.copies = logs.copies
+        self.harmless_gaps = HarmlessGaps(core.storage.meta)
 
     def exceeded_by(self, topic: bytes) -> str:
         """Return the limit that a topic name or filter exceeds; "" for none."""
@@ -131,7 +131,7 @@ class Router:
         for logs in full:
             self.logs.pass_on(logs, topic_name, feed)
         if self.logs.begun != begun:
-            self.follow_layout()
+            self.follow_epoch()
         devices = self._core.devices.topics
         if self._route_bytes > MAX_ROUTE_BYTES:
             self._keep_only({name: route for name, route in self._routes.items() if devices.get(name) is route})
@@ -158,7 +158,7 @@ class Router:
         self._routes.pop(topic_name, None)
         return self.route(topic_name)
 
-    def follow_layout(self, topic_filters: Iterable[bytes] | None = None) -> None:
+    def follow_epoch(self, topic_filters: Iterable[bytes] | None = None) -> None:
         """Let the online readers (of some filters) enter the logs that their topics go to now; others do when they return."""
         names = [
             name for name in (self.filters if topic_filters is None else topic_filters) if self.filters[name].online
@@ -176,7 +176,7 @@ class Router:
         self._routes, self._route_bytes = routes, 0
         self._core.devices.just_noted.clear()  # it would keep the other routes in memory
         self._forget_known_topics()
-        self._forget_audiences()
+        self._forget_all_matching()
 
     # Topics that need no checks for each message.
 
@@ -197,43 +197,43 @@ class Router:
         for table in self._known_topics.values():
             table.clear()
 
-    # Audiences.
+    # Matching filters.
 
-    def audience(self, route: Route) -> Audience:
+    def matching_filters(self, route: Route) -> MatchingFilters:
         """Return the filters that match the topic of a route."""
-        return route.audience or self._resolve(route)
+        return route.matching or self._resolve(route)
 
     def has_filters(self, topic_name: bytes) -> bool:
         """Return whether any filter at this broker matches a topic."""
         route = self._routes.get(topic_name) or self._add_route(topic_name)
-        return bool((route.audience or self._resolve(route)).topic_filters)
+        return bool((route.matching or self._resolve(route)).topic_filters)
 
-    def _resolve(self, route: Route) -> Audience:
+    def _resolve(self, route: Route) -> MatchingFilters:
         self._count_items(0)
         topic_filters = tuple(self.filters.find(route.topic_name))
-        audience = self._audiences.get(topic_filters)
-        if audience is None:
+        matching = self._matching.get(topic_filters)
+        if matching is None:
             has_subscribers = bool(topic_filters) or self._core.peers.may_subscribe
-            audience = self._audiences[topic_filters] = Audience(topic_filters, has_subscribers=has_subscribers)
-            self._audience_items += len(topic_filters)
+            matching = self._matching[topic_filters] = MatchingFilters(topic_filters, has_subscribers=has_subscribers)
+            self._matching_items += len(topic_filters)
         if not route.is_in_tree:
             route.is_in_tree = True
             self._resolved.add(route)
-        route.audience = audience
-        return audience
+        route.matching = matching
+        return matching
 
     def _count_items(self, count: int) -> None:
         tree = self._resolved
-        if self._audience_items + tree.records + NODE_ITEMS * tree.nodes > MAX_AUDIENCE_ITEMS:
-            self._forget_audiences()
-        self._audience_items += count
+        if self._matching_items + tree.records + NODE_ITEMS * tree.nodes > MAX_MATCHING_ITEMS:
+            self._forget_all_matching()
+        self._matching_items += count
 
     def resolve_early(self, route: Route) -> None:
-        """Find the audience of a message that is being accepted, unless such searches are slow.
+        """Find the matching filters of a message that is being accepted, unless such searches are slow.
 
         `resolve` has a fixed time in each turn. Alone, it would fall behind the first messages of a large fleet.
         """
-        if route.audience is not None or self._slow_early_s >= AUDIENCES_S:
+        if route.matching is not None or self._slow_early_s >= MATCHING_S:
             return
         monotonic = self._core.clock.monotonic
         began = monotonic()
@@ -243,43 +243,43 @@ class Router:
             self._slow_early_s += took_s
 
     def resolve(self, routes: Sequence[Route]) -> bool:
-        """Find the audiences of several routes; return False if that takes too long for one turn of the event loop.
+        """Find the matching filters of several routes; return False if that takes too long for one turn.
 
-        The audiences found so far are remembered, so that later calls get further.
+        The results so far are remembered, so that later calls get further.
         """
-        if all(map(_AUDIENCE, routes)):
+        if all(map(_MATCHING, routes)):
             self._slow_early_s = 0.0
             return True
         monotonic = self._core.clock.monotonic
-        end = monotonic() + AUDIENCES_S
+        end = monotonic() + MATCHING_S
         for route in routes:
-            if route.audience is None:
+            if route.matching is None:
                 self._resolve(route)
                 if monotonic() >= end:
                     return False
         self._slow_early_s = 0.0
         return True
 
-    def audiences(self, routes: Sequence[Route]) -> set[Audience] | None:
-        """Return the audiences of several routes, or None if `resolve` needs another turn."""
-        found = set(map(_AUDIENCE, routes))
+    def all_matching_filters(self, routes: Sequence[Route]) -> set[MatchingFilters] | None:
+        """Return the matching filters of several routes, or None if `resolve` needs another turn."""
+        found = set(map(_MATCHING, routes))
         if None in found:
-            return set(map(self.audience, routes)) if self.resolve(routes) else None
+            return set(map(self.matching_filters, routes)) if self.resolve(routes) else None
         return found
 
     def distribute(self, routes: Sequence[Route]) -> dict[Subscribers, Sequence[int]]:
         """Return the indexes, ascending, of the routes that each filter matches."""
-        audiences = set(map(_AUDIENCE, routes))
-        if len(audiences) == 1 and None not in audiences:
-            return {self.filters[name]: range(len(routes)) for name in audiences.pop().topic_filters}
-        by_audience: defaultdict[Audience, list[int]] = defaultdict(list)
+        all_matching = set(map(_MATCHING, routes))
+        if len(all_matching) == 1 and None not in all_matching:
+            return {self.filters[name]: range(len(routes)) for name in all_matching.pop().topic_filters}
+        by_matching: defaultdict[MatchingFilters, list[int]] = defaultdict(list)
         for index, route in enumerate(routes):
-            by_audience[route.audience or self._resolve(route)].append(index)
+            by_matching[route.matching or self._resolve(route)].append(index)
         filters = self.filters
         by_filter: dict[Subscribers, Sequence[int]] = {}
         in_several: dict[Subscribers, list[int]] = {}
-        for audience, indexes in by_audience.items():
-            for name in audience.topic_filters:
+        for matching, indexes in by_matching.items():
+            for name in matching.topic_filters:
                 subscribers = filters[name]
                 first = by_filter.setdefault(subscribers, indexes)
                 if first is not indexes:
@@ -303,26 +303,26 @@ class Router:
         return len(granted) == len(unknown)
 
     def _forget(self, topic_filter: bytes) -> None:
-        """Drop the audience of each topic that a filter matches."""
+        """Forget the matching filters of each topic that a filter matches."""
         if not self._resolved.records:
             return
         began = self._core.clock.monotonic()
-        dropped = [route for route in self._resolved.match(topic_filter) if route.audience is not None]
+        dropped = [route for route in self._resolved.match(topic_filter) if route.matching is not None]
         for route in dropped:
-            route.audience = None
+            route.matching = None
         # A `+` may stand for the names of a whole fleet, and one client may bring or end thousands of such filters.
         expected_s = SLOW_SEARCH_S + len(dropped) * RESOLVE_S
         self._forgetting_s += max(0.0, self._core.clock.monotonic() - began - expected_s)
-        if self._forgetting_s > AUDIENCES_S + self._resolved.records * RESOLVE_S:
-            self._forget_audiences()
+        if self._forgetting_s > MATCHING_S + self._resolved.records * RESOLVE_S:
+            self._forget_all_matching()
 
-    def _forget_audiences(self) -> None:
+    def _forget_all_matching(self) -> None:
         for route in self._resolved:
-            route.audience, route.is_in_tree = None, False
+            route.matching, route.is_in_tree = None, False
         self._resolved = TopicTree()
-        self._audiences.clear()
+        self._matching.clear()
         self._allowed.clear()
-        self._audience_items = 0
+        self._matching_items = 0
         self._forgetting_s = 0.0
 
     # Readers.
@@ -349,12 +349,12 @@ class Router:
 
     def hand_over(self, topic_filter: bytes, heir: bytes) -> None:
         """Let the readers of the filter `heir` get what was kept for an overlapping one, and learn of what wasn't."""
-        puts = self.lossless.inherit(self.logs.feeds, topic_filter, heir)
-        for feed in list(self.kept.feeds):
-            for offset in self.kept.offsets(feed, [topic_filter]):
-                copy = self.kept.copies(feed)[offset]
-                if heir not in copy.topic_filters and matches(heir, (record := copy.record)[3]):
-                    puts.append(self.kept.add(feed, Copy(record, frozenset([heir]))))
+        puts = self.harmless_gaps.inherit(self.logs.feeds, topic_filter, heir)
+        for feed in list(self.copies.feeds):
+            for offset in self.copies.offsets(feed, [topic_filter]):
+                copy = self.copies.in_log(feed)[offset]
+                if heir not in copy.topic_filters and matches(heir, (record := copy.record)[TOPIC]):
+                    puts.append(self.copies.add(feed, Copy(record, frozenset([heir]))))
         self._core.store(puts)
 
     def remove(self, reader: Reader, subscription: Subscription) -> None:

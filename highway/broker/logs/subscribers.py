@@ -58,9 +58,9 @@ class Subscribers:
     def needed_from(self, feed: Feed, backlog: Backlog) -> int:
         """Return an offset below which no reader can use a backlog."""
         if len(self.online) + len(self.offline) > FEW_READERS:
-            is_waiting = self.offline or any(reader.position_in(feed) < feed.visible for reader in self.online)
-            return backlog.start if is_waiting else feed.visible
-        needed = feed.visible
+            is_waiting = self.offline or any(reader.position_in(feed) < feed.visible_end for reader in self.online)
+            return backlog.start if is_waiting else feed.visible_end
+        needed = feed.visible_end
         for _, position in self.positions(feed):
             if backlog.floor <= position < needed:
                 needed = position
@@ -83,10 +83,10 @@ class Filters(TopicMap[Subscribers]):
         backlog = self.backlogs.of(subscribers.topic_filter, feed)
         needed = subscribers.needed_from(feed, backlog)
         self.backlogs.trim(backlog, needed)
-        if needed >= feed.visible:
+        if needed >= feed.visible_end:
             return
         if len(indexes) > limits.MAX_BACKLOG:
-            self.backlogs.give_up(backlog, feed.visible)
+            self.backlogs.give_up(backlog, feed.visible_end)
         else:
             self.backlogs.add(backlog, batch.listed(indexes))
 

@@ -1,4 +1,4 @@
-"""Subscriptions, and delivery plans: how a reader gets the messages of one topic.
+"""Subscriptions, and delivery options: how a reader gets the messages of one topic.
 
 A reader gets one copy of each message for all of its subscriptions that match the topic.
 """
@@ -15,7 +15,7 @@ from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.mqtt.wire import encode_varint
 
-from .topic_marks import Mark
+from .topic_marks import DoneBelow
 
 _SUBSCRIPTION_IDENTIFIER = bytes((PropertyId.SUBSCRIPTION_IDENTIFIER,))
 
@@ -34,19 +34,19 @@ class Subscription:
     retain_as_published: bool = False
     identifier: int = 0  # 0: none
     begun_ms: int = 0  # commit time; 0 if an earlier version stored the subscription without it
-    marks: dict[str, Sequence[Mark]] = field(default_factory=lambda: NO_ITEMS)  # by log
+    marks: dict[str, Sequence[DoneBelow]] = field(default_factory=lambda: NO_ITEMS)  # by log
     paused_at: dict[str, int] = field(default_factory=lambda: NO_ITEMS)  # where it continues, by log
     is_paused: bool = False  # until the client has the right to it again
     # If it has replaced a replay: the commit time before which its messages still need the right to replay.
     history_ms: int = field(default=0, kw_only=True)
     with_offset: bool = field(default=False, kw_only=True)  # see `replay_requests`
-    plan: Plan = field(init=False)  # for topics that no other subscription of its reader matches
+    options: DeliveryOptions = field(init=False)  # for topics that no other subscription of its reader matches
 
     is_plain: bool = False  # a replay in the form of the first release: see `plain_replays`
 
     def __post_init__(self) -> None:
         is_usual = not (self.identifier or self.no_local or self.retain_as_published or self.with_offset)
-        self.plan = _BY_QOS[self.qos] if is_usual else make_plan([self])
+        self.options = _BY_QOS[self.qos] if is_usual else combine_options([self])
 
     def marked_in(self, log: str) -> int:
         """Return an offset below which all topics of the filter are done in a log."""
@@ -69,7 +69,7 @@ class Subscription:
         return prefix.split(b"/", 2)[2] if prefix.startswith(SHARE_PREFIX) else prefix
 
 
-class Plan(NamedTuple):
+class DeliveryOptions(NamedTuple):
     """The combined options of all subscriptions of a reader that match a topic.
 
     `qos` is the highest granted QoS, -1 if no subscription matches: 3.1.1 [MQTT-3.3.5-1], 5.0 [MQTT-3.3.4-2].
@@ -80,34 +80,34 @@ class Plan(NamedTuple):
     qos: int
     identifiers: bytes = b""
     retain_as_published: bool = False
-    # The plan without the No Local subscriptions; None if there are none. Use `own`.
-    without_no_local: Plan | None = None
+    # The options without the No Local subscriptions; None if there are none. Use `own`.
+    without_no_local: DeliveryOptions | None = None
     with_offset: bool = False  # each message gets properties of its own, so readers share no packets
 
     @property
-    def own(self) -> Plan:
-        """Return the plan for messages that the session's own client published. 5.0 [MQTT-3.8.3-3]"""
+    def own(self) -> DeliveryOptions:
+        """Return the options for messages that the session's own client published. 5.0 [MQTT-3.8.3-3]"""
         return self.without_no_local or self
 
 
-def make_plan(subscriptions: Iterable[Subscription]) -> Plan:
-    """Return the plan of the subscriptions that match a topic."""
+def combine_options(subscriptions: Iterable[Subscription]) -> DeliveryOptions:
+    """Return the combined options of the subscriptions that match a topic."""
     granted = list(subscriptions)
     others = [subscription for subscription in granted if not subscription.no_local]
-    return Plan(
+    return DeliveryOptions(
         max((s.qos for s in granted), default=-1),
         b"".join(_SUBSCRIPTION_IDENTIFIER + encode_varint(s.identifier) for s in granted if s.identifier),
         any(s.retain_as_published for s in granted),
-        None if len(others) == len(granted) else make_plan(others),
+        None if len(others) == len(granted) else combine_options(others),
         any(s.with_offset for s in granted),
     )
 
 
-_BY_QOS = Plan(0), Plan(1), Plan(2)  # shared by the subscriptions without options
-NOTHING = Plan(-1)
+_BY_QOS = DeliveryOptions(0), DeliveryOptions(1), DeliveryOptions(2)  # shared by the subscriptions without options
+NOTHING = DeliveryOptions(-1)
 # The decision about the reader's rights is pending: the messages wait in the log.
-UNDECIDED = Plan(-2)
+UNDECIDED = DeliveryOptions(-2)
 # An access rule denies the topic, although the subscription itself is allowed: its messages are skipped and counted.
-DENIED = Plan(-3)
-# Likewise, but a paused subscription matches the topic too. Its messages are held for that one.
-HELD = Plan(-4)
+DENIED = DeliveryOptions(-3)
+# Likewise, but a paused subscription matches the topic too. Its messages are postponed for that one.
+POSTPONED = DeliveryOptions(-4)

@@ -7,7 +7,7 @@ when it was created.
 An entry has at most `max_logs` topic logs, and none for topic names longer than 512 bytes. Messages of other topics go
 to the next matching entry, and finally to `other`. Logs that retention has emptied are removed: see `topic_entry_reload`.
 
-When topics move to another log, `former_logs` has their older messages, and `layouts` where the newer ones begin.
+When topics move to another log, `former_logs` has their older messages, and `routing_epochs` where the newer ones begin.
 """
 
 import json
@@ -28,12 +28,12 @@ from highway.storage import Durability, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays
-from .feed import NO_FORMERS, NO_LIMIT, Counts, Deliver, Feed, Former, Formers
-from .filter_cache import Shapes
-from .former_logs import FormerLogs
-from .layouts import Kind, Layout, Layouts, Step, without_history
-from .message_copies import Kept
+from .feed import NO_FORMER_LOGS, NO_LIMIT, Counts, Feed, FeedCallbacks, FormerLog, FormerLogs
+from .filter_cache import FilterCache
+from .former_logs import AllFormerLogs
+from .message_copies import MessageCopies
 from .removed_logs import RemovedLogs
+from .routing_epochs import Kind, RoutingEpoch, RoutingEpochs, RoutingRule, without_history
 from .subscription import Subscription
 
 logger = logging.getLogger("highway.broker")
@@ -54,7 +54,7 @@ class TopicLogs(TopicMap[Feed]):
         self.name = name  # of the entry's log; each log of a topic has the name `<name>/<topic>`
         self.max_logs = 0
         self.passed_on = 0  # number of times that a topic without a log was passed to the next entry
-        self.has_layout = False  # whether the current layout is known to say that this happens
+        self.has_epoch = False  # whether the current epoch is known to say that this happens
 
     def takes(self, topic_name: bytes) -> bool:
         """Return whether a log can be created for a topic."""
@@ -69,7 +69,7 @@ class TopicLogs(TopicMap[Feed]):
 class Logs:
     """All logs as feeds: `feeds` by name, `entries` in the order of the configuration."""
 
-    def __init__(self, core: Core, deliver: Deliver, feed_type: type[Feed] = Feed) -> None:
+    def __init__(self, core: Core, deliver: FeedCallbacks, feed_type: type[Feed] = Feed) -> None:
         self._core = core
         self._deliver = deliver
         self._feed_type = feed_type  # for logs without a delay
@@ -83,12 +83,12 @@ class Logs:
         self._delays = Delays(core)
         self._unknown: list[Feed] = []  # delayed logs that may not have found their visible end yet
         self._configure(self._last_entries())
-        self.kept = Kept(core.storage.meta, self.feeds)
+        self.copies = MessageCopies(core.storage.meta, self.feeds)
         self.removed = RemovedLogs(core)
-        self._former = FormerLogs(core.storage.meta, self.feeds)
+        self._former_logs = AllFormerLogs(core.storage.meta, self.feeds)
         self._forget_holding()
-        self._layouts = Layouts(core.storage.meta)
-        self._adopt_layout()
+        self._epochs = RoutingEpochs(core.storage.meta)
+        self._adopt_epoch()
         # New topic logs start at this offset, which is above the end of all removed logs.
         self._floor = int.from_bytes(core.storage.meta.get(_FLOOR) or b"", "big")
 
@@ -106,46 +106,49 @@ class Logs:
         found = {(name.partition("/")[0], "/" in name) for name in storage.logs}
         return [*entries, *(TopicEntry(b"#", log, 0, per_topic) for log, per_topic in sorted(found - known))]
 
-    def _adopt_layout(self) -> None:
-        """Begin a layout if the entries of the last run have none, because it was the first run or an earlier release."""
-        current, meta = self._layouts.current, self._core.storage.meta
+    def _adopt_epoch(self) -> None:
+        """Begin an epoch if the entries of the last run have none, because it was the first run or an earlier release."""
+        current, meta = self._epochs.current, self._core.storage.meta
         known = [(entry.topic_filter, entry.log) for entry in self.entries]
-        steps = [] if current is None else [one for one in current.entries if one.kind or one.log in self.feeds]
-        if current is not None and [(step.topic_filter, step.log) for step in steps] == known:
+        rules = [] if current is None else [one for one in current.entries if one.kind or one.log in self.feeds]
+        if current is not None and [(rule.topic_filter, rule.log) for rule in rules] == known:
             return
         passed_on = [key for key, _ in meta.items(_PASSED_ON)]
         earlier = [(key.partition(b"\0")[2], key[2:].partition(b"\0")[0].decode()) for key in passed_on]
         earlier += [
             (topic_filter, feed.log.name)
-            for feed in self.kept.feeds
-            for topic_filter in {name for copy in self.kept.copies(feed).values() for name in copy.topic_filters}
+            for feed in self.copies.feeds
+            for topic_filter in {name for copy in self.copies.in_log(feed).values() for name in copy.topic_filters}
             if not feed.topic_name and feed not in self.holding([topic_filter])
         ]
-        steps = self._steps({logs.name for logs in self._topic_logs.values()})
+        rules = self._rules({logs.name for logs in self._topic_logs.values()})
         since_ms = 0 if current is None else self._core.time.now_ms()
-        earlier += [(one.topic_filter, one.feed.log.name) for one in self._former if not one.feed.topic_name]
-        puts = self._layouts.add(without_history(since_ms, steps, earlier), self._former)
+        earlier += [(one.topic_filter, one.feed.log.name) for one in self._former_logs if not one.feed.topic_name]
+        puts = self._epochs.add(without_history(since_ms, rules, earlier), self._former_logs)
         self._core.store([*puts, *((key, None) for key in passed_on)], Durability.FAST)
 
-    def _steps(self, passing: Collection[str]) -> list[Step]:
-        """Return the entries as steps; those with the logs `passing` pass topics on if they are full."""
+    def _rules(self, passing: Collection[str]) -> list[RoutingRule]:
+        """Return the entries as rules; those with the logs `passing` pass topics on if they are full."""
         full = {name for name in passing if name in self._topic_logs and self._topic_logs[name].is_full}
         kinds = {one.log: Kind.FULL if one.log in full else Kind.TOPIC_LOGS for one in self.entries if one.per_topic}
-        return [Step(one.topic_filter, one.log, kinds[one.log] if one.per_topic else Kind.LOG) for one in self.entries]
+        return [
+            RoutingRule(one.topic_filter, one.log, kinds[one.log] if one.per_topic else Kind.LOG)
+            for one in self.entries
+        ]
 
-    def _begin_layout(self, *passing: str) -> Puts:
-        """Begin a layout unless the entries lead all topics where the last one does; return the changes to store."""
-        current = self._layouts.current
+    def _begin_epoch(self, *passing: str) -> Puts:
+        """Begin an epoch unless the entries lead all topics where the last one does; return the changes to store."""
+        current = self._epochs.current
         assert current is not None
-        steps = tuple(self._steps({*passing, *(step.log for step in current.steps if step.kind is Kind.FULL)}))
-        if steps == current.entries:
+        rules = tuple(self._rules({*passing, *(rule.log for rule in current.rules if rule.kind is Kind.FULL)}))
+        if rules == current.entries:
             return []
         self._note_change()
         end_of = self._core.peers.end_before_change
-        ends = {step.log: end_of(self.feeds[step.log].log) for step in steps if step.kind is Kind.LOG}
-        left = {step.log for step in current.steps if step.kind is Kind.LOG} & self.feeds.keys()
+        ends = {rule.log: end_of(self.feeds[rule.log].log) for rule in rules if rule.kind is Kind.LOG}
+        left = {rule.log for rule in current.rules if rule.kind is Kind.LOG} & self.feeds.keys()
         left_at = {name: self.feeds[name].log.log_end_offset for name in sorted(left)}
-        return self._layouts.add(Layout(self._core.time.now_ms(), steps, ends, left_at), self._former)
+        return self._epochs.add(RoutingEpoch(self._core.time.now_ms(), rules, ends, left_at), self._former_logs)
 
     def _configure(self, entries: Sequence[TopicEntry]) -> None:
         """Open new logs, and use `entries` from now on. Logs without an entry get no new messages, but can be read."""
@@ -154,19 +157,21 @@ class Logs:
                 self._open(log)
         self.entries = entries
         self._numbers = TopicMap()
-        self._matching_entries = Shapes([*_BUILT_IN, *(entry.topic_filter for entry in entries)], self._search_entries)
+        self._matching_entries = FilterCache(
+            [*_BUILT_IN, *(entry.topic_filter for entry in entries)], self._search_entries
+        )
         for number, entry in enumerate(entries):
             self._numbers.set(entry.topic_filter, [*self._numbers.get(entry.topic_filter, ()), number])
             if entry.per_topic:
                 logs = self._topic_logs.setdefault(entry.log, TopicLogs(entry.log))
-                logs.max_logs, logs.passed_on, logs.has_layout = entry.max_logs, 0, False
+                logs.max_logs, logs.passed_on, logs.has_epoch = entry.max_logs, 0, False
 
     def change(self, entries: Sequence[TopicEntry]) -> None:
         """Use other topic entries, and record which topics move from one log to another."""
         before = self.entries
         puts = self._delays.configure(entries, self.feeds)
         self._configure(entries)
-        puts += self._former.forget_deleted(self.kept)
+        puts += self._former_logs.forget_deleted(self.copies)
         for feed, topic_filter in self._moved_topics(before):
             puts += self._record_move(feed, topic_filter)
         limits = {entry.log: entry.max_logs for entry in before if entry.per_topic}
@@ -176,7 +181,7 @@ class Logs:
                 puts += self._give_room(number, entry.topic_filter)
         self._forget_holding()
         rows = [(entry.topic_filter.decode(), entry.log, 0, entry.per_topic, entry.max_logs) for entry in entries]
-        puts += self._begin_layout()
+        puts += self._begin_epoch()
         value = json.dumps(rows).encode()
         if value != self._core.storage.meta.get(LAST_ENTRIES):
             puts.append((LAST_ENTRIES, value))
@@ -227,8 +232,8 @@ class Logs:
     def _record_move(self, feed: Feed | None, topic_filter: bytes) -> Puts:
         """Record that topics move from `feed` to other logs, which continue above it; return the changes to store."""
         end = self._floor if feed is None else feed.log.log_end_offset
-        if feed is not None and self.kept.holds_below(feed, end):
-            return self._former.add(Former(feed, topic_filter, end))  # `_keep_order` handles the other logs
+        if feed is not None and self.copies.holds_below(feed, end):
+            return self._former_logs.add(FormerLog(feed, topic_filter, end))  # `_keep_order` handles the other logs
         for other in self.feeds_of([topic_filter]) if end else ():
             if other is not feed:
                 other.log.skip_to(end)
@@ -250,17 +255,17 @@ class Logs:
             )
         full.passed_on += 1
         if feed is not None:
-            former = [older for older in self._former.of(topic_name) if older.feed is not feed]
+            former = [older for older in self._former_logs.of(topic_name) if older.feed is not feed]
             feed.log.skip_to(max([self._floor, *(older.end for older in former)]))
-            self._follow(feed, {*feed.read_first, *former})
-        if full.is_full and not full.has_layout:
-            full.has_layout = True
-            self._core.store(self._begin_layout(full.name), Durability.FAST)
+            self._follow(feed, {*feed.former_logs, *former})
+        if full.is_full and not full.has_epoch:
+            full.has_epoch = True
+            self._core.store(self._begin_epoch(full.name), Durability.FAST)
 
     def _keep_order(self) -> None:
         """Make readers get the messages of each topic in order if they are in several logs."""
-        follows: dict[Feed, set[Former]] = defaultdict(set)
-        for former in self._former:
+        follows: dict[Feed, set[FormerLog]] = defaultdict(set)
+        for former in self._former_logs:
             for feed in self.feeds_of([former.topic_filter]) - {former.feed}:
                 feed.log.skip_to(former.end)  # the logs that these topics used in between may have no message of them
             for feed in self.holding([former.topic_filter]) - {former.feed}:
@@ -272,10 +277,10 @@ class Logs:
         for feed in self.feeds.values():
             self._follow(feed, follows.get(feed, set()))
 
-    def _follow(self, feed: Feed, earlier: set[Former]) -> None:
+    def _follow(self, feed: Feed, earlier: set[FormerLog]) -> None:
         """Make the moved topics of a log wait until their readers have read the `earlier` logs."""
-        if earlier != set(feed.read_first):
-            feed.read_first = Formers(earlier)
+        if earlier != set(feed.former_logs):
+            feed.former_logs = FormerLogs(earlier)
             for cursor in feed.cursors:
                 if not cursor.live:
                     cursor.wake()  # it may have waited for another log
@@ -321,7 +326,7 @@ class Logs:
         """Return all logs that may hold messages of topics which match any of the filters, former logs included."""
         found: set[Feed] = set()
         for topic_filter in topic_filters:
-            fixed = self._shapes.result_for(topic_filter)
+            fixed = self._filter_cache.result_for(topic_filter)
             found |= self._search_holding(topic_filter) if fixed is None else fixed
         return found
 
@@ -331,7 +336,7 @@ class Logs:
         It has a position in each log that it has read from its beginning. So the others have no older message for it.
         """
         topic_filter, feeds = subscription.topic_filter, self.feeds
-        by_name = self._layouts.starts(topic_filter, subscription.begun_ms, self._own_origin)
+        by_name = self._epochs.starts(topic_filter, subscription.begun_ms, self._own_origin)
         found = {feeds[log]: offset for log, offset in by_name.items() if log in feeds}
         for logs in self._topic_logs.values():
             found.update((feed, feed.origin) for feed in logs.match(topic_filter))
@@ -341,7 +346,7 @@ class Logs:
         """Return one of `starts`, without a search for the others; None if the subscription doesn't read the log."""
         if feed.topic_name:
             return feed.origin if matches(subscription.topic_filter, feed.topic_name) else None
-        starts = self._layouts.starts(subscription.topic_filter, subscription.begun_ms, self._own_origin)
+        starts = self._epochs.starts(subscription.topic_filter, subscription.begun_ms, self._own_origin)
         return starts.get(feed.log.name)
 
     def _own_origin(self, topic_name: bytes) -> int:
@@ -349,29 +354,29 @@ class Logs:
         found = self.find(topic_name)
         return found.origin if isinstance(found, Feed) and found.topic_name else NO_LIMIT
 
-    def narrowed(self, formers: Iterable[Former], topic_name: bytes) -> list[Former]:
+    def narrowed(self, former_logs: Iterable[FormerLog], topic_name: bytes) -> list[FormerLog]:
         """Return the former logs that may have messages of a topic, each with the end of these."""
-        matching = (one for one in formers if matches(one.topic_filter, topic_name))
-        end_in = self._layouts.end_in  # earlier entries may have taken the topic for a time, or all the time
+        matching = (one for one in former_logs if matches(one.topic_filter, topic_name))
+        end_in = self._epochs.end_in  # earlier entries may have taken the topic for a time, or all the time
         found = (one if one.feed.topic_name else one._replace(end=end_in(one, topic_name)) for one in matching)
         return [one for one in found if one.end]
 
     def may_follow(self, feed: Feed, topic_name: bytes, commit_ms: int) -> bool:
         """Return whether a message with this commit time may be in another log, after some of its topic in this one."""
-        layouts, log = self._layouts, feed.log.name
-        had_used = bool(feed.topic_name) or layouts.had_used(log, topic_name, commit_ms)
-        return had_used and not layouts.went_to(log, topic_name, commit_ms)
+        epochs, log = self._epochs, feed.log.name
+        had_used = bool(feed.topic_name) or epochs.had_used(log, topic_name, commit_ms)
+        return had_used and not epochs.went_to(log, topic_name, commit_ms)
 
-    def formers_of(self, topic_name: bytes) -> list[Former]:
+    def former_logs_of(self, topic_name: bytes) -> list[FormerLog]:
         """Return the former logs that may have messages of a topic."""
-        return self.narrowed(self._former.of(topic_name), topic_name)
+        return self.narrowed(self._former_logs.of(topic_name), topic_name)
 
     def read_by(self, subscription: Subscription) -> set[Feed]:
         """Return the logs in which a subscription may have messages or a gap."""
         return self.holding([subscription.topic_filter]).union(self.starts(subscription))
 
     def _search_holding(self, topic_filter: bytes) -> set[Feed]:
-        return {*self._feeds_of(topic_filter), *(former.feed for former in self._former.of(topic_filter))}
+        return {*self._feeds_of(topic_filter), *(former.feed for former in self._former_logs.of(topic_filter))}
 
     def _fixed_holding(self, topic_filter: bytes) -> frozenset[Feed] | None:
         """Return the logs of a filter; None if logs of single topics may be among them, which come and go."""
@@ -382,8 +387,8 @@ class Logs:
 
     def _forget_holding(self) -> None:
         """Call this after each change of the entries or of the former logs."""
-        known = [entry.topic_filter for entry in self.entries] + [former.topic_filter for former in self._former]
-        self._shapes: Shapes[frozenset[Feed] | None] = Shapes([*_BUILT_IN, *known], self._fixed_holding)
+        known = [entry.topic_filter for entry in self.entries] + [former.topic_filter for former in self._former_logs]
+        self._filter_cache: FilterCache[frozenset[Feed] | None] = FilterCache([*_BUILT_IN, *known], self._fixed_holding)
 
     def _open(self, log: Log) -> Feed:
         head, slash, topic_name = log.name.partition("/")
@@ -410,11 +415,11 @@ class Logs:
         storage, name = self._core.storage, f"{logs.name}/{topic_name.decode()}"
         if storage.fault is not None:
             raise DiskFullError(f"log {name!r} can't be created: the data directory is not writable now")
-        former = self._former.of(topic_name)
+        former = self._former_logs.of(topic_name)
         start = max([self._floor, *(older.end for older in former)])  # the offsets of a topic always increase
         self._core.store([(_ORIGIN + name.encode(), start.to_bytes(_OFFSET_BYTES, "big"))], Durability.FAST)
         feed = self._open(storage.add_topic_log(logs.name, name, start))
-        feed.read_first = Formers(former) or NO_FORMERS
+        feed.former_logs = FormerLogs(former) or NO_FORMER_LOGS
         self.begun += 1
         feed.begun = self.begun
         return feed
@@ -451,7 +456,7 @@ class Logs:
         for number, entry in enumerate(self.entries):
             if entry.per_topic and entry.log in entry_logs and self._topic_logs[entry.log].is_full:
                 puts += self._give_room(number, entry.topic_filter)
-        puts += self._former.forget_deleted(self.kept, gone)
+        puts += self._former_logs.forget_deleted(self.copies, gone)
         self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
         for feed in gone:
@@ -460,10 +465,10 @@ class Logs:
             del self.feeds[f"{name}/{topic_name}"]
             self._topic_logs[name].delete(topic_name.encode())
         for feed in self.feeds.values():
-            if feed.read_first:
-                feed.read_first = Formers(former for former in feed.read_first if former.feed not in gone)
+            if feed.former_logs:
+                feed.former_logs = FormerLogs(former for former in feed.former_logs if former.feed not in gone)
         self._floor = max(self._floor, *(feed.log.log_end_offset for feed in gone))
-        if self._layouts.passes_on:  # their topics may go to the next entries from now on
+        if self._epochs.passes_on:  # their topics may go to the next entries from now on
             self._note_change()
         self._core.storage.remove_logs([feed.log.name for feed in gone])
         return [*puts, (_FLOOR, self._floor.to_bytes(8, "big"))]
@@ -474,11 +479,11 @@ class Logs:
         for other in self._matching(topic_filter):
             if other > number:
                 for feed, taken in self._logs_of(self.entries[other], topic_filter):
-                    if not self.kept.holds_below(feed, feed.log.log_end_offset):
+                    if not self.copies.holds_below(feed, feed.log.log_end_offset):
                         self._floor = max(self._floor, feed.log.log_end_offset)  # in place of the former log
                         puts.append((_FLOOR, self._floor.to_bytes(_OFFSET_BYTES, "big")))
                     else:
-                        puts += self._former.add(Former(feed, taken, feed.log.log_end_offset), returns=True)
+                        puts += self._former_logs.add(FormerLog(feed, taken, feed.log.log_end_offset), returns=True)
         return puts
 
     def topics_of(self, name: str) -> list[str]:

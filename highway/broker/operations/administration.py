@@ -16,7 +16,7 @@ from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.cursor import Cursor, cursors_among
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.harmless_gaps import own_exception
-from highway.broker.logs.message_copies import Kept
+from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.logs.next_messages import has_lost_nothing
 from highway.broker.logs.replay_start import find_starts
 from highway.broker.logs.subscription import Subscription
@@ -67,17 +67,17 @@ def log_of(broker: Broker, name: str, totals: LogTotals) -> dict[str, Any]:
     log = feed.log
     counted = max(totals.end_offset, log.log_start_offset)
     records = totals.records + messages_between(log, counted, log.log_end_offset)
-    visible = max(0, min(records, feed.visible - log.log_start_offset))
+    visible = max(0, min(records, feed.visible_end - log.log_start_offset))
     wall_ms = broker.core.storage.time.wall_ms
     return {
         "log": name,
         "topics": broker.logs.topics_of(name),
         "durability": log.settings.durability.name,
         "log_start_offset": log.log_start_offset,
-        "high_watermark": feed.visible,
+        "high_watermark": feed.visible_end,
         "log_end_offset": log.log_end_offset,
         "records": visible,
-        "delayed": messages_between(log, feed.visible, log.log_end_offset) if feed.is_delayed else 0,
+        "delayed": messages_between(log, feed.visible_end, log.log_end_offset) if feed.is_delayed else 0,
         "bytes": log.stored_bytes,
         "journal_bytes": log.journal_bytes,
         "raw_bytes": totals.raw_bytes,
@@ -171,7 +171,7 @@ def positions(broker: Broker, limit: int) -> list[dict[str, Any]]:
 
 def _position(cursor: Cursor) -> dict[str, Any]:
     return {
-        "reader": cursor.reader.owner.name,
+        "reader": cursor.reader.session_or_group.name,
         "replays": isinstance(cursor.reader, SessionReader) and bool(cursor.reader.source),
         "state": _state(cursor),
         "log_start_offset": cursor.feed.log.log_start_offset,
@@ -188,7 +188,7 @@ def _progress(cursor: Cursor) -> dict[str, Any]:
     return {
         "log": cursor.feed.log.name,
         "next_offset": cursor.next_offset,
-        "high_watermark": cursor.feed.visible,
+        "high_watermark": cursor.feed.visible_end,
         "lag": lag.messages,
         "lag_is_upper_bound": lag.is_upper_bound,
         "compacted": cursor.feed.log.settings.cleanup == "compact",
@@ -224,7 +224,7 @@ def session_detail(session: Session) -> dict[str, Any]:
     missed = list(session.history.missed)
     for cursor in session.subscriptions.cursors():
         log = cursor.feed.log
-        gaps = cursor.gaps_to_report(cursor.next_offset, cursor.feed.visible)
+        gaps = cursor.gaps_to_report(cursor.next_offset, cursor.feed.visible_end)
         missed += [
             (log.name, gap)
             for gap in gaps
@@ -272,7 +272,7 @@ def _filter(session: Session, subscription: Subscription) -> dict[str, Any]:
         "no_local": subscription.no_local,
         "paused": subscription.is_paused,
         "paused_at": [
-            {"log": feed.log.name, "next_offset": offset, "lag": messages_between(feed.log, offset, feed.visible)}
+            {"log": feed.log.name, "next_offset": offset, "lag": messages_between(feed.log, offset, feed.visible_end)}
             for log, offset in paused_at.items()
             if (feed := feeds.get(log)) is not None
         ],
@@ -306,11 +306,13 @@ def reset_session(
             raise HighwayError(f"the session of client {client_id!r} has ended in the meantime")
         for feed, offset in starts.items():
             if feed in reader.cursors:  # a subscription may have ended in the meantime
-                kept = _first_kept(broker.router.kept, feed, filters, start)
+                kept = _first_kept(broker.router.copies, feed, filters, start)
                 starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
                 reader.place(feed, starts[feed])
-                if starts[feed] < feed.visible:  # nothing was kept for it there
-                    broker.core.store(broker.router.lossless.exclude(feed, [own_exception(client_id)], feed.visible))
+                if starts[feed] < feed.visible_end:  # nothing was kept for it there
+                    broker.core.store(
+                        broker.router.harmless_gaps.exclude(feed, [own_exception(client_id)], feed.visible_end)
+                    )
         start_over(reader)
         session.note(logging.INFO, "session moved to %r by an operator", text)
         if session.persistent:
@@ -322,10 +324,10 @@ def reset_session(
     broker.core.lookups.run("operator", move(), done)
 
 
-def _first_kept(kept: Kept, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
+def _first_kept(kept: MessageCopies, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
     """Return the first offset from `start` on that only a kept copy has. The last n messages are those of the log."""
     for offset in kept.offsets(feed, topic_filters):
-        commit_ms = kept.copies(feed)[offset].commit_ms
+        commit_ms = kept.in_log(feed)[offset].commit_ms
         is_included = (
             start.kind is FromKind.EARLIEST
             or (start.kind is FromKind.OFFSET and offset >= start.value)

@@ -22,7 +22,7 @@ _MIN_RUN_MS = 500  # less is left of the current run's own record, because two c
 _LIMITS_IN_SEVERAL_RUNS = 2
 
 
-class Listening:
+class Uptime:
     """The runs of one broker. In a cluster, each node adds its own to those of all."""
 
     def __init__(self, core: Core) -> None:

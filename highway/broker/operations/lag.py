@@ -21,6 +21,7 @@ from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import is_owed
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
 MAX_EXAMINED = 100  # messages of one reader in one log; a list of all sessions must stay quick
@@ -66,7 +67,7 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
     position = reader.position_in(feed)
     if isinstance(reader, SessionReader) and reader.paused:
         position = min([position, *(reader.position_of(one, feed) for one in reader.reading(feed) if one.is_paused)])
-    offset, end = max(position, feed.log.log_start_offset), feed.visible
+    offset, end = max(position, feed.log.log_start_offset), feed.visible_end
     assert isinstance(reader, SessionReader | Group)
     router = reader.router
     if isinstance(reader, SessionReader):
@@ -75,11 +76,11 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
     if position == offset and not isinstance(reader, Group):
         return lag  # kept messages count only below the start of the log
     kept: list[int] = []
-    if feed in router.kept.feeds:  # an offline reader collects its filters each time, and may have thousands of logs
-        kept = [one for one in router.kept.offsets(feed, reader.filters, position) if one < offset]
+    if feed in router.copies.feeds:  # an offline reader collects its filters each time, and may have thousands of logs
+        kept = [one for one in router.copies.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
-    copies = _count(reader, feed, [router.kept.record(feed, one) for one in kept])
+    copies = _count(reader, feed, [router.copies.record(feed, one) for one in kept])
     return _total([lag, copies])._replace(first_offset=min([lag.first_offset, *kept]))
 
 
@@ -117,8 +118,10 @@ def _count(reader: Reader, feed: Feed, records: Sequence[Record | None]) -> Lag:
     """Return how many of the messages that match its filters a reader is going to get, under today's rules."""
     if not records:
         return Lag(0, is_upper_bound=False)
-    if isinstance(reader, SessionReader) and (feed in reader.marked_until or feed in reader.held):
-        records = [record for record in records if record is None or is_owed(reader, feed, record[3], record[0])]
+    if isinstance(reader, SessionReader) and (feed in reader.check_until or feed in reader.postponed):
+        records = [
+            record for record in records if record is None or is_owed(reader, feed, record[TOPIC], record[OFFSET])
+        ]
     taker = reader
     if isinstance(reader, Group) and len(reader.members) == 1:
         (taker,) = reader.members.values()

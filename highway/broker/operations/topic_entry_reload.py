@@ -5,7 +5,7 @@ When the topic entries change, the following is updated:
     the feeds        a new log gets a feed; a log without an entry keeps its feed, but gets no new messages
     the routes       which entry stores a topic
     the positions    online sessions and all groups enter the logs that their topics go to now. Offline sessions do so
-                     when they return, at the same offsets: see `layouts`
+                     when they return, at the same offsets: see `routing_epochs`
 
 If a topic moves to another log, its older messages stay in the old log, and readers get them first: see `former_logs`.
 
@@ -34,7 +34,7 @@ def change_entries(sessions: Registry) -> None:
     router.clear()
     if router.logs.begun == begun:
         return
-    router.follow_layout()
+    router.follow_epoch()
     for group in sessions.groups.values():  # a member at another node would begin the group at the end of such a log
         group.enter_new_logs()
         core.store(group.puts())
@@ -63,9 +63,9 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
         positions = cursors_among(feed.all_cursors)
         examined += len(positions)
         is_gone = router.logs.feeds.get(feed.log.name) is not feed
-        if is_gone or not feed.log.is_empty or feed.visible < feed.log.log_end_offset or feed.invisible:
+        if is_gone or not feed.log.is_empty or feed.visible_end < feed.log.log_end_offset or feed.invisible:
             continue
-        if feed not in router.kept.feeds and not any(position.reader.needs(position) for position in positions):
+        if feed not in router.copies.feeds and not any(position.reader.needs(position) for position in positions):
             removed.add(feed)
             absent = _place_absent(router, feed)
             examined += len(absent)
@@ -78,7 +78,7 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
         core.store(puts + router.logs.remove(removed))
         router.clear()
         if router.logs.begun != begun:
-            router.follow_layout([feed.topic_name for feed in removed if feed.topic_name in router.filters])
+            router.follow_epoch([feed.topic_name for feed in removed if feed.topic_name in router.filters])
     if empty:
         core.scheduler.call_later(PAUSE_S, _remove_some, sessions, empty)
 

@@ -36,10 +36,10 @@ logger = logging.getLogger("highway.broker")
 class PublishingClient(Served, Protocol):
     """A client that gets answers to its packets."""
 
-    held_answers: int
+    unsent_answers: int
     """Number of answers that wait for the disk."""
 
-    held_until: Durability
+    answers_wait_for: Durability
     """The durability that the last of them waits for."""
 
     def send_answer(self, data: bytes, pubacks: int) -> None:
@@ -174,11 +174,11 @@ class AppendBuffer:
                 durability = max(durability, outcome) if durability else outcome
             # Acknowledgements are sent in the order of their messages. One that could be sent at once must not overtake
             # those that wait for the disk. [MQTT-4.6.0-2], [MQTT-4.6.0-3], [MQTT-4.6.0-4]
-            if client.held_answers:
-                durability = max(durability, client.held_until)
+            if client.unsent_answers:
+                durability = max(durability, client.answers_wait_for)
             if durability:
-                client.held_answers += 1
-                client.held_until = durability
+                client.unsent_answers += 1
+                client.answers_wait_for = durability
                 waiting.setdefault(durability, []).append(answer)
                 continue
             try:
@@ -186,8 +186,8 @@ class AppendBuffer:
             except Exception as error:  # noqa: BLE001  it is logged
                 client.failed(error)
         # Ascending, because the durability that one client's answers wait for never decreases.
-        for durability, held in sorted(waiting.items()):
-            self._core.storage.after(durability, partial(_send_held, held))
+        for durability, answers_due in sorted(waiting.items()):
+            self._core.storage.after(durability, partial(_send_stored, answers_due))
 
     def _append(self, batch: Batch) -> dict[Feed | None, Outcome]:
         """Begin a new batch, append each message of the old one to its log, and return the outcome for each log."""
@@ -236,14 +236,14 @@ def _worst(outcomes: dict[Feed | None, Outcome], routes: Sequence[Route]) -> Out
     return durability
 
 
-def _send_held(answers: list[Answer], error: StorageError | None) -> None:
+def _send_stored(answers: list[Answer], error: StorageError | None) -> None:
     """Send answers that waited for the disk, or close the connections if their messages can't be stored.
 
     The broker accepts ownership of the messages only now: 3.1.1 [MQTT-4.3.2-2], [MQTT-4.3.3-2]; 5.0 [MQTT-4.3.2-4],
     [MQTT-4.3.3-8].
     """
     for client, data, _, _, _, pubacks in answers:
-        client.held_answers -= 1
+        client.unsent_answers -= 1
         if error is None:
             try:
                 client.send_answer(data, pubacks)

@@ -18,6 +18,7 @@ from highway.broker.sessions.recipient import Recipient
 from highway.broker.turns import Steps
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError
 from highway.mqtt import PacketType, Properties, PublishPacket, encode_properties, publish_properties
+from highway.record_fields import COMMIT_MS, PAYLOAD, PROPERTIES, TOPIC
 from highway.storage import Record
 
 OK = "OK"
@@ -34,11 +35,11 @@ def fetch(feeds: Collection[Feed], request: LogRequest) -> Steps[Record]:
     offset, (start, end) = request.start.value, reach(feeds)
     error: StorageError = OffsetNotFoundError(request.topic_filter.decode(), offset, start, end)
     for feed in feeds:
-        if not feed.log.log_start_offset <= offset < feed.visible:
+        if not feed.log.log_start_offset <= offset < feed.visible_end:
             continue
         record: Record | StorageError = yield partial(feed.log.fetch, offset)
         if not isinstance(record, StorageError):
-            if record[3] == request.topic_filter:
+            if record[TOPIC] == request.topic_filter:
                 return without_publisher(record)
         elif isinstance(error, OffsetError):
             error = record  # a log that can't be read now may have the message
@@ -50,7 +51,7 @@ def fetch(feeds: Collection[Feed], request: LogRequest) -> Steps[Record]:
 
 def reach(feeds: Collection[Feed]) -> tuple[int, int]:
     """Return (lowest offset, offset after the last visible message) of several logs together."""
-    return min(feed.log.log_start_offset for feed in feeds), max(feed.visible for feed in feeds)
+    return min(feed.log.log_start_offset for feed in feeds), max(feed.visible_end for feed in feeds)
 
 
 class Fetcher:
@@ -101,10 +102,10 @@ class Fetcher:
             status = OK if record else failure
             core.counters.offset_not_found += status not in (OK, UNREADABLE)
             properties = self._properties(asked, status, special.start.value, feeds, record)
-            payload = b"" if record is None else record[5]
+            payload = b"" if record is None else record[PAYLOAD]
             self._reply(Message(topic_name, payload, packet.qos, False, properties, core.storage.time.now_ms()))
 
-        if all(special.start.value >= feed.visible for feed in feeds):
+        if all(special.start.value >= feed.visible_end for feed in feeds):
             fetched(OffsetNotFoundError("", special.start.value, 0, 0))
         elif core.lookups.waiting(publisher) >= core.settings.max_subscriptions:
             core.counters.limited["max_subscriptions"] += 1
@@ -117,12 +118,12 @@ class Fetcher:
         self, asked: Properties, status: str, offset: int, feeds: Collection[Feed], record: Record | None
     ) -> bytes:
         """Return the properties of a reply."""
-        properties = publish_properties(b"" if record is None else record[4])
+        properties = publish_properties(b"" if record is None else record[PROPERTIES])
         properties.correlation_data = asked.correlation_data
         properties.response_topic = None
         user_properties = {"status": status, "offset": str(offset)}
         if record is not None:
-            user_properties["timestamp"] = str(self._core.storage.time.wall_ms(record[2]))
+            user_properties["timestamp"] = str(self._core.storage.time.wall_ms(record[COMMIT_MS]))
         if feeds:
             start, end = reach(feeds)
             user_properties["log-start"], user_properties["high-watermark"] = str(start), str(end)

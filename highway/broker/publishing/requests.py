@@ -34,7 +34,7 @@ from struct import pack, unpack_from
 from typing import NamedTuple
 
 from highway.broker.core import Puts
-from highway.broker.topic_tables import Remembered
+from highway.broker.topic_tables import TopicCache
 from highway.errors import ProtocolError, UnknownSequenceError
 from highway.mqtt import ReasonCode, publish_properties
 from highway.storage import Durability, KeyValues
@@ -77,7 +77,7 @@ class Requests(NamedTuple):
 
 
 NO_REQUESTS = Requests(Durability.FAST, "", 0)
-_known: Remembered[Requests] = Remembered(1024)  # by property block
+_known: TopicCache[Requests] = TopicCache(1024)  # by property block
 
 
 def requests_of(properties: bytes) -> Requests:
@@ -116,7 +116,7 @@ def _refusal(detail: str) -> ProtocolError:
     return ProtocolError(detail, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
 
 
-class Stored(NamedTuple):
+class StoredSequences(NamedTuple):
     """The sequences of one producer that are stored in one log, up to `highest`.
 
     Bit n of `missing` is set if `highest - 1 - n` is not stored, for the WINDOW sequences below `highest`. Below this
@@ -137,7 +137,7 @@ class Stored(NamedTuple):
             return back >= -1 and not (back >= 0 and self.missing >> back & 1)
         return bisect_right(self.borders, sequence) % 2 == 0
 
-    def plus(self, sequence: int) -> Stored:
+    def plus(self, sequence: int) -> StoredSequences:
         """Return the state after a sequence that was not stored has been added."""
         ahead = sequence - self.highest
         if ahead > 0:
@@ -145,14 +145,16 @@ class Stored(NamedTuple):
             missing = self.missing << count | (1 << count - 1) - 1
             leaving = missing >> WINDOW
             if not leaving and not len(self.borders) % 2:
-                return Stored(sequence, missing, self.floor, self.borders)
-            return Stored(sequence, missing & _ALL_MISSING, *_limited(self.floor, self._borders_behind(leaving, count)))
+                return StoredSequences(sequence, missing, self.floor, self.borders)
+            return StoredSequences(
+                sequence, missing & _ALL_MISSING, *_limited(self.floor, self._borders_behind(leaving, count))
+            )
         if -ahead <= WINDOW:
             return self._replace(missing=self.missing ^ 1 << -1 - ahead)
         borders = tuple(sorted({sequence, sequence + 1}.symmetric_difference(self.borders)))
-        return Stored(self.highest, self.missing, *_limited(self.floor, borders))
+        return StoredSequences(self.highest, self.missing, *_limited(self.floor, borders))
 
-    def plus_new(self, sequences: list[int]) -> tuple[Stored, Sequence[int]]:
+    def plus_new(self, sequences: list[int]) -> tuple[StoredSequences, Sequence[int]]:
         """Add those ascending sequences that are not stored; return the new state, and their indexes in `sequences`.
 
         Sequences that the broker does not know any more are left out: the bridge has settled these messages before.
@@ -160,7 +162,7 @@ class Stored(NamedTuple):
         count = len(sequences)
         is_next = sequences == [*range(self.highest + 1, self.highest + 1 + count)]
         if is_next and 0 < count <= WINDOW and not self.missing >> WINDOW - count and not len(self.borders) % 2:
-            return Stored(sequences[-1], self.missing << count, self.floor, self.borders), range(count)
+            return StoredSequences(sequences[-1], self.missing << count, self.floor, self.borders), range(count)
         after = self
         new: list[int] = []
         for index, sequence in enumerate(sequences):
@@ -190,7 +192,7 @@ class Stored(NamedTuple):
         return head + self.missing.to_bytes((self.missing.bit_length() + 7) // 8, "big")
 
     @classmethod
-    def decode(cls, value: bytes) -> Stored:
+    def decode(cls, value: bytes) -> StoredSequences:
         """Return the state that `encode` encoded."""
         count = value[8] & ~_IS_WHOLE_WINDOW
         floor, *borders = unpack_from(f">{count}Q", value, 9) or (0,)
@@ -199,17 +201,17 @@ class Stored(NamedTuple):
         return stored if value[8] & _IS_WHOLE_WINDOW else stored._with_whole_window()
 
     @classmethod
-    def decode_earlier(cls, value: bytes) -> Stored:
+    def decode_earlier(cls, value: bytes) -> StoredSequences:
         """Return the state from the earlier format, which had no gaps below the window."""
         highest = int.from_bytes(value[:8], "big")
         return cls(highest, int.from_bytes(value[8:], "big"), max(0, highest - _EARLIER_WINDOW))
 
-    def _with_whole_window(self) -> Stored:
+    def _with_whole_window(self) -> StoredSequences:
         """Return the state with a bit also for the sequences that only `borders` describes in the earlier format."""
         start, missing = self.highest - WINDOW, self.missing
         for back in range(_EARLIER_WINDOW, WINDOW):
             missing |= bisect_right(self.borders, self.highest - 1 - back) % 2 << back
-        return Stored(self.highest, missing, self.floor, self.borders[: bisect_left(self.borders, start)])
+        return StoredSequences(self.highest, missing, self.floor, self.borders[: bisect_left(self.borders, start)])
 
 
 def _limited(floor: int, borders: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
@@ -222,14 +224,14 @@ def _limited(floor: int, borders: tuple[int, ...]) -> tuple[int, tuple[int, ...]
 
 
 _ALL_MISSING = (1 << WINDOW) - 1
-_NOTHING = Stored(-1, 0)
+_NOTHING = StoredSequences(-1, 0)
 
 
 def earlier_producer_puts(meta: KeyValues) -> Puts:
     """Return the changes that convert the stored state from the earlier format."""
     puts: Puts = []
     for key, value in meta.items(b"P/"):
-        puts += [(key, None), (b"i/" + key[2:], Stored.decode_earlier(value).encode())]
+        puts += [(key, None), (b"i/" + key[2:], StoredSequences.decode_earlier(value).encode())]
     return puts
 
 
@@ -238,10 +240,10 @@ class Producers:
 
     def __init__(self, meta: KeyValues) -> None:
         self._meta = meta
-        self._last: OrderedDict[bytes, Stored] = OrderedDict(
-            (b"i/" + key[2:], Stored.decode_earlier(value)) for key, value in meta.items(b"P/")
+        self._last: OrderedDict[bytes, StoredSequences] = OrderedDict(
+            (b"i/" + key[2:], StoredSequences.decode_earlier(value)) for key, value in meta.items(b"P/")
         )
-        self._last.update((key, Stored.decode(value)) for key, value in meta.items(b"i/"))
+        self._last.update((key, StoredSequences.decode(value)) for key, value in meta.items(b"i/"))
         self._recent_blocks: dict[bytes, list[bytes]] = {}  # keys by family, the last used one last
         self._old_blocks: OrderedDict[bytes, None] = OrderedDict()
         for key in self._last:
@@ -264,11 +266,11 @@ class Producers:
         """Record a message that is about to be appended; return the changes to store atomically with it."""
         return self.set(log, requests, self.stored(log, requests).plus(requests.sequence))
 
-    def stored(self, log: str, requests: Requests) -> Stored:
+    def stored(self, log: str, requests: Requests) -> StoredSequences:
         """Return the sequences of the producer that are stored in a log."""
         return self._last.get(_key(log, requests.producer), _NOTHING)
 
-    def set(self, log: str, requests: Requests, stored: Stored) -> Puts:
+    def set(self, log: str, requests: Requests, stored: StoredSequences) -> Puts:
         """Record that more sequences of the producer are about to be stored; return the changes as `take` does."""
         key = _key(log, requests.producer)
         self._last[key] = stored
@@ -305,7 +307,7 @@ class Producers:
         for key, _ in puts:
             if key.startswith(b"i/"):
                 stored = self._meta.get(key)
-                self._last[key] = _NOTHING if stored is None else Stored.decode(stored)
+                self._last[key] = _NOTHING if stored is None else StoredSequences.decode(stored)
                 if stored is not None:
                     self._use_block(key)
 

@@ -64,7 +64,7 @@ class Wills:
     def has_room(self, client_id: str, will: Will, owner: str | None) -> bool:
         """Return whether a new connection may have a will of this size."""
         excess = _excess(will)
-        return excess <= 0 or self._core.holdings.has_room(client_id, owner, excess)
+        return excess <= 0 or self._core.memory_budget.has_room(client_id, owner, excess)
 
     def set_puts(self, client_id: str, will: Will | None, user: Identity | str | None) -> Puts:
         """Return the changes that store the will of a new connection, and delete that of an earlier one.
@@ -74,7 +74,7 @@ class Wills:
         key = _key(client_id)
         if will is not None:
             identity = user if isinstance(user, Identity) else Identity(user, user)
-            self._core.holdings.set(client_id, identity.owner, _excess(will))
+            self._core.memory_budget.set(client_id, identity.owner, _excess(will))
             # Without need the listener is left out, so that nodes with an older version can read the will.
             listener = identity.listener if self._core.settings.rules_name_listeners else ""
             return [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
@@ -91,7 +91,7 @@ class Wills:
 
     def forget(self, client_id: str) -> None:
         """Delete the will after a DISCONNECT. [MQTT-3.1.2-10]"""
-        self._core.holdings.release(client_id)
+        self._core.memory_budget.release(client_id)
         self._core.store(self.set_puts(client_id, None, None))
 
     def connection_lost(self, client_id: str, session: Session | None, grace_s: float = 0.0) -> None:
@@ -110,7 +110,7 @@ class Wills:
         if stored is None:
             return
         will, identity = _decode(stored)
-        core.holdings.set(client_id, identity.owner, _excess(will))
+        core.memory_budget.set(client_id, identity.owner, _excess(will))
         delay_s: float = will.delay_interval or grace_s
         expiry_ms = core.settings.session_expiry_ms if session is None else session.expiry_ms
         if will.delay_interval and expiry_ms is not None:
@@ -128,7 +128,7 @@ class Wills:
         stored = storage.meta.get(key)
         if stored is not None and storage.keeps(key):
             return stored
-        self._core.holdings.release(client_id)
+        self._core.memory_budget.release(client_id)
         return None
 
     def _may_wait(self, client_id: str, owner: str | None, size: int) -> bool:
@@ -137,7 +137,7 @@ class Wills:
         if len(self._timers) >= core.settings.max_sessions:
             limit = "max_sessions"
             core.counters.limited[limit] += 1
-        elif core.holdings.take(client_id, owner, _WAITING_BYTES + _COPIES * size):
+        elif core.memory_budget.take(client_id, owner, _WAITING_BYTES + _COPIES * size):
             return True
         else:
             limit = LIMIT
@@ -154,8 +154,8 @@ class Wills:
 
     def resumed(self, client_id: str) -> None:
         """Cancel the delayed will of a client that has reconnected, here or at another node. 5.0 [MQTT-3.1.3-9]"""
-        if client_id in self._core.holdings:
-            self._core.holdings.release(client_id)
+        if client_id in self._core.memory_budget:
+            self._core.memory_budget.release(client_id)
         timer = self._timers.pop(client_id, None)
         if timer is not None:
             timer.cancel()
@@ -178,7 +178,7 @@ class Wills:
         [MQTT-3.1.2-10]; 3.1.1 [MQTT-3.1.2-16], [MQTT-3.1.2-17]; 5.0 [MQTT-3.1.2-14], [MQTT-3.1.2-15]
         """
         core, (will, identity) = self._core, _decode(stored)
-        core.holdings.release(client_id)
+        core.memory_budget.release(client_id)
         first_byte = publish_first_byte(will.qos, retain=will.retain)
         packet = PublishPacket(will.topic_name, first_byte, will.payload, properties=will.properties)
         # The deletion is stored atomically with the message, so that a crash can't cause the will to be published

@@ -50,10 +50,10 @@ class Inflight:
 
     __slots__ = (
         "_client_id",
+        "_copy_bytes",
         "_core",
         "_cursors",
         "_entries",
-        "_held_bytes",
         "_messages",
         "_slots",
         "full_since_ms",
@@ -79,7 +79,7 @@ class Inflight:
         self.limit = 0  # the lower one of the client's Receive Maximum and `limits.max_inflight`
         self._entries: dict[int, int] = {}
         self._messages: dict[int, Message] = NO_ITEMS  # that no log holds
-        self._held_bytes = 0  # total size of those of them that aren't withheld
+        self._copy_bytes = 0  # total size of those of them that aren't withheld
         self._cursors: list[Cursor | None] = [None]  # by slot
         self._slots: dict[Cursor, int] = {}
 
@@ -99,7 +99,7 @@ class Inflight:
         A copy of it is kept in memory and in storage until it is acknowledged, so their total size is limited too.
         As in the window, withheld messages don't count: no acknowledgement would make room again.
         """
-        return self.quota > 0 and self._held_bytes < self._core.settings.write_buffer_bytes
+        return self.quota > 0 and self._copy_bytes < self._core.settings.write_buffer_bytes
 
     def excess_bytes(self, further: Message = NO_CONTENT) -> int:
         """Return what the copies of messages, with a further one, take beyond the usual: see `memory_budget`.
@@ -107,7 +107,7 @@ class Inflight:
         Each is in memory twice: as a message, and in the stored state.
         """
         withheld = sum(_size(self._messages.get(packet_id, NO_CONTENT)) for packet_id in self.withheld)
-        return 2 * (self._held_bytes + withheld + _size(further) - USUAL_BYTES)
+        return 2 * (self._copy_bytes + withheld + _size(further) - USUAL_BYTES)
 
     def note_full(self) -> None:
         """Record that the receive window is full, so that the next messages wait in the log."""
@@ -156,17 +156,17 @@ class Inflight:
             self._forget_message(packet_id)
             self._messages = self._messages or {}
             self._messages[packet_id] = where
-            self._held_bytes += _size(where)
+            self._copy_bytes += _size(where)
 
     def _forget_message(self, packet_id: int) -> None:
         message = self._messages.pop(packet_id, None)
         if message is not None and packet_id not in self.withheld:
-            self._held_bytes -= _size(message)
+            self._copy_bytes -= _size(message)
 
     def _release_message(self, packet_id: int) -> None:
         self._forget_message(packet_id)
-        if self in self._core.holdings:
-            self._core.holdings.shrink(self, self.excess_bytes())
+        if self in self._core.memory_budget:
+            self._core.memory_budget.shrink(self, self.excess_bytes())
 
     def free_ids(self, count: int) -> Sequence[int]:
         """Return the next `count` unused packet ids, or fewer if fewer are unused. This does not reserve them."""
@@ -289,8 +289,8 @@ class Inflight:
     def clear(self) -> list[Entry]:
         """Remove and return the messages of an ended session, without a change of what is stored."""
         entries = [entry for _, entry in self]
-        for held in (self._entries, self._messages, self.resend, self.withheld):
-            held.clear()
+        for part in (self._entries, self._messages, self.resend, self.withheld):
+            part.clear()
         self._forget_cursors()  # they refer to the session
         return entries
 
@@ -313,7 +313,7 @@ class Inflight:
         """Resend a message only after `resend_withheld`."""
         self.withheld = self.withheld or {}
         self.withheld[packet_id] = self.resend.pop(packet_id)
-        self._held_bytes -= _size(self._messages.get(packet_id, NO_CONTENT))
+        self._copy_bytes -= _size(self._messages.get(packet_id, NO_CONTENT))
 
     def resend_withheld(self) -> None:
         """Resend the messages that were withheld, before any newer one."""
@@ -321,7 +321,7 @@ class Inflight:
 
     def _resend(self, packet_ids: Iterable[int]) -> None:
         self.resend, self.withheld = OrderedDict.fromkeys(packet_ids), NO_ITEMS
-        self._held_bytes = sum(map(_size, self._messages.values()))
+        self._copy_bytes = sum(map(_size, self._messages.values()))
 
     def first_to_resend(self) -> tuple[int, Entry]:
         packet_id = next(iter(self.resend))

@@ -12,7 +12,7 @@ INTERRUPTED = -1  # of the cursor that continues first, because a batch from dis
 _numbers = count()
 
 
-class Merge(dict[Cursor, int]):
+class CursorQueue(dict[Cursor, int]):
     """The cursors of one reader that are in CATCHUP, each with the number of its valid item in the heap.
 
     Each is either queued with a lower bound of the order of its next message, or set aside because it waits for something
@@ -73,4 +73,4 @@ class Merge(dict[Cursor, int]):
         return cursor
 
 
-NOT_BEHIND = Merge()  # shared by the readers that have never been behind; nothing may be added
+NOT_BEHIND = CursorQueue()  # shared by the readers that have never been behind; nothing may be added

@@ -10,13 +10,21 @@ from highway.broker.access.authorisation import Right, Rights
 from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.subscription import DENIED, HELD, NOTHING, UNDECIDED, Plan, Subscription, make_plan
+from highway.broker.logs.subscription import (
+    DENIED,
+    NOTHING,
+    POSTPONED,
+    UNDECIDED,
+    DeliveryOptions,
+    Subscription,
+    combine_options,
+)
 from highway.log_lines import about
 from highway.mqtt import V5
 from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
-from .log_order import NOT_BEHIND, Merge
+from .log_order import NOT_BEHIND, CursorQueue
 from .reader import MANY_SUBSCRIPTIONS, SessionReader
 from .recipient import Recipient
 
@@ -26,7 +34,7 @@ logger = logging.getLogger("highway.broker")
 # minimum number. Without this, delayed timers would lower the rate.
 BURST_S = 0.25
 MIN_BURST = 2
-# Denied topics that a cursor holds one by one. For further ones it holds the whole paused filter that waits for them.
+# Denied topics that a cursor postpones one by one. After that, it postpones the whole paused filter that waits for them.
 MAX_DENIED_TOPICS = 100
 
 
@@ -34,7 +42,9 @@ class EncodingKey(NamedTuple):
     """All that the packets of a reader depend on, apart from packet ids."""
 
     is_mqtt_5: bool
-    plans: frozenset[tuple[bytes, Plan]]  # of each subscription, with its filter as the client wrote it
+    all_options: frozenset[
+        tuple[bytes, DeliveryOptions]
+    ]  # of each subscription, with its filter as the client wrote it
     rights: Rights | None
     right: Right
     is_plain: bool
@@ -43,7 +53,17 @@ class EncodingKey(NamedTuple):
 class OnlineReader:
     """All that one connection knows about a `SessionReader`."""
 
-    __slots__ = ("behind", "filters", "is_ending", "is_examined", "is_resuming", "pace", "plans", "reader", "recipient")
+    __slots__ = (
+        "behind",
+        "filters",
+        "is_ending",
+        "is_examined",
+        "is_resuming",
+        "options_by_topic",
+        "pace",
+        "reader",
+        "recipient",
+    )
 
     def __init__(self, reader: SessionReader, recipient: Recipient) -> None:
         self.reader = reader
@@ -52,30 +72,30 @@ class OnlineReader:
         self.is_resuming = False  # it gets stored messages, and not only live ones that its client was too slow for
         self.is_ending = False  # the offsets of `replay-until` are being looked up
         self.pace: TokenBucket | None = None  # of messages, if the client limits the rate of a replay
-        self.plans: dict[bytes, Plan] = {}  # by topic name
+        self.options_by_topic: dict[bytes, DeliveryOptions] = {}  # by topic name
         self.filters: frozenset[bytes] | None = None  # see `Reader.filters`
         self.is_examined = False  # each message needs a packet of its own for this reader
-        if reader.source or reader.marked_until or recipient.topic_aliases is not None or recipient.bridge:
+        if reader.source or reader.check_until or recipient.topic_aliases is not None or recipient.bridge:
             self.changed()
 
     def changed(self) -> None:
         """Compute again what depends on the subscriptions, their options and the rights."""
         reader, recipient = self.reader, self.recipient
-        self.plans.clear()
+        self.options_by_topic.clear()
         self.filters = None
-        rate = reader.options.rate
+        rate = reader.replay_options.rate
         if not rate:
             self.pace = None
         elif self.pace is None or self.pace.rate.amount != rate:
             self.pace = TokenBucket(Rate(rate, 1), self._now(), max(MIN_BURST, rate * BURST_S), left=1)
         has_offsets = reader.is_addressed or recipient.bridge.is_highway
-        self.is_examined = bool(has_offsets or rate or reader.marked_until or recipient.topic_aliases is not None)
+        self.is_examined = bool(has_offsets or rate or reader.check_until or recipient.topic_aliases is not None)
 
     # Cursors that are behind.
 
     def fell_behind(self, cursor: Cursor) -> None:
         if self.behind is NOT_BEHIND:
-            self.behind = Merge()
+            self.behind = CursorQueue()
         self.behind.add(cursor)
         self.recipient.give_turn(self)
 
@@ -117,7 +137,7 @@ class OnlineReader:
     # Packets that readers share.
 
     def shares_packets(self) -> bool:
-        """Return whether the next messages may be packets that were encoded for all readers with the same plans."""
+        """Return whether the next messages may be packets that were encoded for all readers with the same options."""
         if self.is_examined:
             return False
         notices = self.recipient.session.notices
@@ -131,34 +151,38 @@ class OnlineReader:
         subscriptions = reader.subscriptions.values()
         return EncodingKey(
             is_mqtt_5=recipient.version == V5,
-            plans=frozenset([(one.name, HELD if one.is_paused else one.plan) for one in subscriptions]),
+            all_options=frozenset([(one.name, POSTPONED if one.is_paused else one.options) for one in subscriptions]),
             rights=recipient.rights,
             right=reader.right,
             is_plain=reader.is_plain,
         )
 
-    # Plans.
+    # Delivery options.
 
     def has_right(self, subscription: Subscription) -> bool | None:
         """Return whether the client may have a subscription; None while the decision is pending."""
         return self.recipient.may(self.reader.right, subscription.topic_filter, selects=True)
 
-    def plan(self, topic_name: bytes) -> Plan:
-        return self.plans.get(topic_name) or self.make_plan(topic_name)
+    def options_for(self, topic_name: bytes) -> DeliveryOptions:
+        return self.options_by_topic.get(topic_name) or self.compute_options(topic_name)
 
-    def make_plan(self, topic_name: bytes) -> Plan:
-        """Compute and cache the plan for messages on a topic. [MQTT-3.3.2-3]
+    def compute_options(self, topic_name: bytes) -> DeliveryOptions:
+        """Compute and cache the options for messages on a topic. [MQTT-3.3.2-3]
 
-        UNDECIDED is not cached: see `plan_of`.
+        UNDECIDED is not cached: see `decide_options`.
         """
         granted = self.reader.matching(topic_name)
         if not granted and len(self.reader.subscriptions) <= MANY_SUBSCRIPTIONS:
             return NOTHING  # not cached, because each sensor of a fleet would remember the topics of all others
-        plan = self.plan_of(topic_name, granted) if granted else NOTHING
-        return plan if plan is UNDECIDED else self.recipient.core.caches.remember(self.plans, topic_name, plan)
+        options = self.decide_options(topic_name, granted) if granted else NOTHING
+        return (
+            options
+            if options is UNDECIDED
+            else self.recipient.core.caches.remember(self.options_by_topic, topic_name, options)
+        )
 
-    def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
-        """Compute the plan for messages on a topic, for the subscriptions that match it.
+    def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
+        """Compute the options for messages on a topic, for the subscriptions that match it.
 
         UNDECIDED means that the messages must wait: a decision about rights is pending, or a subscription is about to be
         paused. The next delivery is scheduled when this is settled.
@@ -166,7 +190,7 @@ class OnlineReader:
         recipient, right = self.recipient, self.reader.right
         allowed = recipient.may(right, topic_name)
         if allowed:
-            return granted[0].plan if len(granted) == 1 else make_plan(granted)
+            return granted[0].options if len(granted) == 1 else combine_options(granted)
         if allowed is None:
             return UNDECIDED
         # Retained messages may be left for a subscription that a replay has replaced, and that can't be paused.
@@ -177,7 +201,7 @@ class OnlineReader:
             recipient.recheck(lost)
         if not all(verdicts.values()):
             return UNDECIDED
-        return HELD if self._paused_on(topic_name) else DENIED
+        return POSTPONED if self._paused_on(topic_name) else DENIED
 
     def _paused_on(self, topic: bytes) -> list[bytes]:
         """Return the filters of the paused subscriptions that have a topic in common with a name or filter."""
@@ -186,9 +210,9 @@ class OnlineReader:
         return [one.topic_filter for one in found if one is not None and one.is_paused]
 
     def denied_filter(self, cursor: Cursor, topic_name: bytes) -> bytes:
-        """Return what to hold for a topic with the plan HELD: itself, or a paused filter if that is all denied."""
+        """Return what to postpone for a POSTPONED topic: itself, or a paused filter if that is all denied."""
         paused = self._paused_on(topic_name)
-        if len(cursor.held) >= MAX_DENIED_TOPICS and topic_name not in cursor.held:
+        if len(cursor.postponed) >= MAX_DENIED_TOPICS and topic_name not in cursor.postponed:
             return paused[0]
         return next(filter(self._is_all_denied, paused), topic_name)
 
@@ -198,29 +222,29 @@ class OnlineReader:
             return not self.recipient.may(right, topic)
         return rights is not None and rights.denies_all(right, topic)
 
-    def must_hold(self, cursor: Cursor, topic: bytes) -> bool:
-        """Return whether a held name or filter is still one that `denied_filter` would choose."""
+    def must_postpone(self, cursor: Cursor, topic: bytes) -> bool:
+        """Return whether a postponed name or filter is still one that `denied_filter` would choose."""
         paused = self._paused_on(topic)
-        stands_for_more = topic in paused and len(cursor.held) > MAX_DENIED_TOPICS
+        stands_for_more = topic in paused and len(cursor.postponed) > MAX_DENIED_TOPICS
         return stands_for_more or (bool(paused) and self._is_all_denied(topic))
 
-    def plan_at(self, plan: Plan, feed: Feed, record: Record) -> Plan:
-        """Return the plan for a record that may be older than the subscriptions; `plan` is that of its topic.
+    def options_at(self, options: DeliveryOptions, feed: Feed, record: Record) -> DeliveryOptions:
+        """Return the options for a record that may be older than the subscriptions; `options` are those of its topic.
 
-        Call this only if the log is in the reader's `marked_until`.
+        Call this only if the log is in the reader's `check_until`.
         """
         offset, _, commit_ms, topic_name, _, _ = record
-        if plan is NOTHING or self.reader.is_done(feed, topic_name, offset):
+        if options is NOTHING or self.reader.is_done(feed, topic_name, offset):
             return NOTHING
         selecting = self.reader.selecting(topic_name)
-        if plan.qos < 0 or not any(one.history_ms for one in selecting):
-            return plan
+        if options.qos < 0 or not any(one.history_ms for one in selecting):
+            return options
         if any((one.history_ms or one.begun_ms) <= commit_ms + feed.delay_ms for one in selecting):
-            return plan
+            return options
         allowed = self.recipient.may(Right.REPLAY, topic_name)
         if allowed is None:
             return UNDECIDED
-        return plan if allowed else DENIED
+        return options if allowed else DENIED
 
 
 def online_part(reader: SessionReader) -> OnlineReader:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True)
-class Held:
+class QueuedPackets:
     """Packets that are encoded and not written yet."""
 
     data: bytes
@@ -24,27 +24,27 @@ class Held:
 
 
 class Outbox:
-    """The held packets of one connection, in their order."""
+    """The queued packets of one connection, in their order."""
 
-    __slots__ = ("_answer", "_held", "held_bytes")
+    __slots__ = ("_answer", "_queue", "queued_bytes")
 
     def __init__(self) -> None:
-        self._held: deque[Held] = deque()
-        self._answer: Held | None = None  # stands for the CONNACK and SUBACKs that are due
-        self.held_bytes = 0
+        self._queue: deque[QueuedPackets] = deque()
+        self._answer: QueuedPackets | None = None  # stands for the CONNACK and SUBACKs that are due
+        self.queued_bytes = 0
 
     @property
     def is_empty(self) -> bool:
-        return not self._held
+        return not self._queue
 
-    def add(self, held: Held) -> None:
-        self._held.append(held)
-        self.held_bytes += len(held.data)
+    def add(self, queued: QueuedPackets) -> None:
+        self._queue.append(queued)
+        self.queued_bytes += len(queued.data)
 
     def wait_for_answers(self) -> None:
-        """Hold back the next packets until `answered` is called."""
+        """Queue the next packets until `answered` is called."""
         if self._answer is None:
-            self._answer = Held(b"", 0, 0, is_ready=False)
+            self._answer = QueuedPackets(b"", 0, 0, is_ready=False)
             self.add(self._answer)
 
     def answered(self) -> None:
@@ -54,16 +54,16 @@ class Outbox:
 
     def give_back(self) -> None:
         """Return the messages that were not written to their groups, because the session ends."""
-        for held in self._held:
-            if held.give_back is not None:
-                held.give_back()
+        for queued in self._queue:
+            if queued.give_back is not None:
+                queued.give_back()
 
-    def take_ready(self) -> list[Held]:
+    def take_ready(self) -> list[QueuedPackets]:
         """Remove and return the packets that may be written now."""
         ready = []
-        while self._held and self._held[0].is_ready:
-            first = self._held.popleft()
-            self.held_bytes -= len(first.data)
+        while self._queue and self._queue[0].is_ready:
+            first = self._queue.popleft()
+            self.queued_bytes -= len(first.data)
             if first.data:
                 ready.append(first)
         return ready

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.subscription import Subscription
-from highway.broker.logs.topic_marks import Mark, marks_up_to, topic_set
+from highway.broker.logs.topic_marks import DoneBelow, marks_up_to, topic_set
 from highway.broker.small_mappings import NO_ITEMS
 from highway.errors import ProtocolError
 from highway.mqtt import ReasonCode
@@ -31,8 +31,8 @@ def is_owed(reader: SessionReader, feed: Feed, topic_name: bytes, offset: int) -
     """Return whether a message that matches a subscription, and is not below `position_in`, has yet to be sent."""
     cursor = reader.cursors.get(feed)
     if cursor is not None and offset < cursor.next_offset:
-        held = reader.held.get(feed, NO_ITEMS)
-        if not any(start <= offset and matches(name, topic_name) for name, start in held.items()):
+        postponed = reader.postponed.get(feed, NO_ITEMS)
+        if not any(start <= offset and matches(name, topic_name) for name, start in postponed.items()):
             return False
     return not reader.is_done(feed, topic_name, offset)
 
@@ -58,7 +58,7 @@ def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Fee
         unless = topic_set(other.topic_filter for other in older)
         for feed, start in starts.items():
             if start > reader.position_in(feed):
-                reader.mark(subscription, feed, Mark(start, subscription.topic_filter, unless))
+                reader.mark(subscription, feed, DoneBelow(start, subscription.topic_filter, unless))
     return [*changed, subscription.name]
 
 
@@ -101,7 +101,7 @@ def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
     for subscription in ended:
         reader.remove(subscription.name)
     changed: dict[bytes, None] = {}
-    left = MAX_OVERLAPS if is_behind or reader.paused or reader.marked_until else 0
+    left = MAX_OVERLAPS if is_behind or reader.paused or reader.check_until else 0
     for subscription in ended:
         if left <= 0:
             break
@@ -154,27 +154,27 @@ def resume(reader: SessionReader, resumed: Collection[Subscription]) -> list[byt
     return [*changed, *(subscription.name for subscription in resumed)]
 
 
-def hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
+def postpone(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
     """Let the cursor pass over the topics of a filter from an offset on. This is stored before any later position."""
-    if reader.held.get(feed, NO_ITEMS).get(topic_filter, offset + 1) > offset:
-        restore_hold(reader, feed, topic_filter, offset)
+    if reader.postponed.get(feed, NO_ITEMS).get(topic_filter, offset + 1) > offset:
+        restore_postponed(reader, feed, topic_filter, offset)
         if reader.session.persistent:
             feed.core.store([reader.session.put()], Durability.FAST)
 
 
-def restore_hold(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
-    """Like `hold`, for one that is stored."""
-    held = reader.held.get(feed, NO_ITEMS)
-    reader.held = {**reader.held, feed: {**held, topic_filter: offset}}
-    reader.session.has_held = True
+def restore_postponed(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
+    """Like `postpone`, for one that is stored."""
+    postponed = reader.postponed.get(feed, NO_ITEMS)
+    reader.postponed = {**reader.postponed, feed: {**postponed, topic_filter: offset}}
+    reader.session.has_postponed = True
 
 
 def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -> list[bytes]:
-    """Step back for the messages that the cursor has passed over since `hold`."""
-    held = reader.held[feed]
-    changed = _step_back(reader, {feed: min(held[topic_filter] for topic_filter in topic_filters)})
-    reader.held[feed] = {name: offset for name, offset in held.items() if name not in topic_filters}
-    reader.held = {one: left for one, left in reader.held.items() if left} or NO_ITEMS
+    """Step back for the messages that the cursor has passed over since `postpone`."""
+    postponed = reader.postponed[feed]
+    changed = _step_back(reader, {feed: min(postponed[topic_filter] for topic_filter in topic_filters)})
+    reader.postponed[feed] = {name: offset for name, offset in postponed.items() if name not in topic_filters}
+    reader.postponed = {one: left for one, left in reader.postponed.items() if left} or NO_ITEMS
     return changed
 
 
@@ -199,7 +199,7 @@ def _mark_done(reader: SessionReader, subscription: Subscription, feeds: Iterabl
     has_changed = False
     for feed in () if subscription.is_paused else feeds:
         if (cursor := reader.cursors.get(feed)) is not None:
-            for mark in marks_up_to(cursor.next_offset, subscription.topic_filter, cursor.held_of(subscription)):
+            for mark in marks_up_to(cursor.next_offset, subscription.topic_filter, cursor.postponed_of(subscription)):
                 has_changed |= reader.mark(subscription, feed, mark)
     return has_changed
 
@@ -210,7 +210,7 @@ def start_over(reader: SessionReader) -> None:
     for subscription in reader.subscriptions.values():
         subscription.paused_at = dict(offsets) if subscription.is_paused else NO_ITEMS
         subscription.marks, subscription.history_ms = NO_ITEMS, 0
-    reader.marked_until = reader.held = NO_ITEMS
+    reader.check_until = reader.postponed = NO_ITEMS
     reader.changed()
 
 
@@ -223,9 +223,9 @@ def convert_starts(reader: SessionReader, starts: Mapping[Subscription, Mapping[
                 others = reader.overlapping(subscription.topic_filter)
                 lower = [one for one in others if starts.get(one, NO_ITEMS).get(feed.log.name, 0) < offset]
                 unless = topic_set(one.topic_filter for one in lower)
-                reader.mark(subscription, feed, Mark(offset, subscription.topic_filter, unless))
+                reader.mark(subscription, feed, DoneBelow(offset, subscription.topic_filter, unless))
                 if subscription.is_paused and others:
                     # It has not stored which of these messages the others have got. So all are sent, as it would do.
-                    restore_hold(reader, feed, subscription.topic_filter, offset)
+                    restore_postponed(reader, feed, subscription.topic_filter, offset)
                 matters = True
     return matters

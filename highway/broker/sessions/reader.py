@@ -8,19 +8,19 @@ from typing import Protocol
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
-from highway.broker.logs.cursor import Cursor, Reader, Tracked
+from highway.broker.logs.cursor import Cursor, Reader, SessionOrGroup
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Consumer
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.logs.topic_logs import Logs
-from highway.broker.logs.topic_marks import NO_TOPICS, Mark, with_mark
+from highway.broker.logs.topic_marks import NO_TOPICS, DoneBelow, with_mark
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.mqtt.topics import has_wildcard, intersection, levels_cover, matches, split_levels
 from highway.storage import Gap
 
 from .inflight import Inflight
-from .log_order import Merge
+from .log_order import CursorQueue
 from .notices import ANY_READER, Notices
 from .stored_format import position_key
 
@@ -40,7 +40,7 @@ class Counted(Protocol):
     def count_removed(self, name: bytes) -> None: ...
 
 
-class Owner(Tracked, Protocol):
+class Owner(SessionOrGroup, Protocol):
     """What a reader knows of its `Session`."""
 
     core: Core
@@ -48,7 +48,7 @@ class Owner(Tracked, Protocol):
     owner: str | None
     persistent: bool
     uses_no_local: bool
-    has_held: bool
+    has_postponed: bool
     inflight: Inflight
     notices: Notices
 
@@ -69,7 +69,7 @@ class Owner(Tracked, Protocol):
 class Online(Protocol):
     """What a reader knows of its `OnlineReader`."""
 
-    behind: Merge
+    behind: CursorQueue
     filters: frozenset[bytes] | None
     is_resuming: bool
 
@@ -106,25 +106,25 @@ class SessionCursor(Cursor):
 
     @property
     def first_unread(self) -> int:
-        held = self.reader.held
-        return min(self.next_offset, *held[self.feed].values()) if self.feed in held else self.next_offset
+        postponed = self.reader.postponed
+        return min(self.next_offset, *postponed[self.feed].values()) if self.feed in postponed else self.next_offset
 
     def first_unread_of(self, subscription: Subscription) -> int:
-        if not self.reader.held:
+        if not self.reader.postponed:
             return self.next_offset
-        # A paused subscription has its own position, which stands for the topics that are held for it.
+        # A paused subscription has its own position, which stands for the topics that are postponed for it.
         paused = [split_levels(one.topic_filter) for one in self.reader.paused]
-        held = self.held_of(subscription).items()
-        own = [start for name, start in held if not any(levels_cover(one, split_levels(name)) for one in paused)]
+        postponed = self.postponed_of(subscription).items()
+        own = [start for name, start in postponed if not any(levels_cover(one, split_levels(name)) for one in paused)]
         return min([self.next_offset, *own])
 
-    def held_of(self, subscription: Subscription) -> dict[bytes, int]:
-        """Return the part of `held` that has a topic in common with a subscription."""
-        return {name: start for name, start in self.held.items() if intersection(name, subscription.topic_filter)}
+    def postponed_of(self, subscription: Subscription) -> dict[bytes, int]:
+        """Return the part of `postponed` that has a topic in common with a subscription."""
+        return {name: start for name, start in self.postponed.items() if intersection(name, subscription.topic_filter)}
 
     @property
-    def held(self) -> Mapping[bytes, int]:
-        return self.reader.held.get(self.feed, {})
+    def postponed(self) -> Mapping[bytes, int]:
+        return self.reader.postponed.get(self.feed, {})
 
     def _is_behind(self) -> None:
         online = self.reader.online
@@ -147,7 +147,7 @@ class SessionCursor(Cursor):
         reader = self.reader
         assert reader.online is not None
         reader.online.caught_up(self)
-        if reader.marked_until:
+        if reader.check_until:
             reader.pass_marks(self)
 
 
@@ -155,14 +155,14 @@ class SessionReader(Reader):
     """A set of subscriptions of a session that share their positions, and get one copy of each message."""
 
     __slots__ = (
+        "check_until",
         "cursors",
-        "held",
         "is_plain",
-        "marked_until",
         "online",
-        "options",
         "paused",
+        "postponed",
         "prefix",
+        "replay_options",
         "router",
         "session",
         "source",
@@ -178,19 +178,19 @@ class SessionReader(Reader):
         self.online: Online | None = None  # while the client is connected
         self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
         self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
-        self.marked_until: dict[Feed, int] = NO_ITEMS  # below these offsets, each message is compared with the marks
-        # The filters whose topics a cursor passes over, each with the first such offset: see `positions.hold`.
-        self.held: dict[Feed, dict[bytes, int]] = NO_ITEMS
+        self.check_until: dict[Feed, int] = NO_ITEMS  # below these offsets, each message is compared with the marks
+        # The filters whose topics a cursor passes over, each with the first such offset: see `positions.postpone`.
+        self.postponed: dict[Feed, dict[bytes, int]] = NO_ITEMS
         self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.paused_subscriptions`
         # The rest is for replays.
         self.prefix = b""  # see `Subscription.topic_prefix`
         self.is_plain = False  # see `plain_replays`
-        self.options = NO_OPTIONS
+        self.replay_options = NO_OPTIONS
         self.until: dict[str, int] = NO_ITEMS  # offset by log at which it ends
         self.until_ms = 0  # wall time at which it ends, until that has come and its offsets are known
 
     @property
-    def owner(self) -> Owner:
+    def session_or_group(self) -> Owner:
         return self.session
 
     @property
@@ -221,9 +221,9 @@ class SessionReader(Reader):
         """Return whether the topic names of delivered messages contain the offset."""
         return self.source.startswith(b"$log/")
 
-    def set_options(self, options: ReplayOptions, until: dict[str, int], until_ms: int = 0) -> None:
+    def set_replay_options(self, options: ReplayOptions, until: dict[str, int], until_ms: int = 0) -> None:
         """Set the options that the client requested with user properties on SUBSCRIBE."""
-        self.options, self.until, self.until_ms = options, until, until_ms
+        self.replay_options, self.until, self.until_ms = options, until, until_ms
         self.changed()
         for cursor in self.cursors.values() if self.has_end else ():
             cursor.fall_back(cursor.next_offset)
@@ -255,7 +255,7 @@ class SessionReader(Reader):
         return [subscription.topic_filter for subscription in self.matching(topic_name)]
 
     def starts_in(self, feed: Feed) -> Mapping[bytes, int]:
-        if feed not in self.marked_until and feed not in self.held:
+        if feed not in self.check_until and feed not in self.postponed:
             return NO_ITEMS  # type: ignore[no-any-return]
         return {one.topic_filter: self.position_of(one, feed) for one in self.reading(feed)}
 
@@ -300,12 +300,12 @@ class SessionReader(Reader):
 
     # Marks: `positions` decides about them.
 
-    def mark(self, subscription: Subscription, feed: Feed, mark: Mark) -> bool:
+    def mark(self, subscription: Subscription, feed: Feed, mark: DoneBelow) -> bool:
         """Add a mark to a subscription; return False if it says nothing new."""
         if feed.topic_name:
             if not mark.covers(feed.topic_name):
                 return False
-            mark = Mark(mark.offset, subscription.topic_filter, NO_TOPICS)
+            mark = DoneBelow(mark.offset, subscription.topic_filter, NO_TOPICS)
         before = subscription.marks.get(feed.log.name, ())
         marks = with_mark(before, mark, subscription.topic_filter)
         if marks is before:
@@ -318,16 +318,16 @@ class SessionReader(Reader):
 
     def examine_until(self, feed: Feed, offset: int) -> None:
         """Compare the messages of a log with the marks, until the cursor has passed an offset."""
-        self.marked_until = self.marked_until or {}
-        self.marked_until[feed] = max(offset, self.marked_until.get(feed, 0))
+        self.check_until = self.check_until or {}
+        self.check_until[feed] = max(offset, self.check_until.get(feed, 0))
         self.changed()
 
     def pass_marks(self, cursor: Cursor) -> None:
         """Stop comparing the messages of a log with the marks if the cursor has passed them all."""
-        if self.marked_until.get(cursor.feed, NO_LIMIT) <= cursor.first_unread:
-            del self.marked_until[cursor.feed]
-            self.marked_until = self.marked_until or NO_ITEMS
-            if not self.marked_until:
+        if self.check_until.get(cursor.feed, NO_LIMIT) <= cursor.first_unread:
+            del self.check_until[cursor.feed]
+            self.check_until = self.check_until or NO_ITEMS
+            if not self.check_until:
                 self.changed()
 
     def is_done(self, feed: Feed, topic_name: bytes, offset: int) -> bool:
@@ -373,8 +373,8 @@ class SessionReader(Reader):
         self.cursors = without(self.cursors, feed)
         cursor.suspend()
         feed.cursors.discard(cursor)
-        self.held.pop(feed, None)
-        if self.marked_until.pop(feed, None) is not None:
+        self.postponed.pop(feed, None)
+        if self.check_until.pop(feed, None) is not None:
             self.changed()
         if self.online is not None:
             self.online.behind.discard(cursor)
@@ -391,7 +391,7 @@ class SessionReader(Reader):
         paused = [subscription for subscription in reading if subscription.is_paused]
         # The log has one topic, so what any subscription has got is done.
         position = max((self.position_of(one, feed) for one in reading), default=cursor.next_offset)
-        cursor.report_gap(min([position, *cursor.held.values()]), feed.visible)
+        cursor.report_gap(min([position, *cursor.postponed.values()]), feed.visible_end)
         for subscription in reading:
             subscription.paused_at.pop(feed.log.name, None)
             subscription.marks.pop(feed.log.name, None)

@@ -33,7 +33,7 @@ from .history import SKIPPED_BECAUSE
 from .inflight import MAX_PACKET_ID
 from .link import Link, TopicAliases
 from .notices import NOTICE_TOPICS
-from .outbox import Held, Outbox
+from .outbox import Outbox, QueuedPackets
 from .reader import Online
 from .session import Session
 from .subscriptions import Membership
@@ -309,7 +309,7 @@ class Recipient:
         return SOCKET in self.paused or OUTBOX in self.paused or ENDED in self.paused
 
     @property
-    def holds_packets(self) -> bool:
+    def has_queued_packets(self) -> bool:
         """Return whether packets wait in the outbox. Retained messages that wait for this get a delivery afterwards."""
         return self._outbox is not None
 
@@ -339,35 +339,35 @@ class Recipient:
         With `give_back`, they wait for the disk whatever the session is, and it is called if the session ends before.
         """
         if has_qos_2 or self._outbox is not None:
-            self._hold(Held(data, count, payload_bytes, not has_qos_2, give_back))
+            self._add_to_outbox(QueuedPackets(data, count, payload_bytes, not has_qos_2, give_back))
             return
         self.link.write(data)
         counters = self.counters
         counters.publish_sent += count
         counters.publish_bytes_sent += payload_bytes
 
-    def _hold(self, held: Held) -> None:
+    def _add_to_outbox(self, queued: QueuedPackets) -> None:
         if ENDED in self.paused:
             return
         session = self.session
-        is_stored = session.persistent or held.give_back is not None
-        held.is_ready |= not (is_stored or session.received)
+        is_stored = session.persistent or queued.give_back is not None
+        queued.is_ready |= not (is_stored or session.received)
         self._outbox = self._outbox or Outbox()
-        self._outbox.add(held)
-        if held.is_ready:
+        self._outbox.add(queued)
+        if queued.is_ready:
             self._write_ready()
         elif is_stored:
-            self.when_stored(partial(self._release, held), self._progress_puts)
+            self.when_stored(partial(self._release, queued), self._progress_puts)
         else:  # a client gets the PUBREC before its own message
-            self.core.scheduler.call_soon(serve, self, self._release, held)
+            self.core.scheduler.call_soon(serve, self, self._release, queued)
         if self._is_outbox_full() and OUTBOX not in self.paused:
             self.pause(OUTBOX)
 
     def _is_outbox_full(self) -> bool:
-        return self._outbox is not None and self._outbox.held_bytes >= self.core.settings.write_buffer_bytes
+        return self._outbox is not None and self._outbox.queued_bytes >= self.core.settings.write_buffer_bytes
 
-    def _release(self, held: Held) -> None:
-        held.is_ready = True
+    def _release(self, queued: QueuedPackets) -> None:
+        queued.is_ready = True
         self._write_ready()
         if self._outbox is None and self.session.subscriptions.snapshots:
             self.wake()
@@ -376,10 +376,10 @@ class Recipient:
         outbox = self._outbox
         if outbox is None or ENDED in self.paused:
             return  # on a new connection, these messages are among those that are resent
-        for held in outbox.take_ready():
-            self.link.write(held.data)
-            self.counters.publish_sent += held.count
-            self.counters.publish_bytes_sent += held.payload_bytes
+        for queued in outbox.take_ready():
+            self.link.write(queued.data)
+            self.counters.publish_sent += queued.count
+            self.counters.publish_bytes_sent += queued.payload_bytes
         if outbox.is_empty:
             self._outbox = None
         if OUTBOX in self.paused and not self._is_outbox_full():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
-from highway.broker.logs.feed import NO_LIMIT, Feed, Former
+from highway.broker.logs.feed import NO_LIMIT, Feed, FormerLog
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
 from highway.broker.topic_tables import TopicMap
@@ -13,10 +13,10 @@ from highway.mqtt.topics import matches
 from .reader import SessionReader
 
 
-class Snapshot:
+class RetainedSnapshot:
     """The retained messages that a new subscription gets, read one at a time with their current values.
 
-    `plan` says how they are sent: always with RETAIN 1. They come after the messages that the reader had missed when
+    `options` says how they are sent: always with RETAIN 1. They come after the messages that the reader had missed when
     the SUBSCRIBE arrived. Retained messages that arrived later are left out, because the subscription gets them from the
     log. Otherwise a client could get an older value after a newer one. For the same reason, the value of a topic that has left
     a delayed log comes only after the older messages there; all other values go on.
@@ -25,7 +25,7 @@ class Snapshot:
     broker it starts again.
     """
 
-    __slots__ = ("_postponed", "_starts", "_topic_names", "_unread", "known", "order", "plan", "subscription")
+    __slots__ = ("_postponed", "_starts", "_topic_names", "_unread", "known", "options", "order", "subscription")
 
     def __init__(
         self, subscription: Subscription, feeds: Iterable[Feed], order: int, known: Sequence[bytes] = ()
@@ -35,11 +35,11 @@ class Snapshot:
         self.subscription = subscription
         self.order = order
         self._unread = list(feeds)  # logs of the subscription that may still have older messages for it
-        self._starts = {feed.log.name: feed.accepted for feed in self._unread}
+        self._starts = {feed.log.name: feed.subscription_start for feed in self._unread}
         # A message sent for the subscription itself keeps RETAIN: 3.1.1 [MQTT-3.3.1-8].
-        self.plan = subscription.plan._replace(retain_as_published=True)
+        self.options = subscription.options._replace(retain_as_published=True)
         self._topic_names: list[bytes] | None = None  # those left, in reverse; None before the first message
-        self._postponed: dict[bytes, Former] = {}  # topics, and what they wait for
+        self._postponed: dict[bytes, FormerLog] = {}  # topics, and what they wait for
 
     def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
         """Return whether the ordinary reader has got all older messages. If not, it is woken when it can get them."""
@@ -55,7 +55,9 @@ class Snapshot:
             cursor = reader.cursors.get(feed)
             # With a full disk, accepted messages stay above the high watermark.
             end = min(self._starts[feed.log.name], feed.log.high_watermark)
-            is_unread = cursor is not None and min(cursor.next_offset, feed.visible) < end and feed not in stopped_logs
+            is_unread = (
+                cursor is not None and min(cursor.next_offset, feed.visible_end) < end and feed not in stopped_logs
+            )
             if cursor is not None and is_unread and not cursor.loader.is_stopped:
                 feed.waiting.add(cursor)
                 return False
@@ -96,9 +98,9 @@ class Snapshot:
             self._topic_names.pop()
 
 
-def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
+def _delayed_former(reader: SessionReader, message: Message) -> FormerLog | None:
     """Return a former log in which older messages than a retained one are still delayed for a reader."""
-    for former in reader.logs.formers_of(message.topic_name):
+    for former in reader.logs.former_logs_of(message.topic_name):
         feed = former.feed
         if 0 <= message.offset < former.end or not reader.logs.may_follow(feed, message.topic_name, message.stored_ms):
             continue  # the offset of a value is unknown after a restart, so its time has to decide
@@ -108,7 +110,7 @@ def _delayed_former(reader: SessionReader, message: Message) -> Former | None:
     return None
 
 
-def _wait_for(reader: SessionReader, former: Former, topic_name: bytes) -> bool:
+def _wait_for(reader: SessionReader, former: FormerLog, topic_name: bytes) -> bool:
     """Return whether a reader has yet to read a topic in a former log, and have it woken when that advances."""
     cursor = reader.cursors.get(former.feed)
     if cursor is None or not cursor.unsent_below(former.end, topic_name):

@@ -1,7 +1,8 @@
 """The stored form of sessions and retained messages, in the key-value store of the storage engine.
 
     key                                      value
-    s/<client id>                            the session: its login, expiry, next packet id, what it missed, held topics (JSON)
+    s/<client id>                            the session: its login, expiry, next packet id, what it missed, and as `held` its
+                                             postponed topics (JSON)
     u/<client id> NUL <filter as written>    one subscription, its `marks`, and whether it is owed retained messages (JSON)
     p/<client id> NUL <log> NUL <source>     position of one cursor, u64: all messages below it are acknowledged or in
                                              o/
@@ -19,7 +20,7 @@
                                              length u16, topic, then like r/; no payload if it deletes the retained
                                              message
     e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs` and `former_logs`
-    e/layouts, e/delays                      see `layouts` and `delays`
+    e/layouts, e/delays                      see `routing_epochs` and `delays`
     i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`; P/ in older versions
     a/<log>                                  u64: the offset at which the log of a single topic began
     k/<log> NUL <offset u64>                 a message that sessions wait for, beyond retention: see `logs.message_copies`

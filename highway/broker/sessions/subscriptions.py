@@ -21,7 +21,7 @@ from highway.broker.topic_tables import deep_bytes
 from highway.storage import KeyValues
 
 from .reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionCursor, SessionReader
-from .retained_snapshot import Snapshot
+from .retained_snapshot import RetainedSnapshot
 from .stored_format import as_json, subscription_key
 
 # Memory of a subscription, with its stored row and its entry in the index of filters.
@@ -68,7 +68,7 @@ class Subscriptions:
         self.ordinary = ordinary
         self.replays: dict[bytes, SessionReader] = NO_ITEMS  # one for each $replay and $log, by source
         self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
-        self.snapshots: dict[bytes, Snapshot] = NO_ITEMS  # to send, by name of the subscription
+        self.snapshots: dict[bytes, RetainedSnapshot] = NO_ITEMS  # to send, by name of the subscription
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._size = 0  # estimated memory
         self._positions: dict[bytes, int] = NO_ITEMS  # that a group or replay began with, by name of the subscription
@@ -105,7 +105,7 @@ class Subscriptions:
         if self.reader_of(name) is None:
             size += self._size_of(name)
         session = self.ordinary.session
-        return size <= USUAL_BYTES or session.core.holdings.has_room(self, session.owner, size - USUAL_BYTES)
+        return size <= USUAL_BYTES or session.core.memory_budget.has_room(self, session.owner, size - USUAL_BYTES)
 
     def count_positions(self, name: bytes, positions: int) -> None:
         """Count the positions with which the group or replay of a subscription has begun, until that is removed."""
@@ -129,7 +129,7 @@ class Subscriptions:
         self._size += growth
         if before > USUAL_BYTES or self._size > USUAL_BYTES:
             session = self.ordinary.session
-            session.core.holdings.set(self, session.owner, self._size - USUAL_BYTES)
+            session.core.memory_budget.set(self, session.owner, self._size - USUAL_BYTES)
 
     def add_replay(self, reader: SessionReader) -> None:
         self.replays = self.replays or {}
@@ -167,14 +167,14 @@ class Subscriptions:
         is_many = logs.begun - self._logs_seen > MANY_SUBSCRIPTIONS * len(reader.subscriptions)
         return None if is_many else logs.begun_since(self._logs_seen)
 
-    def send_retained(self, snapshot: Snapshot) -> None:
+    def send_retained(self, snapshot: RetainedSnapshot) -> None:
         """Send the retained messages that a subscription selects, after those of earlier subscriptions."""
         name = snapshot.subscription.name
         self.snapshots.pop(name, None)
         self.snapshots = self.snapshots or OrderedDict()
         self.snapshots[name] = snapshot
 
-    def next_snapshot(self) -> Snapshot | None:
+    def next_snapshot(self) -> RetainedSnapshot | None:
         """Return the snapshot whose messages are sent next. Those of paused subscriptions wait."""
         active = (one for one in self.snapshots.values() if not one.subscription.is_paused)
         return next((one for one in active if not one.is_postponed(self.ordinary)), None)
@@ -216,13 +216,13 @@ class Subscriptions:
         """Return the changes that store or delete the subscriptions with these names."""
         return [(self._key(name), self._row(name)) for name in names]
 
-    def held_to_store(self) -> dict[str, Any]:
+    def postponed_to_store(self) -> dict[str, Any]:
         """Return the field of the session with the topics that its cursors pass over, if there are any."""
         rows = [
             (reader.source.decode(), feed.log.name, topic_filter.decode(), offset)
             for reader in self.readers
-            for feed, held in reader.held.items()
-            for topic_filter, offset in held.items()
+            for feed, postponed in reader.postponed.items()
+            for topic_filter, offset in postponed.items()
         ]
         return {"held": rows} if rows else {}
 
@@ -241,7 +241,7 @@ class Subscriptions:
         reader = self.reader_of(name)
         if reader is None:
             return None
-        subscription, options, replay = reader.subscriptions[name], reader.options, None
+        subscription, options, replay = reader.subscriptions[name], reader.replay_options, None
         if options is not NO_OPTIONS or reader.until:
             replay = {
                 "start_text": options.start_text.decode(),

@@ -18,6 +18,7 @@ from highway.broker.logs.replay_start import Starts, find_starts
 from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetNotFoundError
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter
+from highway.record_fields import OFFSET, TOPIC
 from highway.server.reloader import Reloader
 from highway.storage import Record
 
@@ -76,10 +77,10 @@ class Api:
     async def starts(self, request: web.Request, feeds: list[Feed], text: str | From, topic_filter: bytes) -> Starts:
         """Return the offset in each of several logs that a `<from>` means; otherwise like `offset`."""
         start = text if isinstance(text, From) else parse_from(text.encode(), self.broker.core.clock.now_ms())
-        if start.kind is FromKind.OFFSET and len(feeds) == 1 and start.value > feeds[0].visible:
+        if start.kind is FromKind.OFFSET and len(feeds) == 1 and start.value > feeds[0].visible_end:
             self.broker.core.counters.offset_not_found += 1
             log = feeds[0].log
-            raise OffsetNotFoundError(log.name, start.value, log.log_start_offset, feeds[0].visible)
+            raise OffsetNotFoundError(log.name, start.value, log.log_start_offset, feeds[0].visible_end)
         steps, lookups = find_starts(start, [topic_filter] if topic_filter else [], feeds), self.broker.core.lookups
         starts: Starts | None = await result_of(
             lambda done: lookups.run(f"http {request.remote}", steps, done, lambda: request.transport is not None)
@@ -109,6 +110,6 @@ class Api:
             if topic_filter and not has_wildcards:
                 columns = columns.select([index for index, name in enumerate(columns.topics) if name == topic_filter])
             async for record in in_turns(columns.records()):
-                if record[0] in offsets and (not has_wildcards or matches(topic_filter, record[3])):
+                if record[OFFSET] in offsets and (not has_wildcards or matches(topic_filter, record[TOPIC])):
                     yield dated(record)
             offset = max(offset + 1, batch.end_offset)

@@ -19,6 +19,7 @@ from aiohttp import web
 
 from highway.broker.logs.feed import Feed
 from highway.errors import StorageError
+from highway.record_fields import PAYLOAD
 
 from .api import Api, log_filter_in
 from .openapi import LOG_TOPIC, operation, query
@@ -37,7 +38,7 @@ async def events(api: Api, request: web.Request) -> web.StreamResponse:
     """Stream `history` and `state` of the broker, or with `log` its new `records`, as server-sent events."""
     feed = api.feed(request.query["log"]) if "log" in request.query else None
     topic_filter = log_filter_in(request)
-    begin = 0 if feed is None else feed.visible
+    begin = 0 if feed is None else feed.visible_end
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
     # The stream ends only if the client disconnects, or if the log can't be read. Then the dashboard connects again.
     with contextlib.suppress(ConnectionError, StorageError):
@@ -62,10 +63,10 @@ async def _tail(
 ) -> None:
     """Send new records from `offset` on, until the client disconnects."""
     for interval in itertools.count():
-        new = range(offset, max(offset, feed.visible))
+        new = range(offset, max(offset, feed.visible_end))
         scanned = new[-MAX_SCANNED:]
         found = [record async for record in api.records(request, feed, scanned, topic_filter)]
-        sizes = itertools.accumulate(len(record[5]) for record in reversed(found[-MAX_RECORDS:]))
+        sizes = itertools.accumulate(len(record[PAYLOAD]) for record in reversed(found[-MAX_RECORDS:]))
         shown = found[-max(1, sum(size <= MAX_BYTES for size in sizes)) :]
         if skipped := len(new) - len(scanned) + len(found) - len(shown):
             await _send(response, "skipped", skipped)

@@ -22,6 +22,7 @@ from highway.exporting.selection import MAX_LEAD_MS, NO_END, Period, Selection, 
 from highway.exporting.series import AGGREGATES, Series, Stepped, Thinned, Unthinned
 from highway.exporting.times import CLOCK_TOLERANCE_MS, zone_named
 from highway.mqtt.topics import has_wildcard
+from highway.record_fields import OFFSET, PAYLOAD
 from highway.storage import Record
 
 from .api import Api, topic_filter_in
@@ -148,9 +149,9 @@ class _Query:
                 if self._request.transport is None:
                     raise ConnectionError
                 for record in selection.on_topics(batch).records():
-                    if record[0] >= next_offset:
+                    if record[OFFSET] >= next_offset:
                         step.append(record)
-                        size += len(record[5])
+                        size += len(record[PAYLOAD])
                     if len(step) >= _STEP_RECORDS or size >= _STEP_BYTES:
                         yield step
                         step, size = [], 0

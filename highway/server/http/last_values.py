@@ -16,6 +16,7 @@ from highway.exporting.readings import Decoder, as_columns, parse_payload
 from highway.exporting.times import CLOCK_TOLERANCE_MS
 from highway.exporting.values import to_text
 from highway.mqtt.topics import has_wildcard
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record, RecordBatch
 
 from .api import Api, topic_filter_in
@@ -83,7 +84,7 @@ class RecentSearch:
 
     async def _backwards(self, feed: Feed, wanted: set[bytes]) -> AsyncIterator[Record]:
         """Yield the messages of some topics, the newest first. The caller removes those that it no longer wants."""
-        log, before, batches = feed.log, feed.visible, 0
+        log, before, batches = feed.log, feed.visible_end, 0
         names = frozenset(wanted)
         while wanted and before > log.log_start_offset:
             await self._turns.give_way()
@@ -101,7 +102,7 @@ class RecentSearch:
             assert batch is not None
             messages = batch.of_topic(next(iter(wanted))) if len(wanted) == 1 else batch.columns()
             for record in reversed(messages.records()):
-                if record[3] in wanted and log.log_start_offset <= record[0] < before:
+                if record[TOPIC] in wanted and log.log_start_offset <= record[OFFSET] < before:
                     yield record
             before = min(before - 1, batch.base_offset)
 

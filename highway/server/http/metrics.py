@@ -101,7 +101,7 @@ def _subscribers(broker: Broker) -> dict[str, Any]:
                 live += 1
             else:
                 catchup += 1
-                behind = messages_between(feed.log, cursor.next_offset, feed.visible)
+                behind = messages_between(feed.log, cursor.next_offset, feed.visible_end)
                 lag[entry_of(name)] = max(lag[entry_of(name)], behind)
     offline = broker.core.counters.clients_disconnected
     return {"subscribers": {"live": live, "catchup": catchup, "offline": offline}, "catchup_lag_records": lag}
@@ -138,7 +138,7 @@ def _logs(feeds: dict[str, Feed], counts: dict[str, Counts], totals: dict[str, L
     for name, feed in feeds.items():
         entry, log = entry_of(name), feed.log
         found["log_start_offset"][entry] += log.log_start_offset
-        found["high_watermark"][entry] += feed.visible
+        found["high_watermark"][entry] += feed.visible_end
         found["log_bytes"][entry] += log.stored_bytes
         found["corrupt_records_total"][entry] += log.corrupt_records
         for gap in log.gaps:

@@ -14,6 +14,7 @@ from aiohttp import web
 from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetError, OffsetNotFoundError, StorageError
 from highway.exporting.rows import payload_members
+from highway.record_fields import PAYLOAD
 from highway.storage import Record
 
 from .api import Api, log_filter_in
@@ -38,9 +39,9 @@ async def record(api: Api, request: web.Request) -> web.Response:
     """Return one record."""
     feed = api.feed(request.match_info["log"])
     offset = parse_number(request.match_info["offset"], "offset")
-    if offset >= feed.visible:
+    if offset >= feed.visible_end:
         api.broker.core.counters.offset_not_found += 1
-        raise OffsetNotFoundError(feed.log.name, offset, feed.log.log_start_offset, feed.visible)
+        raise OffsetNotFoundError(feed.log.name, offset, feed.log.log_start_offset, feed.visible_end)
     try:
         record: Record = await result_of(partial(feed.log.fetch, offset))
     except OffsetError:
@@ -64,7 +65,7 @@ async def records(api: Api, request: web.Request) -> web.StreamResponse:
     topic_filter = log_filter_in(request)
     left = min(parse_number(request.query.get("limit", str(MAX_RECORDS)), "limit"), MAX_RECORDS)
     start = await api.offset(request, feed, request.query.get("from", "earliest"), topic_filter)
-    end = feed.visible
+    end = feed.visible_end
     if "until" in request.query:
         end = min(end, await api.offset(request, feed, request.query["until"], topic_filter))
     if start < end:  # an error before the headers are sent still gets its own status
@@ -107,7 +108,7 @@ async def _lines(found: AsyncIterator[Record], left: int) -> AsyncIterator[bytes
     held = 0
     while left and (record := await anext(found, None)) is not None:
         lines.append(json.dumps(record_as_json(record), ensure_ascii=False) + "\n")
-        held += len(record[5])
+        held += len(record[PAYLOAD])
         left -= 1
         if len(lines) >= RECORDS_PER_STEP or held >= BYTES_PER_STEP:
             yield "".join(lines).encode()

@@ -179,7 +179,7 @@ class Sampler:
         totals = await self.totals()
         feeds = list(broker.logs.feeds.items())
         if len(feeds) > MAX_LOGS:
-            feeds = heapq.nlargest(MAX_LOGS, feeds, key=lambda item: (item[1].rate, item[1].visible))
+            feeds = heapq.nlargest(MAX_LOGS, feeds, key=lambda item: (item[1].rate, item[1].visible_end))
         logs = [self._describe_log(feed, totals.get(name, LogTotals())) for name, feed in feeds]
         readers = administration.positions(broker, MAX_READERS)
         p99 = self.sync_p99_s
@@ -205,7 +205,7 @@ class Sampler:
     def _commands_to_try(self) -> list[str]:
         """Return commands to try on a new broker, until it has delivered a message or stored more than a few."""
         is_new = not self._broker.core.counters.publish_sent and all(
-            feed.visible < FEW_MESSAGES for feed in self._broker.logs.feeds.values()
+            feed.visible_end < FEW_MESSAGES for feed in self._broker.logs.feeds.values()
         )
         return self._reloader.listeners.commands_to_try(self._reloader.settings) if is_new else []
 

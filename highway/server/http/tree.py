@@ -170,7 +170,7 @@ class _Reader:
 
     async def _read_some(self, feed: Feed) -> bool:
         """Read all new messages of a log, and one batch of older ones. Return whether it is read to its start."""
-        log, visible = feed.log, feed.visible
+        log, visible = feed.log, feed.visible_end
         begin, end = self._read.get(feed, (visible, visible))
         while end < visible and (batch := await batch_at(log, end)) is not None:
             await self._add(log.name, batch, end, visible)

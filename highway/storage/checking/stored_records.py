@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 
 from highway.errors import StorageError
+from highway.record_fields import OFFSET
 from highway.storage.gaps import skip_gaps
 from highway.storage.log.reader import Lost, find_time, load_at, load_before
 from highway.storage.recovery.log_recovery import RecoveredLog
@@ -28,7 +29,7 @@ def iterate_records(
     end = log.state.next_offset if until_offset is None else until_offset
     for batch in iterate_batches(log, max(from_offset, log.state.log_start), end, on_lost, topics):
         for record in batch.records():
-            if from_offset <= record[0] < end:
+            if from_offset <= record[OFFSET] < end:
                 yield log.calendar.dated(record)
 
 
@@ -82,7 +83,7 @@ def offset_of_last(log: RecoveredLog, count: int) -> int:
         found = load_before(log.segments, offset, log.segment_end).batch
         if found is None or found.end_offset <= log.state.log_start:
             return log.state.log_start
-        offsets = [record[0] for record in found.records() if record[0] < offset]
+        offsets = [record[OFFSET] for record in found.records() if record[OFFSET] < offset]
         if len(offsets) >= count:
             return max(offsets[-count], log.state.log_start)
         count -= len(offsets)

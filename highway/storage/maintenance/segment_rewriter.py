@@ -19,6 +19,7 @@ from operator import sub
 from typing import NamedTuple, TypeAlias
 
 from highway.errors import CorruptionError
+from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.segment.byte_order import to_big_endian
 from highway.storage.segment.format import CODECS, FRAME_RECORDS, FrameHeader, SegmentHeader
@@ -184,7 +185,7 @@ class _Copy:
         if self._start < 0:
             return
         records, start, end = self._records, self._start, self._end
-        times = [record[2] for record in records] or [self._last_ms]
+        times = [record[COMMIT_MS] for record in records] or [self._last_ms]
         base_ms = min(times)
         data = b"".join(
             [
@@ -192,11 +193,11 @@ class _Copy:
                 for _, flags, time_ms, topic, properties, payload in records
             ]
         )
-        topics = {record[3] for record in records}
+        topics = {record[TOPIC] for record in records}
         if len(records) == end - start:
             batch = RecordBatch(start, len(records), base_ms, max(times), data, topics)
         else:
-            offsets = [record[0] for record in records]
+            offsets = [record[OFFSET] for record in records]
             distances = to_big_endian(array("I", map(sub, offsets, [start, *offsets])))
             batch = SparseBatch(start, end, len(records), base_ms, max(times), distances + data, topics)
         self._append(batch, self._epoch)

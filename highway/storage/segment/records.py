@@ -24,6 +24,7 @@ from itertools import accumulate, chain, islice, pairwise
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from highway.errors import CorruptionError
+from highway.record_fields import OFFSET
 from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian
@@ -55,8 +56,7 @@ RECORD_HEAD_BYTES = _HEAD.size
 _LENGTH_BYTES = _LENGTH.size
 _FIXED_BYTES = RECORD_HEAD_BYTES - _LENGTH_BYTES  # of the head, after the length
 
-# (offset, flags, commit time in ms, topic, properties, payload). A plain tuple, because a NamedTuple takes twice the
-# time.
+# (offset, flags, commit time in ms, topic, properties, payload): see `highway.record_fields`.
 Record: TypeAlias = tuple[int, int, int, bytes, bytes, bytes]
 # `Columns` without the offsets.
 _Fields: TypeAlias = tuple[list[int], list[int], list[bytes], list[bytes], list[bytes]]
@@ -355,7 +355,7 @@ class RecordBatch:
         """Return the record at `offset`; None if there is none, for example because compaction removed it."""
         index = self.index_of(offset)
         found = self.columns().select(range(index, index + 1)).records()
-        return found[0] if found and found[0][0] == offset else None
+        return found[0] if found and found[0][OFFSET] == offset else None
 
     def offset_at(self, timestamp_ms: int) -> int | None:
         """Return the offset of the first record committed at or after a time, or None if there is none."""

@@ -8,14 +8,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import count, islice
 
 from highway.broker.core import Core, Puts
-from highway.broker.logs.cursor import Cursor, Found, Reader
+from highway.broker.logs.cursor import Cursor, NextMessages, Reader
 from highway.broker.logs.feed import NO_LIMIT, Feed
-from highway.broker.logs.loader import Searched
+from highway.broker.logs.loader import EmptyRange
 from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.next_messages import find_next, go_live
 from highway.broker.logs.router import Router
 from highway.broker.sessions.session import Session
 from highway.broker.small_mappings import NO_ITEMS
+from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
 # Records that a group delivers in one turn of the event loop.
@@ -57,7 +58,7 @@ class GroupCursor(Cursor):
     __slots__ = (
         "_aside",
         "_behind_former",
-        "_holding",
+        "_postponed",
         "_refused",
         "_returned",
         "behind_until",
@@ -76,7 +77,7 @@ class GroupCursor(Cursor):
         self.exact_until = next_offset
         # Messages below this offset waited because no member could take them. `limits.catchup_bytes` applies to them, and
         # not to later ones.
-        self.behind_until = feed.visible
+        self.behind_until = feed.visible_end
         # Messages below this offset are older than the group, which began with a `$replay`. Members need the right to
         # replay for them.
         self.history_until = 0
@@ -84,7 +85,7 @@ class GroupCursor(Cursor):
         self._aside: list[int] = []  # offsets that only offline members may get
         # Offsets on topics that wait for their former log, and the first of them by filter: see `moved_topics`.
         self._behind_former: list[int] = []
-        self._holding: dict[bytes, int] = NO_ITEMS
+        self._postponed: dict[bytes, int] = NO_ITEMS
         self.moved: MovedTopics | None = None  # during a turn, if the log has such topics
         self._refused: Record | None = None  # the last one that no member could take; see `next_messages.keep_next`
 
@@ -95,12 +96,12 @@ class GroupCursor(Cursor):
     @property
     def is_idle(self) -> bool:
         """Return whether the cursor needs no turn until it is woken."""
-        return self.live and not self._returned and not self._holding
+        return self.live and not self._returned and not self._postponed
 
     @property
     def stands_still(self) -> bool:
         """Return whether an idle cursor needs no care: its position stays, and its log has all messages below it."""
-        return bool(self.feed.topic_name) and self._offset <= self.feed.visible
+        return bool(self.feed.topic_name) and self._offset <= self.feed.visible_end
 
     def go_live(self) -> None:
         super().go_live()
@@ -142,22 +143,22 @@ class GroupCursor(Cursor):
         return True
 
     @property
-    def held(self) -> Mapping[bytes, int]:
-        return self._holding
+    def postponed(self) -> Mapping[bytes, int]:
+        return self._postponed
 
-    def hold(self, topic_filter: bytes, offset: int) -> bool:
+    def postpone(self, topic_filter: bytes, offset: int) -> bool:
         """Keep a message until the group has read the former log of its topic; return False if too many are kept."""
         if len(self._behind_former) >= MAX_SET_ASIDE:
             return False
         self._behind_former.append(offset)
-        if offset < self._holding.get(topic_filter, NO_LIMIT):
-            self._holding = {**self._holding, topic_filter: offset}
+        if offset < self._postponed.get(topic_filter, NO_LIMIT):
+            self._postponed = {**self._postponed, topic_filter: offset}
         return True
 
     def release(self) -> None:
         """Examine the messages again that have waited for a former log."""
         self._returned = sorted(self._returned + self._behind_former)
-        self._behind_former, self._holding = [], NO_ITEMS
+        self._behind_former, self._postponed = [], NO_ITEMS
 
     def reconsider(self) -> None:
         if self._aside:
@@ -171,16 +172,16 @@ class GroupCursor(Cursor):
             insort(self._returned, offset)
         self.wake()
 
-    def to_store(self, lowest_held: int, unstored: Callable[[], Mapping[Cursor, list[int]]]) -> list[int]:
+    def to_store(self, lowest_in_flight: int, unstored: Callable[[], Mapping[Cursor, list[int]]]) -> list[int]:
         """Return the position to store, followed by the offsets below it that are delivered again after a crash.
 
         If no messages were stored as given to members, the position is the lowest offset that is neither acknowledged
-        nor stored as in flight. `lowest_held` is the lowest one that a member holds, and `unstored` returns those that
+        nor stored as in flight. `lowest_in_flight` is the lowest one that a member holds, and `unstored` returns those that
         go to other members after a crash.
         """
         if self._returned or self._aside or self._behind_former:
             self.exact_until = self.next_offset  # otherwise a crash would repeat all messages since the first of them
-        lowest = min([self.first_waiting, lowest_held, *self._aside, *self._holding.values()])
+        lowest = min([self.first_waiting, lowest_in_flight, *self._aside, *self._postponed.values()])
         if lowest >= self.exact_until:
             return [lowest]
         position = min(self.next_offset, self.exact_until)
@@ -189,17 +190,17 @@ class GroupCursor(Cursor):
 
     def advance(self, budget: int) -> int:
         """Give up to `budget` records to members, returned ones first; return the number of records."""
-        if self._holding and MovedTopics(self).released():
+        if self._postponed and MovedTopics(self).released():
             self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
             self.release()
         if self.live and not self._returned:
             return 0
-        given, self.moved = 0, MovedTopics(self) if self.feed.read_first else None
+        given, self.moved = 0, MovedTopics(self) if self.feed.former_logs else None
         for record in islice(self._records(), budget):
-            if self.reader.matches[record[3]] and not self.reader.give(self, record):
+            if self.reader.matches[record[TOPIC]] and not self.reader.give(self, record):
                 self._refused = record
                 break
-            self._pass_to(record[0] + 1)
+            self._pass_to(record[OFFSET] + 1)
             given += 1
         self.moved = None
         self.reader.flush(self)
@@ -208,7 +209,7 @@ class GroupCursor(Cursor):
     def _records(self) -> Iterator[Record]:
         """Yield the next records while they can be read, and report gaps. The caller passes each record."""
         refused, self._refused = self._refused, None
-        if refused is not None and self.feed.log.log_start_offset <= refused[0] == self.first_waiting:
+        if refused is not None and self.feed.log.log_start_offset <= refused[OFFSET] == self.first_waiting:
             yield refused
         yield from self._returned_records()
         if not self._returned and not self.live:
@@ -216,14 +217,14 @@ class GroupCursor(Cursor):
 
     def _returned_records(self) -> Iterator[Record]:
         while self._returned:
-            start, kept = self._returned[0], self.reader.router.kept.copies(self.feed)
+            start, kept = self._returned[0], self.reader.router.copies.in_log(self.feed)
             if start in kept:
                 yield kept[start].record
                 continue
             batch = self.loader.read(start)
             if batch is None:
                 return
-            if isinstance(batch, Searched):
+            if isinstance(batch, EmptyRange):
                 following = zip(self._returned, count(start), strict=False)
                 adjacent_end = next(
                     (next_ for offset, next_ in following if offset != next_ or offset in kept), self._returned[-1] + 1
@@ -237,9 +238,9 @@ class GroupCursor(Cursor):
 
     def _new_records(self) -> Iterator[Record]:
         router, core = self.reader.router, self.reader.core
-        while (start := self.next_offset) < (end := self.feed.visible):
+        while (start := self.next_offset) < (end := self.feed.visible_end):
             found = find_next(self, end, router)
-            if isinstance(found, Found):
+            if isinstance(found, NextMessages):
                 for offset, _, record in found.entries:
                     if record is None or offset >= end:
                         break
@@ -254,7 +255,7 @@ class GroupCursor(Cursor):
             elif core.clock.monotonic() >= core.deliveries.turn_ends:
                 self.wake()  # a thousand batches may have no message for the group
                 return
-        if start >= self.feed.visible:
+        if start >= self.feed.visible_end:
             go_live(self, router)
 
     def _pass_to(self, offset: int) -> None:

@@ -36,7 +36,7 @@ from highway.broker.logs.loader import Loader
 from highway.broker.logs.losses import is_reported
 from highway.broker.logs.moved_topics import WAIT
 from highway.broker.logs.router import Router
-from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, Plan, Subscription
+from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, DeliveryOptions, Subscription
 from highway.broker.logs.topic_logs import Logs
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import SENT_1, SENT_2
@@ -52,7 +52,7 @@ from highway.mqtt.topics import matches
 from highway.storage import Durability, Gap, Record
 
 from .cursor import TURN_RECORDS, Distributor, GroupCursor
-from .offline_members import Absent, Reading
+from .offline_members import OfflineMembers, Reading
 
 logger = logging.getLogger("highway.broker")
 
@@ -77,12 +77,12 @@ class Member(Membership):
 
     @property
     def right(self) -> Right:
-        return Right.REPLAY if self.prefix or self.options.start_text else Right.SUBSCRIBE
+        return Right.REPLAY if self.prefix or self.replay_options.start_text else Right.SUBSCRIBE
 
     @property
     def requests_history(self) -> bool:
         """Return whether the client has asked for messages that are older than the group."""
-        return bool(self.options.start_text) or any(one.prefix for one in self.subscriptions.values())
+        return bool(self.replay_options.start_text) or any(one.prefix for one in self.subscriptions.values())
 
     def add(self, subscription: Subscription) -> None:
         if subscription.name not in self.subscriptions:
@@ -133,11 +133,11 @@ class OnlineMember(OnlineReader):
         super().__init__(reader, recipient)
         self._unread: list[GroupCursor] = []  # positions that were before the member's `replay-until` at the last look
 
-    def plan_of(self, topic_name: bytes, granted: Sequence[Subscription]) -> Plan:
+    def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
         """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
         allowed = self.recipient.may(self.reader.right, topic_name)
         if allowed:
-            return granted[0].plan
+            return granted[0].options
         selects = (
             allowed
             if allowed is None
@@ -206,7 +206,7 @@ class Group(Distributor):
         self._following: set[GroupCursor] = set()  # idle ones that move with the end of their log
         self._moved: dict[GroupCursor, None] = {}  # what is stored of these may be out of date
         self._with_aside: set[GroupCursor] = set()  # these have set messages aside
-        self._absent = Absent(core.caches)
+        self._offline = OfflineMembers(core.caches)
         self._wanting_history: set[Member] = set()  # see `Member.requests_history`
         self.routed = Subscription(source, topic_filter, 2)  # the only entry of the group in the router
         self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
@@ -229,7 +229,7 @@ class Group(Distributor):
         logger.error("delivery to shared subscription failed: %s", self.name, exc_info=error)
 
     @property
-    def owner(self) -> Group:
+    def session_or_group(self) -> Group:
         return self
 
     @property
@@ -314,7 +314,7 @@ class Group(Distributor):
         if self.members:
             position.reconsider()
             position.advance(1)  # reports that the messages are gone
-            position.report_gap(position.next_offset, feed.visible)
+            position.report_gap(position.next_offset, feed.visible_end)
         self._forget(position)
         self.wake()  # another log may have waited for this one
         return puts
@@ -330,11 +330,11 @@ class Group(Distributor):
         if not self.members:
             return []
         puts: Puts = []
-        held, unstored = self._lowest_held(), cache(self.unstored_offsets)
+        in_flight, unstored = self._lowest_in_flight(), cache(self.unstored_offsets)
         for cursor in list(self._moved if cursors is None else cursors):
-            if cursor not in held:  # otherwise an acknowledgement changes it
+            if cursor not in in_flight:  # otherwise an acknowledgement changes it
                 self._moved.pop(cursor, None)
-            offsets = cursor.to_store(held.get(cursor, cursor.next_offset), unstored)
+            offsets = cursor.to_store(in_flight.get(cursor, cursor.next_offset), unstored)
             if offsets != cursor.stored:
                 log = cursor.feed.log.name
                 if cursor.history_until and not cursor.stored:
@@ -343,23 +343,23 @@ class Group(Distributor):
                 puts.append((group_key(self.source, log), encode_offsets(*offsets)))
         return puts
 
-    def _lowest_held(self) -> dict[Cursor, int]:
+    def _lowest_in_flight(self) -> dict[Cursor, int]:
         """Return the lowest offset that is neither acknowledged nor stored, for each cursor that has one.
 
         These cursors count as moved from now on. Sessions that can't affect any position stop being active holders.
         """
-        held: dict[Cursor, int] = {}
+        in_flight: dict[Cursor, int] = {}
         for session in list(self.active_holders):
             lowest = session.inflight.lowest_offsets()
             for cursor, offset in lowest.items():
                 if isinstance(cursor, GroupCursor) and self.has_cursor(cursor):
-                    held[cursor] = min(offset, held.get(cursor, offset))
+                    in_flight[cursor] = min(offset, in_flight.get(cursor, offset))
                     self._moved[cursor] = None
             if not session.inflight:
                 self.holders.discard(session)
             if not session.inflight or (session.connection is None and not lowest):
                 self.active_holders.remove(session)
-        return held
+        return in_flight
 
     def unstored_offsets(self) -> dict[Cursor, list[int]]:
         """Return the messages in flight that go to other members after a crash: those with QoS 1 that aren't stored."""
@@ -398,9 +398,9 @@ class Group(Distributor):
         session, is_member = member.session, bool(member.subscriptions)
         self.is_durable |= session.persistent
         if is_member and member.online is None:
-            self._absent.add(member, Reading(session.user or session.owner, session.client_id, member.right))
+            self._offline.add(member, Reading(session.user or session.owner, session.client_id, member.right))
         else:
-            self._absent.discard(member)
+            self._offline.discard(member)
         if is_member and member.requests_history:
             self._wanting_history.add(member)
         else:
@@ -428,7 +428,7 @@ class Group(Distributor):
             if len(self._online) == 1:
                 self.enter_new_logs()
                 for cursor in list(self._due):
-                    cursor.behind_until = cursor.feed.visible
+                    cursor.behind_until = cursor.feed.visible_end
                     if not cursor.feed.is_delayed:  # a full disk may have prevented messages from becoming visible
                         cursor.seek(min(cursor.next_offset, cursor.feed.log.high_watermark))
                 self.router.add(self, self.routed)
@@ -458,7 +458,7 @@ class Group(Distributor):
         for _ in range(len(self._online)):
             member = next(iter(self._online))
             self._online.move_to_end(member)
-            if not member.can_take(is_logged=cursor is not None) or member.plan(topic_name).qos < 0:
+            if not member.can_take(is_logged=cursor is not None) or member.options_for(topic_name).qos < 0:
                 continue
             if cursor is None:
                 return member
@@ -477,7 +477,7 @@ class Group(Distributor):
     def deliver_without_log(self, message: Message) -> bool:
         """Give a message that no log holds to one member; return False if no member can take it."""
         member = self._next_member(message.topic_name)
-        return member is not None and send_message(member.recipient, message, member.plan(message.topic_name))
+        return member is not None and send_message(member.recipient, message, member.options_for(message.topic_name))
 
     def deliver_pending(self) -> bool:
         """Give members what they can take now; return True if more can be delivered in the next turn."""
@@ -495,7 +495,7 @@ class Group(Distributor):
                     self._following.add(cursor)
             elif given or any(member.can_take() for member in self._online):
                 self._due.move_to_end(cursor)
-                may_wait |= bool(cursor.feed.read_first)
+                may_wait |= bool(cursor.feed.former_logs)
             else:
                 break  # it is the first one when a member has room again
             budget -= given
@@ -522,13 +522,13 @@ class Group(Distributor):
     def give(self, cursor: GroupCursor, record: Record) -> bool:
         """Give a record to the next member in turn; return False if no member can take it now."""
         offset, _, _, topic_name, _, _ = record
-        if cursor.moved is not None and (held := cursor.moved.examine(topic_name, offset)) is not None:
-            return held != WAIT and cursor.hold(held, offset)
+        if cursor.moved is not None and (waiting := cursor.moved.examine(topic_name, offset)) is not None:
+            return waiting != WAIT and cursor.postpone(waiting, offset)
         member = self._next_member(topic_name, cursor, offset)
         if member is None:
             if self._pass_over(cursor, topic_name, offset):
                 return True
-            cursor.behind_until = cursor.feed.visible
+            cursor.behind_until = cursor.feed.visible_end
             return False
         if member not in self._given:
             self._given[member] = Outlet(member.recipient), []
@@ -552,8 +552,8 @@ class Group(Distributor):
         is_unwanted = offset < cursor.history_until and not self._wanting_history
         if is_unwanted and not any(member.may_replay(topic_name) for member in self._online):
             return True
-        plans = {other.plan(topic_name): other for other in self._online}
-        if DENIED not in plans or not plans.keys() <= {DENIED, NOTHING}:
+        all_options = {other.options_for(topic_name): other for other in self._online}
+        if DENIED not in all_options or not all_options.keys() <= {DENIED, NOTHING}:
             return False
         is_awaited = self._is_awaited(topic_name)
         if is_awaited is None:
@@ -561,12 +561,12 @@ class Group(Distributor):
         if is_awaited:
             self._with_aside.add(cursor)
             return cursor.set_aside(offset)
-        plans[DENIED].recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
+        all_options[DENIED].recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
         return True
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
         """Return whether an absent member may get the messages on a topic; None: the group is woken when that is known."""
-        is_awaited = self._absent.may_get(self.core.settings, topic_name)
+        is_awaited = self._offline.may_get(self.core.settings, topic_name)
         if is_awaited is None:
             self.wake()
         return is_awaited

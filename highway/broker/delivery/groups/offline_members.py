@@ -119,7 +119,7 @@ class _Index:
                     yield from matching
 
 
-class Absent:
+class OfflineMembers:
     """The offline members of one group. They are indexed only when a message is denied to the online ones."""
 
     __slots__ = ("_caches", "_index", "_readings", "_unindexed")

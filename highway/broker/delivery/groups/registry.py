@@ -67,7 +67,7 @@ class Groups(dict[bytes, Group]):
         return puts
 
 
-def groups_held(session: Session) -> list[Group]:
+def groups_in_flight(session: Session) -> list[Group]:
     """Return the existing groups that a session has messages in flight from."""
     readers = dict.fromkeys(cursor.reader for _, (cursor, _, _) in session.inflight if cursor is not None)
     return [reader for reader in readers if isinstance(reader, Group) and reader.members]

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from highway.broker import TopicEntry
-from highway.broker.logs import layouts
+from highway.broker.logs import routing_epochs
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_awaited_messages import command, flood, sleep, wait, wake
@@ -50,7 +50,7 @@ def test_what_a_log_has_lost_before_a_topic_came_is_not_reported(tmp_path, topic
 def test_a_session_that_sleeps_through_more_changes_than_are_remembered_loses_nothing(
     tmp_path, monkeypatch, topic_filter, stop
 ):
-    monkeypatch.setattr(layouts, "MAX_LAYOUTS", 2)
+    monkeypatch.setattr(routing_epochs, "MAX_EPOCHS", 2)
     harness = start(tmp_path)
     own = harness.settings.entries
     sleep(harness, topic_filter=topic_filter)

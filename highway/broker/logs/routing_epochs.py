@@ -1,0 +1,203 @@
+"""Layouts: which topics went to which logs since when, and so where a subscription begins in a log that it reads later.
+
+Each change of the topic entries begins an epoch, and so does a `per_topic` entry that has to pass a topic on. An epoch
+has the end of each log at that moment. No earlier message there is on a topic that only this epoch leads to the log.
+So a reload touches no offline session, and deleted messages of other topics are not reported as their loss. It also has
+where the logs of the epoch before it ended, so that a topic doesn't wait for what a log has stored after it has left.
+In a cluster the two differ, because the nodes change one after the other.
+
+The logs of single topics are not listed: each has only its own topic, from its origin on.
+
+    e/layouts    JSON: [[commit time, [[filter, log, kind], ...], {log: end}, {log of the epoch before: end}], ...]
+"""
+
+import enum
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import chain
+from typing import NamedTuple
+
+from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
+from highway.broker.core import Puts
+from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
+from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
+from highway.storage import KeyValues
+
+from .feed import FormerLog
+from .filter_cache import FilterCache
+
+KEY = b"e/layouts"
+# With more, the oldest ones become one, in which all logs are read from their start. That costs a session which has
+# slept through all of them only time, and perhaps a needless notice.
+MAX_EPOCHS = 32
+MAX_RULES = 10_000  # in all of them, because they are stored as one value; two are kept in any case
+
+
+class Kind(enum.IntEnum):
+    """Where the topics of a rule go."""
+
+    LOG = 0  # to its log
+    TOPIC_LOGS = 1  # to their own logs
+    FULL = 2  # to their own logs, or to the next rules
+    EARLIER = 3  # to the next rules; its log may have older messages of them
+
+
+class RoutingRule(NamedTuple):
+    """A topic entry, as far as it decides about the log of a topic."""
+
+    topic_filter: bytes
+    log: str
+    kind: Kind
+
+
+@dataclass(frozen=True)
+class RoutingEpoch:
+    """The rules that were in force from a commit time on, and the end of each log at that time."""
+
+    since_ms: int
+    rules: tuple[RoutingRule, ...]
+    ends: Mapping[str, int]  # a log that is missing counts from offset 0
+    left_at: Mapping[str, int] = field(default_factory=dict)  # the highest ends of the logs of the epoch before
+
+    @cached_property
+    def _numbers(self) -> TopicMap[list[int]]:
+        """The indexes of the rules with each filter."""
+        numbers: TopicMap[list[int]] = TopicMap()
+        for number, rule in enumerate(self.rules):
+            numbers.set(rule.topic_filter, [*numbers.get(rule.topic_filter, ()), number])
+        return numbers
+
+    def logs_of(self, topic_filter: bytes) -> dict[str, bool]:
+        """Return the logs to which the topics of a filter went, each with whether that needed a topic without a log."""
+        found: dict[str, bool] = {}
+        levels, is_passed_on = split_levels(topic_filter), False
+        may_have_own_log = not has_wildcard(topic_filter) and len(topic_filter) <= MAX_NAME_BYTES
+        for number in sorted(chain.from_iterable(self._numbers.match(topic_filter))):
+            rule = self.rules[number]
+            if rule.kind in (Kind.LOG, Kind.EARLIER):
+                found.setdefault(rule.log, is_passed_on)
+            is_passed_on |= rule.kind is Kind.FULL and may_have_own_log
+            takes_all = rule.kind is Kind.LOG or (rule.kind is Kind.TOPIC_LOGS and may_have_own_log)
+            if takes_all and levels_cover(split_levels(rule.topic_filter), levels):
+                break
+        return found
+
+    @property
+    def entries(self) -> tuple[RoutingRule, ...]:
+        return tuple(rule for rule in self.rules if rule.kind is not Kind.EARLIER)
+
+
+_Uses = list[tuple[RoutingEpoch, list[tuple[str, int, bool]]]]
+
+
+class RoutingEpochs:
+    """The epochs of a broker, the oldest first. The methods that add one return the changes to store."""
+
+    def __init__(self, meta: KeyValues) -> None:
+        self._epochs = [
+            RoutingEpoch(
+                since_ms, tuple(RoutingRule(name.encode(), log, Kind(kind)) for name, log, kind in rules), *ends
+            )
+            for since_ms, rules, *ends in json.loads(meta.get(KEY) or b"[]")
+        ]
+        self._forget_results()
+
+    @property
+    def current(self) -> RoutingEpoch | None:
+        return self._epochs[-1] if self._epochs else None
+
+    @property
+    def passes_on(self) -> bool:
+        """Return whether any epoch has an entry that is full."""
+        return any(rule.kind is Kind.FULL for epoch in self._epochs for rule in epoch.rules)
+
+    def starts(self, topic_filter: bytes, begun_ms: int, own_origin: Callable[[bytes], int]) -> dict[str, int]:
+        """Return the logs that the topics of a filter have used since a time, each with the offset of the first use.
+
+        `own_origin` returns the offset from which a topic has had a log of its own. The offsets of a topic always
+        increase, so a full entry has not passed it on to a higher one.
+        """
+        found: dict[str, int] = {}
+        for epoch, uses in self._uses(topic_filter):
+            found |= {log: at for log, at, is_passed_on in uses if not is_passed_on or at < own_origin(topic_filter)}
+            if epoch.since_ms < begun_ms:
+                break
+        return found
+
+    def end_in(self, former: FormerLog, topic_name: bytes) -> int:
+        """Return an offset from which on a former log has no older message of a topic."""
+        log, end = former.feed.log.name, former.end
+        for epoch, uses in self._uses(topic_name):
+            if any(name == log and start < end for name, start, _ in uses):
+                return end
+            end = min(former.end, epoch.left_at.get(log, former.end))
+        return 0
+
+    def went_to(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
+        """Return whether a message on a topic with this commit time is certainly in a log."""
+        for epoch, uses in self._uses(topic_name):
+            if epoch.since_ms <= commit_ms and [(name, is_passed_on) for name, _, is_passed_on in uses] != [
+                (log, False)
+            ]:
+                return False
+            if epoch.since_ms < commit_ms or epoch is self._epochs[0]:
+                return epoch.since_ms <= commit_ms
+        return False
+
+    def had_used(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
+        """Return whether a topic may have gone to a log by some commit time."""
+        return any(
+            name == log
+            for epoch, uses in self._uses(topic_name)
+            if epoch.since_ms <= commit_ms or epoch is self._epochs[0]
+            for name, _, _ in uses
+        )
+
+    def _uses(self, topic_filter: bytes) -> _Uses:
+        is_short = len(topic_filter) <= MAX_NAME_BYTES
+        return self._filter_cache.result_for(topic_filter) if is_short else self._search(topic_filter)
+
+    def _search(self, topic_filter: bytes) -> _Uses:
+        """Return each epoch with its `logs_of` a filter and their ends, the newest first."""
+        if is_all_reserved(topic_filter):
+            return []
+        return [
+            (one, [(log, one.ends.get(log, 0), is_passed) for log, is_passed in one.logs_of(topic_filter).items()])
+            for one in reversed(self._epochs)
+        ]
+
+    def add(self, epoch: RoutingEpoch, former_logs: Iterable[FormerLog]) -> Puts:
+        """Begin an epoch. `former_logs` are all former logs."""
+        epochs = self._epochs
+        epochs.append(epoch)
+        while len(epochs) > 2 and (len(epochs) > MAX_EPOCHS or sum(len(one.rules) for one in epochs) > MAX_RULES):
+            epochs[:2] = [_merged(epochs[0], epochs[1], former_logs)]
+        self._forget_results()
+        rows = [
+            (one.since_ms, [(name.decode(), log, kind) for name, log, kind in one.rules], one.ends, one.left_at)
+            for one in epochs
+        ]
+        return [(KEY, json.dumps(rows).encode())]
+
+    def _forget_results(self) -> None:
+        known = {rule.topic_filter for rule in chain.from_iterable(epoch.rules for epoch in self._epochs)}
+        self._filter_cache = FilterCache([*RESERVED, BRIDGE_STATES, *known], self._search)
+
+
+def _merged(older: RoutingEpoch, newer: RoutingEpoch, former_logs: Iterable[FormerLog]) -> RoutingEpoch:
+    """Return one epoch for the two oldest ones. Of the older one, only messages that are still there count."""
+    used = {rule.log for rule in older.rules if rule.kind in (Kind.LOG, Kind.EARLIER)}
+    earlier = [
+        (topic_filter, feed.log.name)
+        for feed, topic_filter, _ in former_logs
+        if feed.log.name in used and feed.log.name in older.logs_of(topic_filter)
+    ]
+    return without_history(0, newer.entries, earlier)
+
+
+def without_history(since_ms: int, rules: Iterable[RoutingRule], earlier: Iterable[tuple[bytes, str]]) -> RoutingEpoch:
+    """Return an epoch that also stands for unknown ones, which led the filters in `earlier` to their logs there."""
+    first = [RoutingRule(topic_filter, log, Kind.EARLIER) for topic_filter, log in sorted(set(earlier))]
+    return RoutingEpoch(since_ms, (*first, *rules), {})
