@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from highway.clock import Clock
+from highway.coroutines import answer_to, run
 from highway.errors import DataDirectoryError, DiskFailedError, DiskFullError, ReadOnlyError, StorageError
 from highway.storage.checkpoint.checkpoint import LogState
 from highway.storage.checkpoint.checkpointer import Checkpointer
@@ -27,7 +28,7 @@ from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import DISK, FileSystem, hint_for, storage_error
 from highway.storage.disk.layout import Layout, is_read_only, remove_directories
 from highway.storage.disk.medium import check_medium, fit_to_machine
-from highway.storage.disk.pool import Mailbox, Pool, Scheduler, answer_to, run
+from highway.storage.disk.pool import Mailbox, Pool, Scheduler
 from highway.storage.disk.small_files import delete_file
 from highway.storage.gaps import CORRUPTION
 from highway.storage.journal.commit import Committer

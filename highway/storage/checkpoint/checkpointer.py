@@ -16,11 +16,11 @@ Only the loop thread uses this module; the work itself runs in the pool.
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
+from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import DiskFailedError
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import storage_error
 from highway.storage.disk.medium import can_sync_whole
-from highway.storage.disk.pool import answer_to, run, wait_for_all
 from highway.storage.journal.files import JournalFiles
 from highway.storage.journal.format import split_position
 from highway.storage.log.log import Log

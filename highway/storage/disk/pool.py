@@ -2,77 +2,20 @@
 
 `Mailbox` passes calls from other threads to the loop thread. `Pool` runs work in a few threads and posts the results.
 For tests, both can run without threads: then a post is a direct call, and work waits until `run_pending`.
-
-Work in several steps is a coroutine of the loop thread, which `run` starts. It doesn't use asyncio, because commands and
-tests have no event loop.
 """
 
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Generator
+from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
-from types import coroutine
 from typing import Any, Protocol, TypeVar
 
-from highway.errors import StorageError
+from highway.coroutines import answer_to
 from highway.process import lower_thread_priority
 
 T = TypeVar("T")
-
-
-@coroutine
-def answer_to(ask: Callable[[Callable[[T], None]], object]) -> Generator[Callable[..., object], T, T]:
-    """Call `ask` with a callback, wait until it is called, and return its argument."""
-    return (yield ask)
-
-
-async def wait_for_all(asks: Collection[Callable[[Callable[[], None]], object]]) -> None:
-    """Call each of `asks` with a callback, and wait until all callbacks are called."""
-    left = len(asks)
-
-    def ask_all(done: Callable[[None], None]) -> None:
-        def answered() -> None:
-            nonlocal left
-            left -= 1
-            if not left:
-                done(None)
-
-        for ask in asks:
-            ask(answered)
-
-    if asks:
-        await answer_to(ask_all)
-
-
-def run(
-    task: Coroutine[Callable[..., object], Any, T], done: Callable[[T | StorageError], object] | None = None
-) -> None:
-    """Run a coroutine, which continues with each answer, and call `done` with its result or the StorageError it raises."""
-    _resume(task, done)
-
-
-def _resume(
-    task: Coroutine[Callable[..., object], Any, T],
-    done: Callable[[T | StorageError], object] | None,
-    answer: object = None,
-) -> None:
-    # A nested function that passes itself on would be a cycle, and keep each loaded batch until a garbage collection.
-    result: T | StorageError
-    try:
-        ask = task.send(answer)
-    except StopIteration as end:
-        result = end.value
-    except StorageError as error:
-        if done is None:
-            raise
-        result = error.with_traceback(None)  # which refers to this frame, and to those of the caller
-    else:
-        ask(partial(_resume, task, done))
-        return
-    if done is not None:
-        done(result)
 
 
 class Handle(Protocol):

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from highway.coroutines import run
 from highway.storage.checkpoint.checkpoint import NO_SEGMENT, LogState
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import storage_error
-from highway.storage.disk.pool import run
 from highway.storage.gaps import CORRUPTION, Gap
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import Segment

@@ -2,9 +2,10 @@
 
 from typing import Protocol
 
+from highway.coroutines import run
 from highway.errors import StorageError
 from highway.storage.core import Core
-from highway.storage.disk.pool import Handle, run
+from highway.storage.disk.pool import Handle
 from highway.storage.settings import LogSettings
 
 from .deletions import AGE

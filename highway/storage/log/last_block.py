@@ -9,8 +9,8 @@ Only the loop thread uses this module.
 
 from functools import partial
 
+from highway.coroutines import answer_to
 from highway.storage.core import Core
-from highway.storage.disk.pool import answer_to
 from highway.storage.journal.format import BlockEntry, block_start, encode_block
 from highway.storage.segment.segment import Segment
 

@@ -21,10 +21,10 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from highway.coroutines import run
 from highway.errors import RecordTooLargeError, StorageError
 from highway.storage.checkpoint.checkpoint import LogState, encode_log_state
 from highway.storage.core import Core
-from highway.storage.disk.pool import run
 from highway.storage.gaps import CORRUPTION, SKIPPED, Gap, add_gap, pass_gaps, skip_gaps
 from highway.storage.journal.commit import BATCH_BYTES
 from highway.storage.journal.format import encode_skip

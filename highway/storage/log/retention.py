@@ -22,10 +22,10 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeAlias, TypeVar
 
+from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import CorruptionError, StorageError
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
-from highway.storage.disk.pool import answer_to, run, wait_for_all
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import LogSettings

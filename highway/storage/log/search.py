@@ -9,10 +9,10 @@ from functools import partial
 from operator import attrgetter
 from typing import Protocol, TypeVar
 
+from highway.coroutines import answer_to
 from highway.errors import OffsetCorruptError, OffsetGapError, OffsetNotFoundError, OutOfResourcesError, StorageError
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import storage_error
-from highway.storage.disk.pool import answer_to
 from highway.storage.gaps import CORRUPTION, Gap, find_gap
 from highway.storage.segment.records import Record, RecordBatch
 from highway.storage.segment.segment import Segment

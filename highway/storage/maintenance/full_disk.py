@@ -21,11 +21,11 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+from highway.coroutines import answer_to, run, wait_for
 from highway.errors import DiskFullError
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import NO_INODES, FileSystem, is_full, opened, storage_error
-from highway.storage.disk.pool import answer_to, run
 from highway.storage.disk.small_files import delete_file, file_size
 from highway.storage.journal.files import JournalFiles
 from highway.storage.log.retention import Reaper
@@ -89,7 +89,7 @@ class SpaceGuard:
             if probes % _PROBES_BETWEEN_TRIES == 0:
                 checkpointer.request(lambda _: None)
                 self._reaper.run()
-            await answer_to(partial(self._core.scheduler.call_later, _PROBE_S))
+            await wait_for(partial(self._core.scheduler.call_later, _PROBE_S))
             if checkpointer.closed or not isinstance(committer.fault, DiskFullError):
                 return
             has_space = await self._try(partial(self._make, self._headroom), "create")
