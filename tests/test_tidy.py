@@ -90,12 +90,19 @@ def layer_of(path):
     return None if first in ("__init__", "__main__") else first
 
 
+def is_for_type_checking(node):
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+
+
 @cache
-def imported_modules(path):
-    """Return the full names of everything that a module imports."""
+def imported_modules(path, *, only_types=False):
+    """Return the full names of everything that a module imports, or only of what it imports for type checking."""
     package = path.parent.relative_to(ROOT).parts
     found = set()
-    for node in statements_of(path):
+    nodes = statements_of(path)
+    if only_types:
+        nodes = [inner for node in nodes if is_for_type_checking(node) for inner in node.body]
+    for node in nodes:
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -157,15 +164,18 @@ def test_violations_of_the_layers_are_found(layer, imported):
 
 
 def import_graph(paths):
-    """The modules that each module imports, also those for type checking."""
+    """The modules that each module imports. Those of one folder may name each other's types."""
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
-    return {name: names.keys() & imported_modules(path) - {name} for name, path in names.items()}
+    graph = {}
+    for name, path in names.items():
+        types = names.keys() & imported_modules(path, only_types=True)
+        neighbours = {other for other in types if names[other].parent == path.parent}
+        graph[name] = names.keys() & imported_modules(path) - neighbours - {name}
+    return graph
 
 
 def test_no_modules_import_each_other():
-    graph = import_graph(MODULES)
-    graph["highway"].remove("highway.embedding")  # only at the first use of `highway.Broker`
-    TopologicalSorter(graph).prepare()  # raises CycleError with the modules of the cycle
+    TopologicalSorter(import_graph(MODULES)).prepare()  # raises CycleError with the modules of the cycle
 
 
 def test_relative_imports_are_resolved():

@@ -26,7 +26,7 @@ from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
 from .connections.registry import Registry
 from .delivery.groups.group import Group
 from .logs.backlog import offset_of, unpack
-from .logs.cursor import Reader, cursors_among
+from .logs.cursor import Reader
 from .logs.feed import NO_LIMIT, Feed
 from .logs.message_copies import Copy
 from .logs.next_messages import tails_of
@@ -271,7 +271,7 @@ class AwaitedMessages:
         """Return the sessions and groups that may have read a log. A fleet may have a log for each of its sessions."""
         if feed.all_cursors is None:
             return self._sessions.values(), list(self._sessions.groups.values())
-        owners = {cursor.reader.session_or_group for cursor in cursors_among(feed.all_cursors)}
+        owners = {cursor.reader.session_or_group for cursor in feed.all_cursors}
         groups = [one for one in owners if isinstance(one, Group)]
         sessions = {one for one in owners if isinstance(one, Session)}
         return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.members]

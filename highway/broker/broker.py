@@ -17,7 +17,6 @@ from .core import Core, Puts, serve
 from .delivery.groups.group import Group
 from .delivery.live_messages import deliver_live
 from .delivery.pending_messages import deliver_pending
-from .logs.cursor import cursors_among
 from .logs.feed import FeedCallbacks, messages_between
 from .logs.removed_logs import RemovedLogs
 from .logs.router import Router
@@ -124,7 +123,7 @@ class Broker:
         for feed in self.logs.feeds.values():
             if feed.has_advanced and not self._rounds % (1 + len(feed.cursors) // IDLE_POSITIONS):
                 feed.has_advanced = False
-                for cursor in cursors_among(feed.cursors):
+                for cursor in feed.cursors:
                     cursor.reader.session_or_group.dirty = True
         self._store_some([*self.sessions.clients.values(), *self.sessions.groups.values()])
 

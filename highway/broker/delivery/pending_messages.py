@@ -8,7 +8,7 @@ continues it.
 from highway.broker.arrival_order import LAST
 from highway.broker.logs.loader import release_reads
 from highway.broker.logs.subscription import UNDECIDED
-from highway.broker.sessions.online_reader import OnlineReader, online_part
+from highway.broker.sessions.online_reader import online_part
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.storage import Durability
@@ -62,7 +62,6 @@ def _catch_up(recipient: Recipient, snapshot: RetainedSnapshot | None) -> bool:
     """Give each reader that is due a turn, up to the retained messages that wait; return True if more can be sent."""
     core, due, stalled = recipient.core, recipient.due, recipient.stalled
     for count, online in enumerate(list(due)):
-        assert isinstance(online, OnlineReader)
         if recipient.paused:
             return False
         if count and core.clock.monotonic() >= core.deliveries.turn_ends:

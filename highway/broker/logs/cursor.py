@@ -328,8 +328,3 @@ class Cursor:
                 extra=about(client=name),
             )
             self.reader.note_gap(log.name, gap)
-
-
-def cursors_among(positions: Collection[object] | None) -> list[Cursor]:
-    """Return the positions of a feed as cursors. A feed knows only a part of their interface."""
-    return [position for position in positions or () if isinstance(position, Cursor)]

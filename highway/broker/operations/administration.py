@@ -13,7 +13,7 @@ from highway.broker.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group, Member
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
-from highway.broker.logs.cursor import Cursor, cursors_among
+from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.harmless_gaps import own_exception
 from highway.broker.logs.message_copies import MessageCopies
@@ -160,7 +160,7 @@ def positions(broker: Broker, limit: int) -> list[dict[str, Any]]:
     """
     cursors: list[Cursor] = []
     if len(broker.sessions) > MAX_SESSIONS_SHOWN:
-        cursors += cursors_among([one for feed in broker.logs.feeds.values() for one in feed.cursors if not one.live])
+        cursors += [cursor for feed in broker.logs.feeds.values() for cursor in feed.cursors if not cursor.live]
     else:
         for session in broker.sessions.values():
             cursors.extend(session.subscriptions.cursors())

@@ -17,7 +17,6 @@ from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.next_messages import filters_in, merged, tails_of
 from highway.broker.logs.router import Router
 from highway.broker.message import FLAG_PUBLISHER, expires, remaining, split_publisher
-from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import is_owed
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
@@ -143,15 +142,10 @@ def _is_plain(record: Record) -> bool:
 
 def _possible_rights(reader: SessionReader) -> Sequence[Rights | None]:
     """Return the rights that a client has, or those that it may return with; none if they are unknown."""
-    if isinstance(reader.online, OnlineReader):
+    if reader.online is not None:
         return [reader.online.recipient.rights]
-    session = _session_of(reader)
+    session = reader.session
     return session.core.settings.possible_rights(session.owner, session.user, session.client_id)
-
-
-def _session_of(reader: SessionReader) -> Session:
-    assert isinstance(reader.session, Session)
-    return reader.session
 
 
 def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Record | None) -> bool | None:
@@ -161,7 +155,7 @@ def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Re
     _, flags, commit_ms, topic_name, stored, _ = record
     publisher, properties = split_publisher(flags, stored)
     if expires(properties):
-        age_ms = _session_of(reader).core.time.age_ms
+        age_ms = reader.session.core.time.age_ms
         return False if remaining(properties, commit_ms, age_ms) is None else None
     if publisher == reader.session.client_id:
         return None  # No Local may exclude it

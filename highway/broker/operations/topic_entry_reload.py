@@ -17,7 +17,7 @@ stands for two messages.
 
 from highway.broker.connections.registry import Registry
 from highway.broker.core import Puts
-from highway.broker.logs.cursor import Cursor, cursors_among
+from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
 
@@ -60,7 +60,7 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
     examined = 0
     while empty and (at_once or (len(removed) < MAX_LOGS and examined < MAX_READERS)):
         feed = empty.pop()
-        positions = cursors_among(feed.all_cursors)
+        positions = list(feed.all_cursors or ())
         examined += len(positions)
         is_gone = router.logs.feeds.get(feed.log.name) is not feed
         if is_gone or not feed.log.is_empty or feed.visible_end < feed.log.log_end_offset or feed.invisible:

@@ -249,6 +249,5 @@ class OnlineReader:
 
 def online_part(reader: SessionReader) -> OnlineReader:
     """Return what the connection knows about a reader, whose client must be online."""
-    online = reader.online
-    assert isinstance(online, OnlineReader)
-    return online
+    assert reader.online is not None
+    return reader.online

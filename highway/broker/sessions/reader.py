@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from highway.broker.access.authorisation import Right
-from highway.broker.core import Core, Puts
+from highway.broker.core import Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
-from highway.broker.logs.cursor import Cursor, Reader, SessionOrGroup
+from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Consumer
 from highway.broker.logs.router import Router
@@ -19,10 +19,13 @@ from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.mqtt.topics import has_wildcard, intersection, levels_cover, matches, split_levels
 from highway.storage import Gap
 
-from .inflight import Inflight
-from .log_order import CursorQueue
-from .notices import ANY_READER, Notices
+from .notices import ANY_READER
 from .stored_format import position_key
+
+if TYPE_CHECKING:
+    from .online_reader import OnlineReader
+    from .session import Session
+
 
 ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
@@ -30,63 +33,6 @@ ORDINARY = b""  # the source of the reader of ordinary subscriptions
 MANY_SUBSCRIPTIONS = 16
 
 _SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are slow
-
-
-class Counted(Protocol):
-    """What a reader knows of the `Subscriptions` of its session."""
-
-    def count_added(self, name: bytes) -> None: ...
-
-    def count_removed(self, name: bytes) -> None: ...
-
-
-class Owner(SessionOrGroup, Protocol):
-    """What a reader knows of its `Session`."""
-
-    core: Core
-    client_id: str
-    owner: str | None
-    persistent: bool
-    uses_no_local: bool
-    has_postponed: bool
-    inflight: Inflight
-    notices: Notices
-
-    @property
-    def subscriptions(self) -> Counted: ...
-
-    def wake(self) -> None: ...
-
-    def note(self, level: int, what: str, *args: object) -> None: ...
-
-    def note_gap(self, source: bytes, log: str, gap: Gap, *, is_plain: bool = False) -> None: ...
-
-    def put(self) -> tuple[bytes, bytes]: ...
-
-    def subscription_puts(self, names: Iterable[bytes]) -> Puts: ...
-
-
-class Online(Protocol):
-    """What a reader knows of its `OnlineReader`."""
-
-    behind: CursorQueue
-    filters: frozenset[bytes] | None
-    is_resuming: bool
-
-    @property
-    def recipient(self) -> Consumer: ...
-
-    def changed(self) -> None: ...
-
-    def fell_behind(self, cursor: Cursor) -> None: ...
-
-    def wake(self, cursor: Cursor) -> None: ...
-
-    def caught_up(self, cursor: Cursor) -> None: ...
-
-    def count_fallback(self) -> None: ...
-
-    def end_turns(self) -> None: ...
 
 
 class SessionCursor(Cursor):
@@ -171,11 +117,11 @@ class SessionReader(Reader):
         "until_ms",
     )
 
-    def __init__(self, session: Owner, router: Router, source: bytes) -> None:
+    def __init__(self, session: Session, router: Router, source: bytes) -> None:
         self.session = session
         self.router = router
         self.source = source  # ORDINARY, or the name of the $replay or $log subscription
-        self.online: Online | None = None  # while the client is connected
+        self.online: OnlineReader | None = None  # while the client is connected
         self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
         self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
         self.check_until: dict[Feed, int] = NO_ITEMS  # below these offsets, each message is compared with the marks
@@ -190,7 +136,7 @@ class SessionReader(Reader):
         self.until_ms = 0  # wall time at which it ends, until that has come and its offsets are known
 
     @property
-    def session_or_group(self) -> Owner:
+    def session_or_group(self) -> Session:
         return self.session
 
     @property
@@ -399,7 +345,7 @@ class SessionReader(Reader):
         self.session.wake()  # another log may have waited for this one
         if not self.session.persistent:
             return []
-        return [drop, self.session.put(), *self.session.subscription_puts([one.name for one in paused])]
+        return [drop, self.session.put(), *self.session.subscriptions.puts([one.name for one in paused])]
 
     def key(self, feed: Feed) -> bytes:
         return position_key(self.session.client_id, feed.log.name, self.source)

@@ -19,6 +19,7 @@ import enum
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
@@ -34,9 +35,12 @@ from .inflight import MAX_PACKET_ID
 from .link import Link, TopicAliases
 from .notices import NOTICE_TOPICS
 from .outbox import Outbox, QueuedPackets
-from .reader import Online
 from .session import Session
 from .subscriptions import Membership
+
+if TYPE_CHECKING:
+    from .online_reader import OnlineReader
+
 
 logger = logging.getLogger("highway.broker")
 
@@ -109,8 +113,8 @@ class Recipient:
         self.paused = [ANSWER]
         self._outbox: Outbox | None = None  # None while it would be empty
         # The readers in CATCHUP: those that get a turn, in their order, and those that had nothing to send in theirs.
-        self.due: dict[Online, None] = {}
-        self.stalled: dict[Online, None] = {}
+        self.due: dict[OnlineReader, None] = {}
+        self.stalled: dict[OnlineReader, None] = {}
         self.passed_over: dict[Membership, None] = NO_ITEMS  # in groups that had a message during a pause
         # Names of subscriptions that the client has no right to any more; None if there is nothing to pause or resume.
         self.lost_rights: set[bytes] | None = None
@@ -187,12 +191,12 @@ class Recipient:
             self.stalled.clear()
         self._deliveries.schedule(self)
 
-    def give_turn(self, online: Online) -> None:
+    def give_turn(self, online: OnlineReader) -> None:
         """Schedule a delivery, in which one more reader is behind."""
         self.wake()
         self.due[online] = None
 
-    def end_turns(self, online: Online) -> None:
+    def end_turns(self, online: OnlineReader) -> None:
         self.due.pop(online, None)
         self.stalled.pop(online, None)
 

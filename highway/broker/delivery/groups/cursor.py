@@ -2,49 +2,28 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count, islice
+from typing import TYPE_CHECKING
 
-from highway.broker.core import Core, Puts
-from highway.broker.logs.cursor import Cursor, NextMessages, Reader
+from highway.broker.logs.cursor import Cursor, NextMessages
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import EmptyRange
 from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.next_messages import find_next, go_live
-from highway.broker.logs.router import Router
-from highway.broker.sessions.session import Session
 from highway.broker.small_mappings import NO_ITEMS
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
+
+if TYPE_CHECKING:
+    from .group import Group
+
 
 # Records that a group delivers in one turn of the event loop.
 TURN_RECORDS = 1024
 # Messages of one log that are set aside for offline members, 8 stored bytes each. With more, the group waits.
 MAX_SET_ASIDE = 10_000
-
-
-class Distributor(Reader):
-    """What a cursor knows of its `Group`."""
-
-    core: Core
-    router: Router
-    dirty: bool
-    holders: set[Session]
-    matches: dict[bytes, bool]
-
-    @abstractmethod
-    def give_turn(self, cursor: GroupCursor) -> None: ...
-
-    @abstractmethod
-    def give(self, cursor: GroupCursor, record: Record) -> bool: ...
-
-    @abstractmethod
-    def flush(self, cursor: GroupCursor) -> None: ...
-
-    @abstractmethod
-    def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts: ...
 
 
 class GroupCursor(Cursor):
@@ -68,9 +47,9 @@ class GroupCursor(Cursor):
         "stored",
     )
 
-    reader: Distributor
+    reader: Group
 
-    def __init__(self, group: Distributor, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> None:
+    def __init__(self, group: Group, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> None:
         super().__init__(group, feed, next_offset)
         self.stored: list[int] = []  # the result of `to_store` that was stored last
         # Messages below this offset were stored as given to members. The stored position must not move back below it.

@@ -30,7 +30,7 @@ from highway.broker.client_caches import ComputedCache
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.outlet import Outlet, send_message
 from highway.broker.delivery.replay_end import knows_end
-from highway.broker.logs.cursor import Cursor
+from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Loader
 from highway.broker.logs.losses import is_reported
@@ -51,7 +51,7 @@ from highway.mqtt import V5
 from highway.mqtt.topics import matches
 from highway.storage import Durability, Gap, Record
 
-from .cursor import TURN_RECORDS, Distributor, GroupCursor
+from .cursor import TURN_RECORDS, GroupCursor
 from .offline_members import OfflineMembers, Reading
 
 logger = logging.getLogger("highway.broker")
@@ -68,8 +68,6 @@ class Member(Membership):
     """
 
     __slots__ = ("group",)
-
-    session: Session
 
     def __init__(self, session: Session, group: Group) -> None:
         super().__init__(session, group.router, group.source)
@@ -185,7 +183,7 @@ class OnlineMember(OnlineReader):
         return self.reader.group.has_cursor(cursor) and cursor.first_waiting < self.reader.end_in(cursor.feed)
 
 
-class Group(Distributor):
+class Group(Reader):
     """The group of a shared subscription, for one share name and topic filter."""
 
     def __init__(self, core: Core, router: Router, source: bytes, topic_filter: bytes) -> None:
