@@ -12,12 +12,13 @@ copies together reach their bound, the costliest ones give way to cheaper ones; 
 import heapq
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from highway.coroutines import answer_to, run, wait_for
 from highway.errors import OffsetError, StorageError
 from highway.log_lines import about, counted
 from highway.record_fields import FLAGS, TOPIC
@@ -33,7 +34,7 @@ from .logs.next_messages import tails_of
 from .logs.subscribers import Subscribers
 from .sessions.inflight import RELEASED
 from .sessions.session import Session
-from .turns import Steps
+from .turns import let_others_run
 
 logger = logging.getLogger("highway.broker")
 
@@ -60,8 +61,11 @@ class _Claim(NamedTuple):
 class _Allowance:
     """Counts the copies for one filter by ascending offset, each against the nearest reader before it.
 
-    A copy that is within the bounds of any reader is within those of the nearest one. Its cost is the bytes of that
-    reader's copies up to it, times how long the reader has been away or, if longer, has left the first of them waiting.
+    A copy that is within the bounds of any reader is within those of the nearest one. Its cost is bytes times waiting time:
+
+        bytes           of that reader's copies, up to this one
+        waiting time    since the reader was last connected, or since the first of these messages, whichever is earlier
+
     So the newest copies of a large backlog cost most, and those of a dead sensor cost more with each day.
     """
 
@@ -153,11 +157,17 @@ class AwaitedMessages:
         self._is_closed = True
 
     def _before_retention(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
+        run(self._prepare_deletion(log, to_offset, reason, proceed))
+
+    async def _prepare_deletion(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
+        """Copy the awaited messages below an offset, or delete their copies too if the operator wants them deleted."""
         feed = self._router.logs.feeds.get(log)
         if feed is not None and (reason == SIZE or (reason == AGE and self._has_built_in_retention(feed))):
-            self._router.refills.refill(feed, partial(self._run, self._keep(feed, to_offset), proceed))
-            return
-        if feed is not None:
+            await wait_for(partial(self._router.refills.refill, feed))
+            await self._in_turn(partial(self._keep, feed, to_offset))
+            if self._is_closed:
+                return
+        elif feed is not None:
             offsets = [offset for offset in self._copies.in_log(feed) if offset < to_offset]
             puts = self._router.harmless_gaps.begin_at(feed, to_offset)
             self._core.store([*puts, *(self._copies.remove(feed, offset) for offset in offsets)])
@@ -166,28 +176,24 @@ class AwaitedMessages:
     def _has_built_in_retention(self, feed: Feed) -> bool:
         return any(entry.retention_is_built_in and entry.log == feed.log.name for entry in self._core.settings.entries)
 
-    def _run(self, steps: Steps[None], done: Callable[[], None] = lambda: None) -> None:
+    async def _in_turn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run one task after the other, so that none deletes a copy that another is about to rely on."""
-
-        def ended(error: Exception | None) -> None:
-            if error is not None:  # retention must go on, and the sessions are told what they have missed
-                logger.error("messages could not be kept for their sessions: %s", error, exc_info=error)
-            if not self._is_closed:
-                done()
-
-        self._core.lookups.run(self, steps, ended, lambda: not self._is_closed)
+        look_up = partial(self._core.lookups.run, self, task, is_wanted=lambda: not self._is_closed)
+        error: Exception | None = await answer_to(look_up)
+        if error is not None:  # retention must go on, and the sessions are told what they have missed
+            logger.error("messages could not be kept for their sessions: %s", error, exc_info=error)
 
     # Making copies.
 
-    def _keep(self, feed: Feed, end: int) -> Steps[None]:
+    async def _keep(self, feed: Feed, end: int) -> None:
         waiting: list[_Waiting] = []
         for subscribers in self._router.filters.in_log(feed):
-            yield None
+            await let_others_run()
             if unsent := self._unsent(subscribers, feed, end):
                 waiting.append(_Waiting(frozenset([subscribers.topic_filter]), unsent, self._claims(subscribers, feed)))
         # This comes second, because a message may be sent meanwhile.
         for offsets, readers in self._unacknowledged(feed):
-            yield None
+            await let_others_run()
             if not any(self._has_small_backlog(reader, feed) for reader in readers):
                 continue
             # Messages below the start of the log were kept or lost in an earlier round.
@@ -195,18 +201,18 @@ class AwaitedMessages:
             waiting.append(_Waiting(frozenset(), unacknowledged, self._claims_in_flight(readers), readers))
         left_out = 0
         for one in sorted((one for one in waiting if one.messages), key=lambda one: len(one.messages)):
-            left_out += yield from self._copy(feed, one)
+            left_out += await self._copy(feed, one)
         if left_out:
             what = "retention deletes up to %s that sessions wait for, too many to keep: raise the limits of the log"
             logger.warning(what, counted(left_out, "message"), extra=about(log=feed.log.name))
         if end <= feed.visible_end:  # backlogs don't list delayed messages yet
-            yield from self._note_losers(feed, end)
+            await self._note_losers(feed, end)
 
-    def _note_losers(self, feed: Feed, end: int) -> Steps[None]:
+    async def _note_losers(self, feed: Feed, end: int) -> None:
         """Store which filters lose messages below `end` in spite of the copies."""
         losers: dict[bytes, int] = {}  # each with the end of its loss, so that readers beyond that are told nothing
         for subscribers in self._router.filters.in_log(feed):
-            yield None
+            await let_others_run()
             if lost_end := self._end_of_loss(subscribers, feed, end):
                 losers[subscribers.topic_filter] = lost_end
         # A crash moves a position back to these messages, and their copies may be missing.
@@ -294,7 +300,7 @@ class AwaitedMessages:
         sessions = [owner] if isinstance(owner, Session) else owner.members
         return max((session.since_ms for session in sessions), default=0)
 
-    def _copy(self, feed: Feed, waiting: _Waiting) -> Steps[int]:
+    async def _copy(self, feed: Feed, waiting: _Waiting) -> int:
         """Copy the oldest messages of each reader within the limits; return how many are left out."""
         kept, left_out = self._copies, 0
         allowance = _Allowance(waiting.claims, self._core.time.now_ms())
@@ -302,18 +308,18 @@ class AwaitedMessages:
             if not allowance.admits(offset):
                 left_out += offset in waiting.messages
             elif offset in waiting.messages:
-                left_out += not (yield from self._copy_one(feed, waiting, offset, allowance))
-                yield None
+                left_out += not await self._copy_one(feed, waiting, offset, allowance)
+                await let_others_run()
             elif (earlier := kept.in_log(feed).get(offset)) is not None:
                 allowance.take(earlier)
         return left_out
 
-    def _copy_one(self, feed: Feed, waiting: _Waiting, offset: int, allowance: _Allowance) -> Steps[bool]:
+    async def _copy_one(self, feed: Feed, waiting: _Waiting, offset: int, allowance: _Allowance) -> bool:
         """Copy a message if it has QoS 1 or 2; return False if there is no room for it."""
         kept = self._copies
         record: Record | StorageError | None = waiting.messages[offset] or kept.record(feed, offset)
         if record is None:
-            record = yield partial(feed.log.fetch, offset)
+            record = await answer_to(partial(feed.log.fetch, offset))
         if isinstance(record, StorageError) and not isinstance(record, OffsetError):
             raise record
         if not isinstance(record, tuple) or not record[FLAGS] & FLAG_QOS_MASK:
@@ -324,7 +330,7 @@ class AwaitedMessages:
         cost = allowance.take(copy)
         if (before := kept.in_log(feed).get(offset)) is not None and copy.topic_filters <= before.topic_filters:
             return True
-        if kept.size >= MAX_KEPT_BYTES and not (yield from self._make_room(cost)):
+        if kept.size >= MAX_KEPT_BYTES and not await self._make_room(cost):
             allowance.close()
             return False
         self._core.store([kept.add(feed, copy)])
@@ -334,13 +340,13 @@ class AwaitedMessages:
 
     # Deleting copies.
 
-    def _make_room(self, cost: int) -> Steps[bool]:
+    async def _make_room(self, cost: int) -> bool:
         """Delete copies that cost more than `cost` until another one fits; return whether it does."""
         now = self._core.clock.monotonic
         ranking = self._ranking
         if ranking is None or now() - ranking.made_at > _RANKING_S:
             ranking = _Ranking(now())
-            yield from self._tidy(ranking)
+            await self._tidy(ranking)
             self._ranking, ranking.made_at = ranking, now()
         while self._copies.size >= MAX_KEPT_BYTES and (key := ranking.pop_above(cost)):
             log, offset = key
@@ -349,7 +355,7 @@ class AwaitedMessages:
                 self._delete(feed, [offset], lambda _name, _offset: True)
                 what = "a kept message is deleted to make room for those of other sessions: offset=%d"
                 logger.debug(what, offset, extra=about(log=log))
-            yield None
+            await let_others_run()
         return self._copies.size < MAX_KEPT_BYTES
 
     def _delete(self, feed: Feed, offsets: list[int], is_awaited: Callable[[bytes, int], bool]) -> None:
@@ -369,15 +375,15 @@ class AwaitedMessages:
         if not self._core.lookups.waiting(self):
             self._ranking = None
             if self._copies.feeds:
-                self._run(self._tidy())
+                run(self._in_turn(self._tidy))
 
-    def _tidy(self, ranking: _Ranking | None = None) -> Steps[None]:
+    async def _tidy(self, ranking: _Ranking | None = None) -> None:
         """Tidy all logs, and add the copies that stay to `ranking`."""
         for feed in list(self._copies.feeds):
-            yield from self._tidy_log(feed, ranking)
+            await self._tidy_log(feed, ranking)
 
-    def _tidy_log(self, feed: Feed, ranking: _Ranking | None) -> Steps[None]:
-        needs = yield from self._needs(feed)
+    async def _tidy_log(self, feed: Feed, ranking: _Ranking | None) -> None:
+        needs = await self._needs(feed)
         if needs is None:
             return
         if ranking is not None:
@@ -387,7 +393,7 @@ class AwaitedMessages:
         gone = [at for at, copy in copies.items() if at not in needed or self._is_too_old(feed, copy)]
         self._delete(feed, gone, lambda name, at: at in needs.in_flight or needs.lowest.get(name, NO_LIMIT) <= at)
 
-    def _needs(self, feed: Feed) -> Steps[NeededCopies | None]:
+    async def _needs(self, feed: Feed) -> NeededCopies | None:
         """Return what the sessions need of the copies of a log; None if that isn't known now."""
         kept, now_ms, needs = self._copies, self._core.time.now_ms(), NeededCopies()
 
@@ -398,7 +404,7 @@ class AwaitedMessages:
                     needs.claim(offset, allowance.take(copies[offset]))
 
         for subscribers in self._router.filters.in_log(feed):
-            yield None
+            await let_others_run()
             if offsets := kept.offsets(feed, [subscribers.topic_filter]):
                 # A crash moves a position back to the unacknowledged messages, which had bounds of their own.
                 claim(offsets, _Allowance(self._claims(subscribers, feed), now_ms, times=2))

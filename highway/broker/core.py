@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from highway.clock import Clock
+from highway.coroutines import wait_for
 from highway.errors import StorageError
 from highway.storage import Durability, Engine, Times
 
@@ -74,15 +75,18 @@ class Core:
         self.time = self.storage.time
         self.order = ArrivalOrder(self.time.now_ms)
 
-    def for_each(self, items: Iterable[T], call: Callable[[T], object], done: Callable[[], None]) -> None:
-        """Call `call` with each item, and then `done`, in as many turns of the event loop as this takes."""
-        left, end = iter(items), self.clock.monotonic() + TURN_S
-        for item in left:
+    async def for_each(self, items: Iterable[T], call: Callable[[T], object]) -> None:
+        """Call `call` with each item, in as many turns of the event loop as this takes."""
+        turn_ends = self.clock.monotonic() + TURN_S
+        for item in items:
             call(item)
-            if self.clock.monotonic() >= end:
-                self.scheduler.call_soon(self.for_each, left, call, done)
-                return
-        done()
+            if self.clock.monotonic() >= turn_ends:
+                await wait_for(self.scheduler.call_soon)
+                turn_ends = self.clock.monotonic() + TURN_S
+
+    async def sleep(self, seconds: float) -> None:
+        """Continue after a time. With 0, that is after the event loop has read from the sockets."""
+        await wait_for(partial(self.scheduler.call_later, seconds))
 
     def store(self, puts: Puts, durability: Durability = Durability.BALANCED) -> None:
         """Store changes of the broker's state. If the disk fails, log the error; the state is then only in memory."""

@@ -6,7 +6,6 @@ from highway.storage import Log
 
 from .access.authentication import Login
 from .extensions.generations import Generations
-from .turns import Steps
 
 
 class Peers:
@@ -25,12 +24,11 @@ class Peers:
         """Store the parts of a single broker's state that an unused engine doesn't keep as puts; return the others."""
         return state
 
-    def take_client(self, login: Login, claim: Sequence[object]) -> Steps[None]:  # noqa: ARG002
+    async def take_client(self, login: Login, claim: Sequence[object]) -> None:
         """Wait until no other node serves a client, and the registry has its session if there is one.
 
         `claim` is its `client_id_owners.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
         """
-        yield from ()
 
     def end_before_change(self, log: Log) -> int:
         """Return where a log ended before any node used the topic entries that come into force here now."""

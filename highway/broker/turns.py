@@ -9,16 +9,16 @@ wait for a read slot. If another session reads the same batch in the meantime, t
 from the read until the batch was used or dropped, which also bounds the memory beside the cache.
 
 `Lookups` runs requests to the logs that may take long, such as the start of a replay, `$fetch` and `$range`. A lookup
-is a generator. It yields a read, which is a function that takes a callback, and gets the result of the callback back.
-It yields None to let other lookups run, and must do so before its first read. Each client has one active lookup, and
-its other lookups wait. Clients take turns after each read. So a search through a whole log delays the lookups of other
+is an `async def` that awaits its reads with `answer_to`, and `let_others_run` during long computations. Each client has one
+active lookup, and its other lookups wait. Clients take turns after each read. So a search through a whole log delays the lookups of other
 clients only by single reads. The search ends when its client disconnects.
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Generator, Hashable
+from collections.abc import Awaitable, Callable, Generator, Hashable
 from dataclasses import dataclass
 from functools import partial
+from types import coroutine
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from highway.clock import Clock
@@ -194,8 +194,43 @@ class ReadSlots:
         log.load(offset, read, topics)
 
 
-Read: TypeAlias = "Callable[[Callable[..., None]], object]"
-Steps: TypeAlias = Generator["Read | None", Any, T]
+@coroutine
+def let_others_run() -> Generator[None, object, None]:
+    """Give the other lookups a turn. Only a lookup may await this."""
+    yield
+
+
+class Cancellable:
+    """A coroutine that can be started before it is awaited, and cancelled at any time.
+
+    Python allows neither: it refuses to await a coroutine twice, and warns of one that was never started.
+    """
+
+    __slots__ = ("steps",)
+
+    def __init__(self, create: Callable[[], Awaitable[Any]]) -> None:
+        self.steps = self._run(create)
+
+    @staticmethod
+    def _run(create: Callable[[], Awaitable[Any]]) -> Generator[Any, Any, Any]:
+        return (yield from create().__await__())
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return self.steps
+
+    def start(self) -> bool:
+        """Run the coroutine up to its first `await`, which must be `let_others_run`. Return True if it has ended."""
+        try:
+            awaited = next(self.steps)
+        except StopIteration:
+            return True
+        assert awaited is None
+        return False
+
+    def cancel(self) -> None:
+        """End the coroutine. Code that awaits it gets None."""
+        self.steps.close()
+
 
 # Concurrent reads of all lookups. The storage engine has two threads for reads, which also write.
 MAX_LOOKUP_READS = 2
@@ -205,7 +240,7 @@ MAX_LOOKUP_READS = 2
 class _Lookup:
     """One lookup, which answers `size` requests."""
 
-    steps: Steps[Any]
+    task: Cancellable
     done: Callable[[Any], None]
     is_wanted: Callable[[], bool]
     size: int
@@ -218,7 +253,7 @@ class Lookups:
         self._scheduler = scheduler
         self._clock = clock
         self._queues: dict[Hashable, deque[_Lookup]] = {}  # by client; the first lookup of each is active
-        # Clients whose lookup can continue, in the order of their turns, with the value to send to the generator.
+        # Clients whose lookup can continue, in the order of their turns, with the answer that it has awaited.
         self._ready: OrderedDict[Hashable, object] = OrderedDict()
         self._free = MAX_LOOKUP_READS
         self._is_due = False
@@ -226,18 +261,18 @@ class Lookups:
     def run(
         self,
         client: Hashable,
-        steps: Steps[T],
+        create: Callable[[], Awaitable[T]],
         done: Callable[[T | Exception | None], None],
         is_wanted: Callable[[], bool] = lambda: True,
         size: int = 1,
     ) -> None:
-        """Run a lookup after the others of the same client, starting in a later turn of the event loop.
+        """Run the lookup that `create` returns, after the others of the same client and in a later turn at the earliest.
 
         `size` is the number of requests that the lookup answers. `done` gets the result or the exception, or None if
         the lookup was cancelled or `is_wanted` returned False.
         """
         queue = self._queues.setdefault(client, deque())
-        queue.append(_Lookup(steps, done, is_wanted, size))
+        queue.append(_Lookup(Cancellable(create), done, is_wanted, size))
         if len(queue) == 1:
             self._ready[client] = None
             self._wake()
@@ -252,7 +287,7 @@ class Lookups:
             return
         self._ready.pop(client, None)
         for lookup in self._queues.pop(client):
-            lookup.steps.close()
+            lookup.task.cancel()
             lookup.done(None)
 
     def _wake(self) -> None:
@@ -272,20 +307,20 @@ class Lookups:
             self._wake()
 
     def _step(self, client: Hashable, result: object) -> None:
-        """Run the client's active lookup up to its next `yield`."""
+        """Run the client's active lookup up to its next `await`."""
         queue = self._queues[client]
         lookup = queue[0]
         outcome: Any = None
         try:
             if lookup.is_wanted():
-                read = lookup.steps.send(result)
+                read = lookup.task.steps.send(result)
                 if read is None:
                     self._ready[client] = None
                 else:
                     read(partial(self._have_read, client, lookup))
                     self._free -= 1
                 return
-            lookup.steps.close()
+            lookup.task.cancel()
         except StopIteration as end:
             outcome = end.value
         except StorageError as error:
@@ -301,7 +336,7 @@ class Lookups:
             del self._queues[client]
         lookup.done(outcome)
 
-    def _have_read(self, client: Hashable, lookup: _Lookup, result: object) -> None:
+    def _have_read(self, client: Hashable, lookup: _Lookup, result: object = None) -> None:
         self._free += 1
         queue = self._queues.get(client)
         if queue is not None and queue[0] is lookup:  # false if it was cancelled

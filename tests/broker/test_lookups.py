@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from highway.broker.access.authorisation import Question, Rights
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.logs.replay_start import find_starts
+from highway.broker.turns import let_others_run
 from highway.errors import StorageError
 from highway.storage import Durability
 from highway.storage.log.log import Log
@@ -167,7 +169,7 @@ def test_an_http_search_stops_when_its_client_disconnects(harness: BrokerHarness
     feed = harness.broker.logs.feeds["other"]
     answers: list[object] = []
     reads.clear()
-    steps = find_starts(From(FromKind.LAST, MESSAGES - 1), [b"nothing/+"], [feed])
+    steps = partial(find_starts, From(FromKind.LAST, MESSAGES - 1), [b"nothing/+"], [feed])
     harness.broker.core.lookups.run("http", steps, answers.append, lambda: len(reads) < 3)
     harness.settle()
     assert answers == [None]
@@ -207,13 +209,13 @@ def test_a_failed_lookup_does_not_end_another_task_that_got_the_same_error(harne
         yield "waits"
         yield "tries again"
 
-    def lookup() -> Iterator[None]:
-        yield None
+    async def lookup():
+        await let_others_run()
         raise error
 
     other, answers = task(), []
     assert next(other) == "waits"
-    harness.broker.core.lookups.run("http", lookup(), answers.append)
+    harness.broker.core.lookups.run("http", lookup, answers.append)
     harness.settle()
     assert answers == [error]
     assert list(other) == ["tries again"]

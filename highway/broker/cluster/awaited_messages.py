@@ -4,14 +4,15 @@ Each node makes the copies that its own sessions wait for. All nodes have all co
 So a copy is deleted only when no node needs it.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
 from highway.broker.awaited_messages import AwaitedMessages, NeededCopies
 from highway.broker.connections.registry import Registry
 from highway.broker.logs.feed import NO_LIMIT, Feed
-from highway.broker.turns import Steps
+from highway.broker.turns import let_others_run
+from highway.coroutines import answer_to, run, wait_for
 from highway.storage import ORDER
 
 from .feed import SharedFeed
@@ -22,14 +23,14 @@ _MOVE_S = 5.0  # no node has a session while it moves, so a copy must be unneede
 class SharedAwaitedMessages(AwaitedMessages):
     """The awaited messages of the sessions at one node."""
 
-    def __init__(self, sessions: Registry, when_loaded: Callable[[Callable[[], None]], None]) -> None:
-        """`when_loaded` calls back, later, when the sessions have arrived that are on their way to this node now."""
+    def __init__(self, sessions: Registry, wait_for_sessions: Callable[[], Awaitable[None]]) -> None:
+        """`wait_for_sessions` waits until the sessions have arrived that are on their way to this node now."""
         super().__init__(sessions)
         assert self._core.storage.cluster is not None
         self._cluster = self._core.storage.cluster
-        self._when_loaded = when_loaded
+        self._wait_for_sessions = wait_for_sessions
         self._unneeded: dict[Feed, dict[int, float]] = {}  # monotonic time since which no node has needed a copy
-        self._cluster.answer("needs", self._answer_needs)
+        self._cluster.answer("needs", lambda log, answer: run(self._own_needs(log), answer))
         self._cluster.handlers["announced"] = self._announced
 
     def follow(self, key: bytes, value: bytes | None) -> None:
@@ -41,25 +42,24 @@ class SharedAwaitedMessages(AwaitedMessages):
 
     # Making copies.
 
-    def _before_retention(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
-        prepare = partial(super()._before_retention, log, to_offset, reason, proceed)
-        if reason == ORDER:
-            prepare()
-            return
-        if isinstance(feed := self._router.logs.feeds.get(log), SharedFeed):
-            feed.has_sleepers = True
-        self._when_loaded(prepare)
+    async def _prepare_deletion(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
+        if reason != ORDER:
+            feed = self._router.logs.feeds.get(log)
+            if isinstance(feed, SharedFeed):
+                feed.has_sleepers = True
+            await self._wait_for_sessions()
+        await super()._prepare_deletion(log, to_offset, reason, proceed)
 
-    def _keep(self, feed: Feed, end: int) -> Steps[None]:
+    async def _keep(self, feed: Feed, end: int) -> None:
         is_noted = False
         try:
-            yield from super()._keep(feed, end)
+            await super()._keep(feed, end)
             is_noted = end <= feed.visible_end
         finally:
             if not is_noted and not self._is_closed:
                 self._core.store(self._router.harmless_gaps.exclude_all(feed, end))
         for subscribers in self._router.filters.in_log(feed):
-            yield None
+            await let_others_run()
             if subscribers.may_read(feed, self._router.logs):
                 return
         if isinstance(feed, SharedFeed):
@@ -83,9 +83,9 @@ class SharedAwaitedMessages(AwaitedMessages):
         else:
             self._ranking = None
 
-    def _needs(self, feed: Feed) -> Steps[NeededCopies | None]:
+    async def _needs(self, feed: Feed) -> NeededCopies | None:
         before = dict(self._copies.in_log(feed))
-        answers = yield partial(self._cluster.collect, "needs", feed.log.name)
+        answers: list[Any] | None = await answer_to(partial(self._cluster.collect, "needs", feed.log.name))
         if answers is None or None in answers:
             return None
         needs = NeededCopies()
@@ -104,19 +104,18 @@ class SharedAwaitedMessages(AwaitedMessages):
                     needs.claim(offset, NO_LIMIT if offset in before else 0)
         return needs
 
-    def _answer_needs(self, log: str, answer: Callable[[Any], None]) -> None:
-        """Answer with the `NeededCopies` of this node's sessions as JSON can hold them; with None if they aren't known."""
-
-        def found(needs: object) -> None:
-            if isinstance(needs, NeededCopies):
-                lowest = [(name.decode(), position) for name, position in needs.lowest.items()]
-                answer([list(needs.costs.items()), list(needs.in_flight), lowest])
-            else:
-                answer(None)
-
-        if (feed := self._router.logs.feeds.get(log)) is None:
-            answer(None)
-            return
-        # This lookup has a queue of its own, because a task of `_run` may be waiting for its answer.
-        run = partial(self._core.lookups.run, found, super()._needs(feed), found, lambda: not self._is_closed)
-        self._core.storage.when_current(partial(self._when_loaded, run))
+    async def _own_needs(self, log: str) -> list[Any] | None:
+        """Return the `NeededCopies` of this node's sessions in a form for JSON; None if they aren't known."""
+        feed = self._router.logs.feeds.get(log)
+        if feed is None:
+            return None
+        await wait_for(self._core.storage.when_current)
+        await self._wait_for_sessions()
+        # This lookup has a queue of its own, because a task of `_in_turn` may be waiting for its answer.
+        queue, task = object(), partial(super()._needs, feed)
+        look_up = partial(self._core.lookups.run, queue, task, is_wanted=lambda: not self._is_closed)
+        needs: NeededCopies | Exception | None = await answer_to(look_up)
+        if not isinstance(needs, NeededCopies):
+            return None
+        lowest = [(name.decode(), position) for name, position in needs.lowest.items()]
+        return [list(needs.costs.items()), list(needs.in_flight), lowest]

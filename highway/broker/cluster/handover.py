@@ -17,7 +17,7 @@ from highway.broker.logs.backlog import offset_of
 from highway.broker.logs.loader import EmptyRange
 from highway.broker.logs.next_messages import tails_of
 from highway.broker.sessions.session import Session
-from highway.broker.turns import Steps
+from highway.coroutines import answer_to, run
 from highway.errors import ProtocolError
 from highway.log_lines import about
 from highway.mqtt import ReasonCode
@@ -35,19 +35,6 @@ def _no_lease() -> ProtocolError:
     return ProtocolError("this node has no lease on the NATS servers", ReasonCode.SERVER_UNAVAILABLE)
 
 
-def _run(steps: Steps[None], result: object = None) -> None:
-    """Run steps that each wait for a callback."""
-    try:
-        call = steps.send(result)
-    except StopIteration:
-        return
-    except Exception:  # the caller has the other logins of its turn to continue
-        logger.exception("internal error in a login")
-        return
-    assert call is not None
-    call(partial(_run, steps))
-
-
 class Handover:
     """The clients that come to this node, or leave it."""
 
@@ -55,7 +42,7 @@ class Handover:
         self._cluster = cluster
         self._registry = registry
         self._core = registry.core
-        self._logins: dict[str, deque[Steps[None]]] = {}  # by client id; the first one runs
+        self._logins: dict[str, deque[Callable[[], None]]] = {}  # by client id, each as its start; the first one runs
         self.requests: set[object] = set()  # one for each answer that may still bring a session
 
     # Coming.
@@ -92,15 +79,15 @@ class Handover:
             scheduler.call_soon(done, _no_lease())
             return
         waiting = self._logins.setdefault(wish.client_id, deque())
-        waiting.append(self._take_in_turn(wish, done, is_wanted))
+        waiting.append(lambda: run(self._take_in_turn(wish, done, is_wanted)))
         if len(waiting) == 1:
-            _run(waiting[0])
+            waiting[0]()
 
-    def _take_in_turn(self, wish: Wish, done: Done, is_wanted: Callable[[], bool]) -> Steps[None]:
+    async def _take_in_turn(self, wish: Wish, done: Done, is_wanted: Callable[[], bool]) -> None:
         client_id, refusal, has_arrived = wish.client_id, None, False
         try:
             while not has_arrived and is_wanted() and not self.load_if_here(client_id):
-                has_arrived = yield from self._try_to_take(wish, is_wanted)
+                has_arrived = await self._try_to_take(wish, is_wanted)
         except ProtocolError as error:
             refusal = error
         except Exception:  # later logins of this client must get their turn
@@ -109,16 +96,19 @@ class Handover:
         waiting = self._logins[client_id]
         waiting.popleft()
         if waiting:
-            self._core.scheduler.call_soon(_run, waiting[0])
+            self._core.scheduler.call_soon(waiting[0])
         else:
             del self._logins[client_id]
-        done(refusal)
+        try:
+            done(refusal)
+        except Exception:  # the caller has the other logins of its turn to continue
+            logger.exception("internal error in a login")
 
-    def _try_to_take(self, wish: Wish, is_wanted: Callable[[], bool]) -> Steps[bool]:
+    async def _try_to_take(self, wish: Wish, is_wanted: Callable[[], bool]) -> bool:
         if not self._cluster.has_lease:
             raise _no_lease()
         self.requests.add(request := object())
-        arrival: Arrival = yield partial(self._cluster.get_client, wish, is_wanted=is_wanted)
+        arrival: Arrival = await answer_to(partial(self._cluster.get_client, wish, is_wanted=is_wanted))
         self.requests.remove(request)
         if arrival.refusal:
             raise client_id_owners.refusal(arrival.refusal)

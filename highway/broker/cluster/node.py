@@ -16,7 +16,8 @@ from highway.broker.extensions.generations import Generations
 from highway.broker.logs.feed import Feed
 from highway.broker.peers import Peers
 from highway.broker.publishing.retained import Retained
-from highway.broker.turns import Steps
+from highway.coroutines import answer_to, run, wait_for
+from highway.errors import ProtocolError
 from highway.storage import Cluster, Engine, Log, Wish
 
 from .awaited_messages import SharedAwaitedMessages
@@ -87,7 +88,7 @@ class ClusterPeers(Peers):
         cluster.handlers["may_get"] = self._may_get
         delete_abandoned(self._core, cluster.claims, registry.groups)
         self._core.storage.on_changes = self._apply_changes
-        self._awaited = SharedAwaitedMessages(registry, self._when_loaded)
+        self._awaited = SharedAwaitedMessages(registry, self._wait_for_sessions)
         return self._awaited
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -109,11 +110,13 @@ class ClusterPeers(Peers):
 
     # Clients that come from other nodes, or go there.
 
-    def take_client(self, login: Login, claim: Sequence[object]) -> Steps[None]:
+    async def take_client(self, login: Login, claim: Sequence[object]) -> None:
         if self._handover.has(login.client_id):
             return
         wish = Wish(login.client_id, login.clean_start, claim)
-        refusal = yield partial(self._handover.take, wish, is_wanted=lambda: not login.is_abandoned)
+        refusal: ProtocolError | None = await answer_to(
+            partial(self._handover.take, wish, is_wanted=lambda: not login.is_abandoned)
+        )
         if refusal is not None:
             raise refusal
 
@@ -132,21 +135,19 @@ class ClusterPeers(Peers):
     def connected_clients(self) -> Iterable[str]:
         return self._registry.clients
 
-    def _when_loaded(self, done: Callable[[], None]) -> None:
-        """Call `done`, later, when the sessions have arrived that are on their way to this node now, or from it."""
-        # Not until the logins have ended: these may wait for sessions that other nodes hold until their own call.
-        cluster, requests = self._cluster, set(self._handover.requests)
+    async def _wait_for_sessions(self) -> None:
+        """Wait until the sessions have arrived that are on their way to this node now, or from it."""
+        # Not until the logins have ended: these may wait for sessions that other nodes keep until their own call.
+        cluster = self._cluster
+        requests = set(self._handover.requests)
         released = set(cluster.released_clients())
-
-        def check() -> None:
+        await wait_for(self._core.scheduler.call_soon)  # `nodes_changed` comes first
+        while True:
             released.intersection_update(cluster.released_clients())
             requests.intersection_update(self._handover.requests)
-            if self._loading or requests or released or cluster.is_taking_over:
-                self._core.scheduler.call_later(_LOADED_S, check)
-            else:
-                done()
-
-        self._core.scheduler.call_soon(check)  # after `nodes_changed`
+            if not (self._loading or requests or released or cluster.is_taking_over):
+                return
+            await self._core.sleep(_LOADED_S)
 
     async def _may_get(self, request: tuple[str, str]) -> bool:
         """Return whether a member of a group at this node may get the messages on a topic, now or when it returns."""
@@ -186,7 +187,7 @@ class ClusterPeers(Peers):
         for client in self._registry.clients.values():
             client.leaves_will = True
         self._close_connections()
-        self._core.storage.when_current(self._continue_sessions)
+        run(self._continue_sessions(self._core.storage.when_current))
 
     # What other nodes have stored.
 
@@ -210,16 +211,15 @@ class ClusterPeers(Peers):
                     group.cursors[feed].wake()
 
     def nodes_changed(self) -> None:
-        self._core.scheduler.call_soon(self._continue_sessions)
+        run(self._continue_sessions(self._core.scheduler.call_soon))
 
-    def _continue_sessions(self) -> None:
-        """Continue the sessions and wills that this node has got from one that is gone."""
+    async def _continue_sessions(self, when: Callable[[Callable[[], None]], object]) -> None:
+        """Continue the sessions and wills that this node has got from one that is gone, as soon as `when` calls back."""
+        await wait_for(when)
         stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(b"s/")]
         missing = [client_id for client_id in stored if client_id not in self._registry]
         self._loading += 1
-        self._core.for_each(missing, self._handover.load_if_here, self._sessions_continued)
-
-    def _sessions_continued(self) -> None:
+        await self._core.for_each(missing, self._handover.load_if_here)
         self._loading -= 1
         self._registry.wills.start(self._registry, self._registry.clients)
         self._shares.nodes_changed()

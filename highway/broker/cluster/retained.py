@@ -13,6 +13,7 @@ from highway.broker.logs.feed import Batch, Feed
 from highway.broker.message import Message
 from highway.broker.publishing.retained import Retained
 from highway.broker.sessions.stored_format import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
+from highway.coroutines import run, wait_for
 from highway.storage import PLACED
 
 _SETTLE_S = 1.0  # between two times at which due changes are stored
@@ -110,18 +111,19 @@ class SharedRetained(Retained):
     def _settle_later(self) -> None:
         if self._due and not self._is_settling:
             self._is_settling = True
-            self._core.scheduler.call_later(_SETTLE_S, self._settle_if_leading)
+            run(self._settle())
 
-    def _settle_if_leading(self) -> None:
-        if self._cluster.leads:
-            self._core.storage.when_current(self._settle)  # the node that has led before may have been further
-        else:
-            self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
-            self._settled()
-
-    def _settle(self) -> None:
-        topic_names, self._due = self._due, set()
-        self._core.for_each(topic_names, self._settle_topic, self._settled)
+    async def _settle(self) -> None:
+        """Store the changes that are due, if this node leads. Otherwise forget those that the leader has stored."""
+        while self._due:
+            await self._core.sleep(_SETTLE_S)
+            if self._cluster.leads:
+                await wait_for(self._core.storage.when_current)  # the node that has led before may have been further
+                topic_names, self._due = self._due, set()
+                await self._core.for_each(topic_names, self._settle_topic)
+            else:
+                self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
+        self._is_settling = False
 
     def _settle_topic(self, topic_name: bytes) -> None:
         """Store the last due change of a topic as its retained message, and delete the earlier ones."""
@@ -136,7 +138,3 @@ class SharedRetained(Retained):
         self._core.store([retained_put(last), *(delayed_drop(one.log, one.offset) for one in earlier)])
         self._stored_changes(topic_name)
         self._show(last)  # this deletes it again if a limit doesn't allow it
-
-    def _settled(self) -> None:
-        self._is_settling = False
-        self._settle_later()

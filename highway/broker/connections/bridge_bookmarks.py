@@ -25,7 +25,8 @@ from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions import positions
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
-from highway.broker.turns import Steps
+from highway.broker.turns import let_others_run
+from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.mqtt import Properties, ReasonCode, SubackPacket, SubscribePacket
 from highway.mqtt.topics import intersection, matches
@@ -79,7 +80,7 @@ class Resumption:
         if packet.properties.first_user_property(VISIT):
             note_visit(session, packet.properties)
 
-    def look_up(self, topic_filter: bytes) -> Steps[None]:
+    async def look_up(self, topic_filter: bytes) -> None:
         """Find where the topics of a new subscription continue. Raises StorageError if a log can't be read now."""
         if topic_filter in self._reader.subscriptions:
             return
@@ -96,7 +97,7 @@ class Resumption:
                 self._known.setdefault(topic_filter, []).append(part)
             if part is not None and marked not in self._reader.subscriptions:  # otherwise the session knows better
                 offsets = parts.setdefault(part, {})
-                for feed, offset in (yield from self._offsets_of(bookmark, part)).items():
+                for feed, offset in (await self._offsets_of(bookmark, part)).items():
                     offsets[feed] = min(offset, offsets.get(feed, offset))
                 self._removed.setdefault(topic_filter, []).extend(self._removed_since(bookmark, part))
 
@@ -118,9 +119,9 @@ class Resumption:
                 if start < one.end:
                     yield one.log, Gap(start, one.end, RETENTION, 0)
 
-    def _offsets_of(self, bookmark: Bookmark, topic_filter: bytes) -> Steps[dict[Feed, int]]:
+    async def _offsets_of(self, bookmark: Bookmark, topic_filter: bytes) -> dict[Feed, int]:
         """Return the positions of a bookmark in the logs of a filter, also in those that have begun since."""
-        yield None
+        await let_others_run()
         logs = self._reader.logs
         then = Subscription(topic_filter, topic_filter, 0, begun_ms=bookmark.time_ms)
         offsets = logs.starts(then)
@@ -128,7 +129,7 @@ class Resumption:
         for feed in logs.read_by(then):
             offset = bookmark.offsets.get(self._signer.alias(feed.log.name))
             if offset is not None:
-                offset = yield from _end_of_older(feed.log, min(offset, feed.subscription_start), known_ms)
+                offset = await _end_of_older(feed.log, min(offset, feed.subscription_start), known_ms)
                 offsets[feed] = max(offset, feed.origin) if feed.topic_name else offset
         return offsets
 
@@ -199,7 +200,7 @@ class Resumption:
         return Bookmark(subscription.name.decode(), now_ms, generations, offsets, session.owner, has_retained)
 
 
-def _end_of_older(log: Log, offset: int, commit_ms: int) -> Steps[int]:
+async def _end_of_older(log: Log, offset: int, commit_ms: int) -> int:
     """Return the offset after the last message below `offset` that was stored up to a commit time.
 
     That is less than `offset` only after a restore, which gives new messages the offsets of lost ones.
@@ -207,7 +208,8 @@ def _end_of_older(log: Log, offset: int, commit_ms: int) -> Steps[int]:
     while offset > log.log_start_offset and log.last_ms > commit_ms:
         batch: RecordBatch | StorageError | None = log.read_before(offset)
         if batch is None:
-            batch = yield partial(log.load_before, offset)
+            batch = await answer_to(partial(log.load_before, offset))
+            assert batch is not None
         if isinstance(batch, OffsetNotFoundError):
             break
         if isinstance(batch, StorageError):
@@ -217,5 +219,5 @@ def _end_of_older(log: Log, offset: int, commit_ms: int) -> Steps[int]:
         if older:
             return offset if older == batch.count else max(min(offset, columns.offsets[older]), log.log_start_offset)
         offset = max(min(offset - 1, batch.base_offset), log.log_start_offset)
-        yield None
+        await let_others_run()
     return offset

@@ -21,7 +21,7 @@ from highway.broker.message import check_properties
 from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
-from highway.broker.turns import Steps
+from highway.coroutines import answer_to, wait_for
 from highway.errors import NodeExpelledError, ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import V5, ConnackPacket, ConnectPacket, Properties, ReasonCode, Will, encode_within
@@ -65,10 +65,10 @@ def _lasting_id(client: Client, packet: ConnectPacket) -> str:
     return client.client_id if packet.client_id or client.client_id == client.identity.user else ""
 
 
-def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
+async def _connect(client: Client, packet: ConnectPacket) -> None:
     """Answer a CONNECT when the client is authenticated and its session is stored."""
     try:
-        rights = None if client.identity.is_internal else (yield from _admit(client, packet))
+        rights = None if client.identity.is_internal else await _admit(client, packet)
     except ProtocolError as refusal:
         # A refusal ends the connection: 3.1.1 [MQTT-3.2.2-5]; 5.0 [MQTT-3.1.3-8], [MQTT-3.1.4-2], [MQTT-3.2.2-7],
         # [MQTT-4.12.0-4].
@@ -83,7 +83,7 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
         login = client.login  # the broker's own clients have none
         if login is not None:
             login.is_queued = True  # a time-out would publish the will of every client that connects to a frozen disk
-        error: StorageError | None = yield partial(client.core.after, BALANCED, client)
+        error: StorageError | None = await answer_to(partial(client.core.after, BALANCED, client))
         if login is not None:
             login.is_queued = False
         if isinstance(error, NodeExpelledError):  # the session has gone on elsewhere, so this one would repeat messages
@@ -102,7 +102,7 @@ def _connect(client: Client, packet: ConnectPacket) -> Steps[None]:
     recipient.resume(ANSWER)
 
 
-def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
+async def _admit(client: Client, packet: ConnectPacket) -> Rights | None:
     """Authenticate a client, and return its rights. Raises ProtocolError if it is refused."""
     registry, core = client.registry, client.core
     if packet.properties and packet.properties.authentication_method is not None:  # 5.0 [MQTT-4.12.0-1]
@@ -110,16 +110,16 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
     if len(packet.client_id.encode()) > MAX_CLIENT_ID_BYTES:  # MQTT requires 23 bytes: [MQTT-3.1.3-5]
         raise _too_long("client id")
     _check_bans(client)  # a banned address gets no password check
-    yield from _authenticate(client, packet)
+    await _authenticate(client, packet)
     if wait_s := registry.reconnect_delay_s(_lasting_id(client, packet), client.identity):
         logger.info("connect delayed: limits.reconnect_rate is reached", extra=_about(client, packet))
-        yield partial(core.scheduler.call_later, wait_s)
+        await core.sleep(wait_s)
     if core.peers.may_take_sessions:
         _check_bans(client)  # a banned user must not close a connection at another node
-        yield from _take_from_peers(client)
+        await _take_from_peers(client)
     if client.client_id in registry.clients:
-        yield from _let_older_finish(client)
-        yield from _take_from_peers(client)  # it may have moved during that wait
+        await _let_older_finish(client)
+        await _take_from_peers(client)  # it may have moved during that wait
     settings, rights = core.settings, registry.rights_for(client)
     while True:
         _check_bans(client)
@@ -129,8 +129,8 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
         try:
             packet.will = packet.will and _allowed_will(client, packet.will, rights)
         except Undecided as undecided:
-            yield undecided.ask  # then check everything again, because sessions and rules may have changed
-            yield from _take_from_peers(client)
+            await wait_for(undecided.ask)  # then check everything again, because sessions and rules may have changed
+            await _take_from_peers(client)
         else:
             _find_room(client, packet)
             if why_it_gives_way:
@@ -138,16 +138,16 @@ def _admit(client: Client, packet: ConnectPacket) -> Steps[Rights | None]:
             return rights
 
 
-def _let_older_finish(client: Client) -> Steps[None]:
+async def _let_older_finish(client: Client) -> None:
     """Have the packets handled that wait for a rate on the client's last connection, once its earlier debt is paid."""
-    registry, call_later = client.registry, client.core.scheduler.call_later
+    registry = client.registry
     older = registry.clients[client.client_id]
     if older.rate_key != client.rate_key:
         return
     while older.is_waiting and (wait_s := registry.rates.delay(client.rate_key, is_message=False)[0]):
-        yield partial(call_later, wait_s)
+        await client.core.sleep(wait_s)
     while older.hurry():
-        yield partial(call_later, 0)
+        await client.core.sleep(0)
 
 
 def _too_long(what: str) -> ProtocolError:
@@ -155,28 +155,28 @@ def _too_long(what: str) -> ProtocolError:
     return ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
 
 
-def _take_from_peers(client: Client) -> Steps[None]:
+async def _take_from_peers(client: Client) -> None:
     assert client.login is not None  # it is authenticated
-    return client.core.peers.take_client(client.login, _claim_of(client))
+    await client.core.peers.take_client(client.login, _claim_of(client))
 
 
 class _Verdict:
     """The answer of an authenticator. Most come at once, and then the connection needn't be paused."""
 
     answer: "Answer | None" = None
-    _waiting: Callable[[Answer], None] | None = None
+    _waiting: Callable[[], None] | None = None
 
     def set(self, answer: Answer) -> None:
         self.answer = answer
-        waiting, self._waiting = self._waiting, None  # it refers to the generator, which refers to this object
+        waiting, self._waiting = self._waiting, None  # it refers to the coroutine, which refers to this object
         if waiting is not None:
-            waiting(answer)
+            waiting()
 
-    def wait(self, callback: Callable[[Answer], None]) -> None:
+    def wait(self, callback: Callable[[], None]) -> None:
         self._waiting = callback
 
 
-def _authenticate(client: Client, packet: ConnectPacket) -> Steps[None]:
+async def _authenticate(client: Client, packet: ConnectPacket) -> None:
     """Give a client its identity. Raises ProtocolError if it is refused."""
     registry, link = client.registry, client.link
     username, password = packet.username, packet.password
@@ -196,7 +196,10 @@ def _authenticate(client: Client, packet: ConnectPacket) -> Steps[None]:
         )
         verdict = _Verdict()
         authenticator.authenticate(login, verdict.set)
-        answer: Answer = verdict.answer or (yield verdict.wait)
+        if verdict.answer is None:
+            await wait_for(verdict.wait)
+        answer = verdict.answer
+        assert answer is not None
         if authenticator is registry.authenticator:  # after a reload, the new passwords decide
             break
     if isinstance(answer, ProtocolError):

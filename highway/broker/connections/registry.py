@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
+from typing import Any
 
 from highway.broker.access.authentication import Authenticator, Identity, Login
 from highway.broker.access.authorisation import Rights
@@ -37,7 +38,7 @@ from highway.broker.sessions.recipient import ANSWER, SOCKET, Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import TopicCache
-from highway.broker.turns import Steps
+from highway.coroutines import run
 from highway.errors import StorageError
 from highway.log_lines import about
 from highway.mqtt import V5, DisconnectPacket, ReasonCode, ServerProtocol, SubackPacket, SubscribePacket, encode_within
@@ -185,7 +186,7 @@ class Client:
         self.link.pause_reading()
         return partial(self._resume, go_on)
 
-    def run(self, steps: Steps[None], result: object = None) -> None:
+    def run(self, steps: Coroutine[Any, Any, None], result: object = None) -> None:
         """Run a generator that yields functions which take a callback, and handle no further packets until it ends.
 
         `result` is what the last callback got.
@@ -640,7 +641,7 @@ class Registry(dict[str, Session]):
 
     def expire(self) -> None:
         """End the sessions that have expired, in several turns of the event loop if there are many."""
-        self.core.for_each(list(self.values()), self._end_if_expired, self._count)
+        run(self.core.for_each(list(self.values()), self._end_if_expired))
 
     def _end_if_expired(self, session: Session) -> None:
         if session.has_expired and self.get(session.client_id) is session and not self._is_closing:

@@ -48,7 +48,8 @@ from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
 from highway.broker.topic_tables import MAX_NAME_BYTES
-from highway.broker.turns import Steps
+from highway.broker.turns import Cancellable, let_others_run
+from highway.coroutines import answer_to, wait_for
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError, describe_range
 from highway.log_lines import counted
 from highway.mqtt import (
@@ -117,10 +118,10 @@ def _unknown_logs(client: Client, session: Session, packet: SubscribePacket) -> 
     return found
 
 
-def _when_known(feeds: list[Feed], then: Callable[[], None]) -> Steps[None]:
+async def _when_known(feeds: list[Feed], then: Callable[[], None]) -> None:
     for feed in feeds:
         if not feed.is_known:
-            yield feed.when_known
+            await wait_for(feed.when_known)
     then()
 
 
@@ -158,7 +159,7 @@ class SubscribeOperation:
         self._unstored: set[bytes] = set()  # filters that can only be granted once they are stored
         self._changed: dict[bytes, None] = {}  # names of changed subscriptions
         self._has_moved = False  # a subscription continues with another reader, or a cursor has stepped back
-        self._waiting: dict[bytes, list[tuple[int, Steps[None]]]] = {}  # (index, its lookup) by filter
+        self._waiting: dict[bytes, list[tuple[int, Cancellable]]] = {}  # (index, its lookup) by filter
         self._room = self._core.settings.write_buffer_bytes  # bytes left for replies
         # The SUBACK waits until earlier messages are visible and their retained messages are set.
         self._due = Durability.BALANCED if session.persistent else Durability.FAST
@@ -173,13 +174,13 @@ class SubscribeOperation:
         """Start the operation. If no data from the log is needed, the SUBACK follows in this turn of the event loop."""
         core, recipient = self._core, self._recipient
         recipient.pause(ANSWER)
-        lookups: list[Steps[None]] = []
+        lookups: list[Cancellable] = []
         room = core.settings.max_subscriptions - core.lookups.waiting(recipient)
         levels = 0
         for index, request in enumerate(self._packet.subscriptions):
-            steps = self._answer(index, request)
+            steps = Cancellable(partial(self._answer, index, request))
             levels += request.topic_filter.count(b"/")
-            if index < TURN_FILTERS and levels <= TURN_LEVELS and next(steps, self) is self:
+            if index < TURN_FILTERS and levels <= TURN_LEVELS and steps.start():
                 continue  # it is answered
             if len(lookups) < room:
                 lookups.append(steps)
@@ -190,14 +191,14 @@ class SubscribeOperation:
                 self._refuse(index, ProtocolError(why, ReasonCode.QUOTA_EXCEEDED))
         if lookups:
             self._client.withdrawals.append(self._withdraw)
-            core.lookups.run(recipient, self._look_up(lookups), self._looked_up, size=len(lookups))
+            core.lookups.run(recipient, partial(self._look_up, lookups), self._looked_up, size=len(lookups))
         else:
             self._complete()
 
-    def _look_up(self, lookups: list[Steps[None]]) -> Steps[None]:
+    async def _look_up(self, lookups: list[Cancellable]) -> None:
         for steps in lookups:
-            yield from steps
-            yield None
+            await steps
+            await let_others_run()
 
     def _looked_up(self, outcome: Exception | None) -> None:
         """Complete the operation: all filters are answered, or the client has disconnected."""
@@ -214,14 +215,14 @@ class SubscribeOperation:
         """
         lookups = self._waiting.pop(name, ())
         for index, steps in lookups:
-            steps.close()
+            steps.cancel()
             self._codes[index] = self._packet.subscriptions[index].qos
         return bool(lookups)
 
-    def _answer(self, index: int, request: Request) -> Steps[None]:
+    async def _answer(self, index: int, request: Request) -> None:
         """Grant or refuse one filter; yield first if this needs data from the log."""
         try:
-            yield from self._request(index, request)
+            await self._request(index, request)
         except ProtocolError as error:
             self._refuse(index, error)
         except StorageError as error:
@@ -233,7 +234,7 @@ class SubscribeOperation:
             if request.no_local:
                 self._client.forget_topics()
 
-    def _request(self, index: int, request: Request) -> Steps[None]:
+    async def _request(self, index: int, request: Request) -> None:
         name, now_ms = request.topic_filter, self._core.clock.now_ms()
         self._options = options_of(self._packet.properties, now_ms)
         if exceeded := self._router.exceeded_by(name):
@@ -242,24 +243,24 @@ class SubscribeOperation:
         shared, special, question = _parse(self._session, name, self._options, self._rights, now_ms)
         rights = None if name.startswith(NOTICE_TOPICS) else self._rights
         while rights is not None and rights.answer(question) is None:  # its cache was emptied since `on_subscribe`
-            yield None
-            yield partial(_ask, rights, question)
+            await let_others_run()
+            await wait_for(partial(rights.ask, [question]))
             shared, special, question = _parse(self._session, name, self._options, rights, now_ms)
         if rights is not None and not rights.answer(question):
             why = f"no right to {question.right.name.lower()} {question.topic.decode()!r}"
             raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
         if special is not None and question.right is Right.FETCH:
-            yield from self._fetch(index, request, special)
+            await self._fetch(index, request, special)
             return
         self._check_count(name)
         if shared is not None:
-            yield from self._share(request, shared, special)
+            await self._share(request, shared, special)
         elif special is None:
             if self._resumption is not None:
-                yield from self._resumption.look_up(name)
+                await self._resumption.look_up(name)
             self._ordinary(request)
         else:
-            yield from self._replay(request, special)
+            await self._replay(request, special)
 
     def _check_count(self, name: bytes, positions: int = 0) -> None:
         limit = self._core.settings.max_subscriptions
@@ -340,7 +341,7 @@ class SubscribeOperation:
 
     # Shared subscriptions: 3.1.1 clients may use them too.
 
-    def _share(self, request: Request, shared: SharedFilter, special: LogRequest | None) -> Steps[None]:
+    async def _share(self, request: Request, shared: SharedFilter, special: LogRequest | None) -> None:
         if len(shared.share_name) > MAX_NAME_BYTES:  # it is part of the key of each stored position
             why = f"the share name is longer than {MAX_NAME_BYTES} bytes"
             raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
@@ -348,14 +349,14 @@ class SubscribeOperation:
         source = b"$share/%b/%b" % (shared.share_name, topic_filter)
         before = self._session.subscriptions.groups.get(request.topic_filter)
         options = self._options
-        until, until_ms = yield from self._find_end(topic_filter, before)
+        until, until_ms = await self._find_end(topic_filter, before)
         subscription = self._subscription(request, topic_filter, special)
         holding = set() if source in self._groups else self._logs.read_by(subscription)
         if source in self._groups or special is None:
             starts = {feed: self._begin(feed) for feed in holding}
         else:
             taking = self._logs.feeds_of([topic_filter])
-            starts = yield from find_starts(special.start, [topic_filter], holding, taking=taking)
+            starts = await find_starts(special.start, [topic_filter], holding, taking=taking)
         is_new = source not in self._groups  # another session may have joined it first
         self._check_count(request.topic_filter, len(starts) if is_new else 0)  # others may have been added
         self._check_positions(len(starts) if is_new else 0)
@@ -391,7 +392,7 @@ class SubscribeOperation:
             with_offset=self._options.with_offset,
         )
 
-    def _fetch(self, index: int, request: Request, special: LogRequest) -> Steps[None]:
+    async def _fetch(self, index: int, request: Request, special: LogRequest) -> None:
         """Answer `$fetch` or `$range`: grant the filter, and send one message after the SUBACK."""
         feeds = self._logs.holding([special.topic_filter])
         is_range = special.keyword == b"$range"
@@ -400,16 +401,16 @@ class SubscribeOperation:
             raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
         if not is_range and all(special.start.value >= feed.visible_end for feed in feeds):
             raise _no_offset(OffsetNotFoundError.status, feeds, special)
-        yield None
+        await let_others_run()
         if self._room <= 0:
             raise ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED)
         name, properties = request.topic_filter, b""
         qos = granted = reply_qos(request.qos, is_plain=special.is_plain)
         if is_range:
-            payload = json.dumps((yield from self._range_of(feeds))).encode()
+            payload = json.dumps(await self._range_of(feeds)).encode()
         else:
             try:
-                _, flags, _, _, properties, payload = yield from fetch(feeds, special)
+                _, flags, _, _, properties, payload = await fetch(feeds, special)
             except OffsetError as error:
                 raise _no_offset(error.status, feeds, special) from error
             except StorageError as error:
@@ -423,7 +424,7 @@ class SubscribeOperation:
         self._room -= len(name) + len(properties) + len(payload)
         self._replies.append((index, granted, reply))
 
-    def _range_of(self, feeds: set[Feed]) -> Steps[dict[str, Any]]:
+    async def _range_of(self, feeds: set[Feed]) -> dict[str, Any]:
         """Return the answer to `$range`.
 
         The times are None if there is no message, or if the disk can't be read now.
@@ -433,7 +434,9 @@ class SubscribeOperation:
         first = min(feeds, key=lambda feed: feed.log.log_start_offset).log
         last = max(feeds, key=lambda feed: feed.visible_end)
         start, end = first.log_start_offset, last.visible_end
-        found: RecordBatch | StorageError | None = (yield partial(first.load, start)) if start < end else None
+        found: RecordBatch | StorageError | None = None
+        if start < end:
+            found = await answer_to(partial(first.load, start))
         records = found.records() if isinstance(found, RecordBatch) else []
         return {
             "log": last.log.name,
@@ -443,21 +446,21 @@ class SubscribeOperation:
             "newest": wall_ms(last.log.last_ms) if records else None,
         }
 
-    def _replay(self, request: Request, special: LogRequest) -> Steps[None]:
+    async def _replay(self, request: Request, special: LogRequest) -> None:
         """Start a replay. If one with the same filter and another <from> exists, move it."""
         session, name, options = self._session, request.topic_filter, self._options
         subscription = self._subscription(request, special.topic_filter, special)
         reader = session.subscriptions.replays.get(source_of(name))
         if reader and name in reader.subscriptions and options.start_text in (b"", reader.replay_options.start_text):
             # The same <from> again, or none, does not move the position; only the options may change.
-            until, until_ms = yield from self._find_end(special.topic_filter, reader)
+            until, until_ms = await self._find_end(special.topic_filter, reader)
             if session.subscriptions.reader_of(name) is reader:  # another SUBSCRIBE may have replaced it meanwhile
                 self._change_options(reader, subscription, options, until, until_ms)
                 return
         filters = [special.topic_filter]
         feeds, taking = self._logs.read_by(subscription), self._logs.feeds_of(filters)
-        starts = yield from find_starts(special.start, filters, feeds, taking=taking)
-        until, until_ms = yield from self._find_end(special.topic_filter, None)
+        starts = await find_starts(special.start, filters, feeds, taking=taking)
+        until, until_ms = await self._find_end(special.topic_filter, None)
         self._check_count(name, len(starts))  # other subscriptions may have been added
         self._check_positions(len(starts))
         ordinary, reader = session.subscriptions.ordinary, session.reader(source_of(name))
@@ -503,7 +506,7 @@ class SubscribeOperation:
             options = replace(options, start_text=reader.replay_options.start_text)
         reader.set_replay_options(options, until, until_ms)
 
-    def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> Steps[tuple[dict[str, int], int]]:
+    async def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> tuple[dict[str, int], int]:
         """Return the end of a replay as (offset by log, time in the future); see `delivery.replay_end`.
 
         The same `replay-until` as that of the subscription `before` doesn't move the end.
@@ -523,7 +526,7 @@ class SubscribeOperation:
         if end.kind is FromKind.OFFSET and len(taking) == 1:
             ends = {feed: end.value if feed in taking else min(end.value, feed.visible_end) for feed in feeds}
         else:
-            ends = yield from find_starts(end, filters, feeds, taking=taking)
+            ends = await find_starts(end, filters, feeds, taking=taking)
         return {feed.log.name: offset for feed, offset in ends.items()}, 0
 
     def _refuse(self, index: int, error: ProtocolError) -> None:
@@ -605,10 +608,6 @@ class SubscribeOperation:
             member = group.members.get(self._session)
             if member is not None:  # it may have unsubscribed in the meantime
                 group.came_online(member, recipient)
-
-
-def _ask(rights: Rights, question: Question, done: Callable[[None], None]) -> None:
-    rights.ask([question], partial(done, None))
 
 
 def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolError:

@@ -13,7 +13,7 @@ from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
-from highway.broker.turns import Steps
+from highway.coroutines import answer_to
 from highway.errors import StorageError
 
 # The wall clock may be set meanwhile.
@@ -32,15 +32,14 @@ def knows_end(online: OnlineReader, feeds: Collection[Feed]) -> bool:
     elif feeds and not online.is_ending:
         online.is_ending = True
         done = partial(_found, online, reader.until_ms)
-        recipient.core.lookups.run(recipient, _offsets_at(reader.until_ms, list(feeds)), done)
+        recipient.core.lookups.run(recipient, partial(_offsets_at, reader.until_ms, list(feeds)), done)
     return left_ms > 0
 
 
-def _offsets_at(wall_ms: int, feeds: list[Feed]) -> Steps[dict[str, int]]:
-    yield None
+async def _offsets_at(wall_ms: int, feeds: list[Feed]) -> dict[str, int]:
     offsets = {}
     for feed in feeds:
-        found: int | StorageError = yield partial(feed.log.offset_at, wall_ms)
+        found: int | StorageError = await answer_to(partial(feed.log.offset_at, wall_ms))
         if isinstance(found, StorageError):
             raise found
         offsets[feed.log.name] = found

@@ -14,7 +14,8 @@ from weakref import WeakKeyDictionary
 
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicCache, TopicMap
-from highway.broker.turns import Steps
+from highway.broker.turns import let_others_run
+from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
 from highway.storage import CORRUPTION, RecordBatch
@@ -58,15 +59,15 @@ class _Pass:
         self._parts: TopicMap[_Part] = TopicMap()
         self._matching: TopicCache[list[_Part]] = TopicCache(_MAX_NAMES, self._parts.match)
 
-    def run(self) -> Steps[None]:
+    async def run(self) -> None:
         """Refill the backlogs, as a lookup (see `turns.Lookups`). Raises StorageError if the log can't be read."""
         try:
             for subscribers in self._filters.in_log(self._feed):
-                yield None
+                await let_others_run()
                 self._plan(subscribers)
-            yield from self._read()
+            await self._read()
             for part in self._parts.values():
-                yield None
+                await let_others_run()
                 self._finish(part)
         finally:
             for part in self._parts.values():
@@ -83,7 +84,7 @@ class _Pass:
             found = Backlog(cold[0], feed.routed_from)
             self._parts.set(topic_filter, _Part(topic_filter, backlog, cold, found, backlog.start))
 
-    def _read(self) -> Steps[None]:
+    async def _read(self) -> None:
         """Read the frames that the index names for the filters.
 
         Filters join when the pass reaches their start, in doubling numbers. Otherwise one sensor that has been offline for
@@ -105,15 +106,15 @@ class _Pass:
             if topic_filters != selection:  # the index remembers its look-ups for the same object
                 selection = topic_filters
             end = min([max(part.end for part in active), *next_start])
-            offset = yield from self._read_some(offset, end, selection)
+            offset = await self._read_some(offset, end, selection)
 
-    def _read_some(self, offset: int, end: int, topic_filters: frozenset[bytes]) -> Steps[int]:
+    async def _read_some(self, offset: int, end: int, topic_filters: frozenset[bytes]) -> int:
         """Read the next batches in [offset, end); return the offset at which the pass continues."""
         log = self._feed.log
         for _ in range(_BATCHES_PER_SELECTION):
             batch: RecordBatch | StorageError | None = log.read(offset)
             if batch is None:
-                batch = yield partial(log.load, offset, topics=topic_filters)
+                batch = await answer_to(partial(log.load, offset, topics=topic_filters))
             if isinstance(batch, StorageError) and not isinstance(batch, OffsetNotFoundError):
                 raise batch
             if offset < log.log_start_offset:
@@ -121,7 +122,7 @@ class _Pass:
                 return log.log_start_offset
             if not isinstance(batch, RecordBatch) or batch.base_offset >= end:
                 return end
-            yield from self._distribute(batch, offset, end)
+            await self._distribute(batch, offset, end)
             offset = min(batch.end_offset, end)  # the batch may lack the records of filters that join there
             if offset >= end:
                 break
@@ -132,12 +133,12 @@ class _Pass:
         for part in self._parts.values():
             self._backlogs.trim(part.found, offset)
 
-    def _distribute(self, batch: RecordBatch, offset: int, end: int) -> Steps[None]:
+    async def _distribute(self, batch: RecordBatch, offset: int, end: int) -> None:
         """List the records of a batch in [offset, end) for the filters that they match."""
         columns, matching = batch.columns(), self._matching
         for topic_name in set(columns.topics).difference(matching):
             matching.remember(topic_name, self._parts.match(topic_name))
-            yield None  # a look-up may take a millisecond
+            await let_others_run()  # a look-up may take a millisecond
         first, stop = batch.index_of(offset), batch.index_of(end)
         indexes_of: dict[_Part, list[int]] = {}
         for index, parts in enumerate(map(matching.__getitem__, columns.topics[first:stop]), first):
@@ -147,7 +148,7 @@ class _Pass:
         for part, indexes in indexes_of.items():
             self._backlogs.add(part.found, self._feed.listed(columns, indexes))
             self._keep_limits(part)
-        yield None
+        await let_others_run()
 
     def _keep_limits(self, part: _Part) -> None:
         """Continue at the next reader of a filter if the first ones have missed too much."""
@@ -212,7 +213,7 @@ class Refills:
             return
         demand.is_running = True
         demand.callbacks.append(done)
-        self._core.lookups.run(feed, _Pass(self._filters, self._logs, feed).run(), partial(self._ended, feed))
+        self._core.lookups.run(feed, _Pass(self._filters, self._logs, feed).run, partial(self._ended, feed))
 
     def _ended(self, feed: Feed, error: Exception | None) -> None:
         demand = self._demands.pop(feed)

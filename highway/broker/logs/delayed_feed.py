@@ -35,7 +35,7 @@ class DelayedFeed(Feed):
         super().__init__(log, deliver, core, delay_ms)
         self._earlier = earlier
         self.is_known = log.log_start_offset == log.log_end_offset
-        self._when_known: list[Callable[[None], None]] = []
+        self._when_known: list[Callable[[], None]] = []
         self._asked = False
         self._timer_set = False
         # Nothing is visible until the log has determined the visible end.
@@ -88,11 +88,11 @@ class DelayedFeed(Feed):
                 self._jump(end)
             self._show_due(end)
         while self._when_known:
-            self._when_known.pop(0)(None)
+            self._when_known.pop(0)()
 
-    def when_known(self, done: Callable[[None], None]) -> None:
+    def when_known(self, done: Callable[[], None]) -> None:
         if self.is_known:
-            done(None)
+            done()
         else:
             self._when_known.append(done)
             self.advance()

@@ -10,7 +10,8 @@ from typing import TypeAlias
 from highway.broker.extensions.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
 from highway.broker.logs.feed import Feed
 from highway.broker.topic_tables import TopicCache
-from highway.broker.turns import Steps
+from highway.broker.turns import let_others_run
+from highway.coroutines import answer_to, wait_for
 from highway.errors import OffsetNotFoundError, ProtocolError, StorageError, describe_range
 from highway.mqtt.topics import matches
 from highway.storage import Log, RecordBatch
@@ -23,9 +24,9 @@ BUFFERED_MATCHES = 16_384
 MIN_BUFFERED_MATCHES = 64
 
 
-def find_starts(
+async def find_starts(
     start: From, topic_filters: Sequence[bytes], feeds: Iterable[Feed], *, taking: Iterable[Feed] = ()
-) -> Steps[Starts]:
+) -> Starts:
     """Return the start offset of the replay in each feed, as a lookup (see `turns.Lookups`).
 
     Several filters count as one that matches everything that any of them matches; none stands for all topics. `taking`
@@ -36,14 +37,14 @@ def find_starts(
     reachable = list(feeds)
     for feed in reachable:
         if not feed.is_known:
-            yield None
-            yield feed.when_known
+            await let_others_run()
+            await wait_for(feed.when_known)
             feed.check_known()
     if start.kind is FromKind.TIME:
-        yield None
+        await let_others_run()
         starts: Starts = {}
         for feed in reachable:
-            found: int | StorageError = yield partial(feed.log.offset_at, start.value)
+            found: int | StorageError = await answer_to(partial(feed.log.offset_at, start.value))
             if isinstance(found, StorageError):
                 raise found
             starts[feed] = min(found, feed.visible_end)
@@ -52,7 +53,7 @@ def find_starts(
         return _known_starts(start, topic_filters, reachable, list(taking) or reachable)
     if start.value >= sum(feed.visible_end - feed.log.log_start_offset for feed in reachable):
         return {feed: feed.log.log_start_offset for feed in reachable}
-    return (yield from _last_matching(start.value, topic_filters, reachable))
+    return await _last_matching(start.value, topic_filters, reachable)
 
 
 def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed], taking: list[Feed]) -> Starts:
@@ -86,13 +87,13 @@ def _entry_name(feed: Feed) -> str:
     return feed.log.name.partition("/")[0]
 
 
-def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]) -> Steps[Starts]:
+async def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]) -> Starts:
     """Return the start of the last `count` matching messages of all logs together, by commit time.
 
     The search always continues in the log with the newest match that is not counted yet. So it holds only the next few
     matches of each log in memory, whatever `count` is.
     """
-    yield None
+    await let_others_run()
     starts: Starts = {feed: feed.visible_end for feed in feeds}
     selects: TopicCache[bool] = TopicCache(
         10_000, lambda name: not topic_filters or any(matches(one, name) for one in topic_filters)
@@ -101,10 +102,10 @@ def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]
     find = partial(_matches_before, selects, frozenset(topic_filters), most)
     newest: list[tuple[int, int, list[Match]]] = []  # (negative time of the last match, index of the log, next matches)
     for index, feed in enumerate(feeds):
-        if found := (yield from find(feed.log, feed.visible_end)):
+        if found := await find(feed.log, feed.visible_end):
             heappush(newest, (-found[-1][0], index, found))
     while newest and count:
-        yield None
+        await let_others_run()
         _, index, found = heappop(newest)
         feed = feeds[index]
         # Take all matches of this log that are at least as new as the last one of every other log.
@@ -114,15 +115,15 @@ def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]
         starts[feed] = found[-taken][1]
         del found[-taken:]
         if not found:
-            found = yield from find(feed.log, starts[feed])
+            found = await find(feed.log, starts[feed])
         if found:
             heappush(newest, (-found[-1][0], index, found))
     return starts
 
 
-def _matches_before(
+async def _matches_before(
     selects: Mapping[bytes, bool], topic_filters: frozenset[bytes], most: int, log: Log, before: int
-) -> Steps[list[Match]]:
+) -> list[Match]:
     """Return the last `most` matching messages before an offset, or fewer; none only if there are none.
 
     `selects` says whether a topic matches one of the filters.
@@ -130,9 +131,10 @@ def _matches_before(
     while before > log.log_start_offset:
         batch: RecordBatch | StorageError | None = log.read_before(before)
         if batch is None:
-            batch = yield partial(log.load_before, before, topics=topic_filters)
+            batch = await answer_to(partial(log.load_before, before, topics=topic_filters))
+            assert batch is not None
         else:
-            yield None
+            await let_others_run()
         if isinstance(batch, OffsetNotFoundError):
             break
         if isinstance(batch, StorageError):

@@ -23,7 +23,6 @@ from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions.positions import start_over
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
-from highway.broker.turns import Steps
 from highway.errors import HighwayError
 from highway.log_lines import about, rfc3339
 from highway.mqtt import ReasonCode
@@ -297,11 +296,11 @@ def reset_session(
     reader = session.subscriptions.ordinary
     filters, feeds = reader.topic_filters, list(reader.cursors)
 
-    def move() -> Steps[dict[str, int]]:
+    async def move() -> dict[str, int]:
         start = parse_from(text.encode(), broker.core.clock.now_ms())
         if not feeds:
             raise HighwayError(f"client {client_id!r} has no ordinary subscription to a logged topic")
-        starts = yield from find_starts(start, filters, feeds, taking=broker.logs.feeds_of(filters))
+        starts = await find_starts(start, filters, feeds, taking=broker.logs.feeds_of(filters))
         if broker.sessions.get(client_id) is not session:
             raise HighwayError(f"the session of client {client_id!r} has ended in the meantime")
         for feed, offset in starts.items():
@@ -321,7 +320,7 @@ def reset_session(
         session.wake()
         return {feed.log.name: offset for feed, offset in starts.items()}
 
-    broker.core.lookups.run("operator", move(), done)
+    broker.core.lookups.run("operator", move, done)
 
 
 def _first_kept(kept: MessageCopies, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:

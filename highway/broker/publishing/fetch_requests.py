@@ -15,7 +15,8 @@ from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
 from highway.broker.message import Message, without_publisher
 from highway.broker.sessions.recipient import Recipient
-from highway.broker.turns import Steps
+from highway.broker.turns import let_others_run
+from highway.coroutines import answer_to
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError
 from highway.mqtt import PacketType, Properties, PublishPacket, encode_properties, publish_properties
 from highway.record_fields import COMMIT_MS, PAYLOAD, PROPERTIES, TOPIC
@@ -25,19 +26,19 @@ OK = "OK"
 UNREADABLE = "UNREADABLE"  # the log can't be read now; the same request may succeed later
 
 
-def fetch(feeds: Collection[Feed], request: LogRequest) -> Steps[Record]:
+async def fetch(feeds: Collection[Feed], request: LogRequest) -> Record:
     """Return the requested message, as a lookup (see `turns.Lookups`). Raises StorageError if it does not exist.
 
     `feeds` are all logs that may hold the topic. The offsets of a topic always increase, also across logs, so at most
     one of the logs has a message on the topic at an offset.
     """
-    yield None
+    await let_others_run()
     offset, (start, end) = request.start.value, reach(feeds)
     error: StorageError = OffsetNotFoundError(request.topic_filter.decode(), offset, start, end)
     for feed in feeds:
         if not feed.log.log_start_offset <= offset < feed.visible_end:
             continue
-        record: Record | StorageError = yield partial(feed.log.fetch, offset)
+        record: Record | StorageError = await answer_to(partial(feed.log.fetch, offset))
         if not isinstance(record, StorageError):
             if record[TOPIC] == request.topic_filter:
                 return without_publisher(record)
@@ -111,7 +112,7 @@ class Fetcher:
             core.counters.limited["max_subscriptions"] += 1
             fetched(StorageError("too many requests are waiting"))
         else:
-            core.lookups.run(publisher, fetch(feeds, special), fetched)
+            core.lookups.run(publisher, partial(fetch, feeds, special), fetched)
         return True
 
     def _properties(

@@ -6,6 +6,7 @@ Owner: the event loop. The broker's callbacks become futures here, one per reque
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 from urllib.parse import unquote_plus
 
@@ -81,9 +82,10 @@ class Api:
             self.broker.core.counters.offset_not_found += 1
             log = feeds[0].log
             raise OffsetNotFoundError(log.name, start.value, log.log_start_offset, feeds[0].visible_end)
-        steps, lookups = find_starts(start, [topic_filter] if topic_filter else [], feeds), self.broker.core.lookups
+        find = partial(find_starts, start, [topic_filter] if topic_filter else [], feeds)
+        lookups = self.broker.core.lookups
         starts: Starts | None = await result_of(
-            lambda done: lookups.run(f"http {request.remote}", steps, done, lambda: request.transport is not None)
+            lambda done: lookups.run(f"http {request.remote}", find, done, lambda: request.transport is not None)
         )
         if starts is None:
             raise ConnectionError

@@ -142,8 +142,8 @@ async def seek_bridge(api: Api, request: web.Request) -> web.Response:
     if not feeds:
         named = "" if log is None else f" {log!r}"
         raise Problem(404, "no such log", f"{bridge.kind} {bridge.name} reads no log{named}")
-    steps = find_starts(start, bridge.positions.topic_filters, feeds)
-    starts: Starts | None = await result_of(partial(core.lookups.run, f"http {request.remote}", steps))
+    find = partial(find_starts, start, bridge.positions.topic_filters, feeds)
+    starts: Starts | None = await result_of(partial(core.lookups.run, f"http {request.remote}", find))
     assert starts is not None  # nothing cancels the lookup
     return web.json_response({"bridge": bridge.name, "positions": await bridge.seek(starts)})
 
