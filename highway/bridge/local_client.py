@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, Protocol
 
 from highway.broker import Broker
 from highway.broker.access.authentication import Identity
-from highway.broker.connections.incoming_packets import receive
 from highway.broker.extensions.bridge_properties import VERSION
 from highway.broker.message import mark_publisher
 from highway.errors import ProtocolError
@@ -71,7 +70,6 @@ class LocalClient:
         packet = ConnectPacket(V5, self.peer)
         packet.properties.add_user_property("bridge", VERSION)
         self._send(packet.encode())
-        self._client.window = None  # with MQTT 3.1.1, the other broker knows no receive maximum
 
     def publish(self, command: Command, answered: Callable[[int], None]) -> None:
         """Publish a message. `answered` gets the reason code once it is synced or refused; with QoS 0, only CANNOT_STORE.
@@ -103,9 +101,9 @@ class LocalClient:
         if not self.is_open:
             self._answer(len(self._unanswered), CANNOT_STORE)
             return
-        receive(self._client, data)
+        self._client.inbox.receive(data)
         self._broker.pause_publishers([self._client])
-        if self._client.has_more:
+        if self._client.inbox.has_more:
             self._broker.core.scheduler.call_soon(self.go_on)
 
     def _answer(self, count: int, reason_code: int) -> None:

@@ -24,13 +24,15 @@ from highway.log_lines import about, counted
 from highway.record_fields import FLAGS, TOPIC
 from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
 
-from .connections.registry import Registry
+from .connections.all_sessions import Sessions
+from .core import Core
 from .delivery.groups.group import Group
 from .logs.backlog import offset_of, unpack
 from .logs.cursor import Reader
 from .logs.feed import NO_LIMIT, Feed
 from .logs.message_copies import Copy
 from .logs.next_messages import tails_of
+from .logs.router import Router
 from .logs.subscribers import Subscribers
 from .sessions.inflight import RELEASED
 from .sessions.session import Session
@@ -145,9 +147,11 @@ class NeededCopies:
 class AwaitedMessages:
     """Makes the copies before retention deletes, and deletes them when no session waits for them."""
 
-    def __init__(self, sessions: Registry) -> None:
+    def __init__(self, core: Core, router: Router, sessions: Sessions) -> None:
         self._sessions = sessions
-        self._core, self._router, self._copies = sessions.core, sessions.router, sessions.router.copies
+        self._core = core
+        self._router = router
+        self._copies = router.copies
         self._core.storage.before_retention = self._before_retention
         self._is_closed = False
         self._ranking: _Ranking | None = None  # only while the copies are at their bound

@@ -7,14 +7,22 @@ import logging
 from collections.abc import Iterable
 
 from highway.clock import Clock
+from highway.coroutines import run
 from highway.storage import Durability, Engine
 
 from .access.authentication import Authenticator, Identity
 from .cluster.node import parts_for
-from .connections.incoming_packets import handle_last_packets
-from .connections.registry import Client, Registry
+from .connections.admission import Admission
+from .connections.all_sessions import Sessions
+from .connections.client import Client
+from .connections.connect import ConnectHandler
+from .connections.connected_clients import ConnectedClients
+from .connections.packet_handlers import PacketHandlers
+from .connections.subscribe import SubscribeHandler
+from .connections.unsubscribe import UnsubscribeHandler
 from .core import Core, Puts, serve
 from .delivery.groups.group import Group
+from .delivery.groups.registry import Groups
 from .delivery.live_messages import deliver_live
 from .delivery.pending_messages import deliver_pending
 from .logs.feed import FeedCallbacks, messages_between
@@ -25,6 +33,7 @@ from .operations.topic_entry_reload import change_entries, remove_empty_logs
 from .publishing.dispatcher import Dispatcher
 from .publishing.wills import Wills
 from .sessions.link import Link
+from .sessions.recipient import Recipient
 from .sessions.stored_format import cautious_puts, warning
 from .settings import BrokerSettings
 from .sys_topics import sys_messages
@@ -74,14 +83,28 @@ class Broker:
         )
         self.logs = Logs(core, deliver, parts.feed_type)
         self._rounds = 0  # in which positions were stored
-        self.router: Router = Router(core, self.logs)
-        self.dispatcher: Dispatcher = Dispatcher(core, self.router, parts.retained_type)
-        wills = Wills(core, self.dispatcher)
-        self.sessions = Registry(core, self.router, self.dispatcher, wills, authenticator, parts.group_type)
-        self._awaited = parts.start(self.sessions)
+        router = Router(core, self.logs)
+        dispatcher = Dispatcher(core, router, parts.retained_type)
+        self.router: Router = router
+        self.dispatcher: Dispatcher = dispatcher
+        wills = Wills(core, dispatcher)
+        groups = Groups(core, router, parts.group_type)
+        sessions = self.sessions = Sessions(core, router, groups, wills)
+        dispatcher.buffer.watch_failures(sessions.forget_received)
+        clients = self.clients = ConnectedClients(core, router, dispatcher, sessions, wills)
+        admission = self.admission = Admission(core, router, sessions, clients, wills, authenticator)
+        self._handlers = PacketHandlers(
+            core,
+            dispatcher.buffer,
+            wills,
+            ConnectHandler(core, router, dispatcher, sessions, clients, wills, admission),
+            SubscribeHandler(core, router, sessions, admission),
+            UnsubscribeHandler(core, groups),
+        )
+        self._awaited = parts.start(core, router, dispatcher, sessions, clients, admission)
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
-        remove_empty_logs(self.sessions, at_once=True)
-        change_entries(self.sessions)
+        run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
+        change_entries(core, router, groups)
         self._timers = [
             scheduler.call_later(EXPIRY_INTERVAL_S, self._expire),
             scheduler.call_later(0, self._publish_sys),
@@ -95,7 +118,9 @@ class Broker:
 
     def connect(self, link: Link, identity: Identity | None = None) -> Client:
         """Return the client of a new network connection; only a part of this process has an `identity` already."""
-        return Client(self.sessions, link, identity or Identity())
+        return Client(
+            link, identity or Identity(), self.core, self.clients, self.admission.rates, self._handlers.handle
+        )
 
     def reconfigure(self, settings: BrokerSettings) -> None:
         """Apply new settings without disconnecting clients that are still allowed.
@@ -103,19 +128,21 @@ class Broker:
         The logs of its entries must be open. Most limits are read from the settings when they are used, so they apply
         at once or to the next connection. A changed delay applies only to new logs.
         """
-        before, self.core.settings = self.core.settings, settings
+        before = self.core.settings
+        self.core.use_settings(settings)
         if before.entries != settings.entries:
-            change_entries(self.sessions)
+            change_entries(self.core, self.router, self.sessions.groups)
         if (before.max_topic_bytes, before.max_topic_levels) != (settings.max_topic_bytes, settings.max_topic_levels):
             self.router.clear()
         if before.acl != settings.acl:
-            self.sessions.refresh_rights()
+            self.admission.refresh_rights()
 
     def pause_publishers(self, clients: Iterable[Client]) -> None:
         """Stop reading from the `clients` that publish, while storage is behind."""
         if self.core.storage.is_behind:
             for client in clients:
-                client.pause_publishing()
+                if client.publisher is not None:
+                    client.publisher.pause_until_storage_catches_up()
 
     def _store_positions(self) -> None:
         """Store the positions of sessions and groups that have moved."""
@@ -125,17 +152,18 @@ class Broker:
                 feed.has_advanced = False
                 for cursor in feed.cursors:
                     cursor.reader.session_or_group.dirty = True
-        self._store_some([*self.sessions.clients.values(), *self.sessions.groups.values()])
+        recipients = [client.recipient for client in self.clients.values() if client.recipient is not None]
+        self._store_some([*recipients, *self.sessions.groups.values()])
 
-    def _store_some(self, left: list[Client | Group]) -> None:
+    def _store_some(self, left: list[Recipient | Group]) -> None:
         """Store the positions of as many sessions and groups as fit into one turn of the event loop, then the others."""
         core = self.core
         puts: Puts = []
         end = core.clock.monotonic() + TURN_S
         while left and core.storage.fault is None:
             served = left.pop()
-            owner = served.session if isinstance(served, Client) else served
-            if owner is None or not owner.dirty:
+            owner = served.session if isinstance(served, Recipient) else served
+            if not owner.dirty:
                 continue
             try:
                 puts += owner.checkpoint()
@@ -153,7 +181,7 @@ class Broker:
         self._timers[0] = self.core.scheduler.call_later(EXPIRY_INTERVAL_S, self._expire)
         self.sessions.expire()
         self._awaited.tidy()
-        remove_empty_logs(self.sessions)
+        run(remove_empty_logs(self.core, self.router, self.dispatcher.buffer))
 
     def _publish_sys(self) -> None:
         core = self.core
@@ -177,6 +205,7 @@ class Broker:
         for timer in self._timers:
             timer.cancel()
         self._awaited.close()
-        for client in list(self.sessions.clients.values()):
-            serve(client, handle_last_packets, client)
+        for client in list(self.clients.values()):
+            serve(client, client.inbox.handle_last_packets)
+        self.clients.close()
         self.sessions.close()

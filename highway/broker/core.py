@@ -75,6 +75,9 @@ class Core:
         self.time = self.storage.time
         self.order = ArrivalOrder(self.time.now_ms)
 
+    def use_settings(self, settings: BrokerSettings) -> None:
+        self.settings = settings
+
     async def for_each(self, items: Iterable[T], call: Callable[[T], object]) -> None:
         """Call `call` with each item, in as many turns of the event loop as this takes."""
         turn_ends = self.clock.monotonic() + TURN_S

@@ -9,7 +9,7 @@ Times are Unix milliseconds. Owner: the event loop.
 import struct
 from array import array
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -143,6 +143,15 @@ class Devices:
     @property
     def is_full(self) -> bool:
         return len(self.topics) >= MAX_TOPICS
+
+    def note_plain(self, devices: Collection[Device], client_id: str, time_ms: int, user: str | None) -> None:
+        """Note plain messages like `note_messages`, and add their topics to `just_noted`."""
+        self.just_noted.update(devices)
+        self.note_messages(devices, client_id, time_ms, user)
+
+    def note_all_again(self) -> None:
+        """Empty `just_noted`, so that the next plain message on each topic is noted."""
+        self.just_noted.clear()
 
     def note_messages(self, devices: Iterable[Device], client_id: str, time_ms: int, user: str | None = None) -> None:
         """Note a message in each of these records, which stand for their topics in the list from now on."""

@@ -27,7 +27,7 @@ class Peers:
     async def take_client(self, login: Login, claim: Sequence[object]) -> None:
         """Wait until no other node serves a client, and the registry has its session if there is one.
 
-        `claim` is its `client_id_owners.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
+        `claim` is its `admission.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
         """
 
     def end_before_change(self, log: Log) -> int:

@@ -135,6 +135,10 @@ class PublishDecoder:
         """The size of the topic names that have an alias, together."""
         return sum(map(len, self._aliases.values()))
 
+    def use_known_topics(self, known_topics: dict[bytes, Any]) -> None:
+        """Use another table of known topics, which connections may share."""
+        self.known_topics = known_topics
+
     def read_single(self, data: bytes) -> tuple[Any, bytes, bytes] | None:
         """Return the value of `known_topics`, the packet id and the payload if `data` is one plain QoS 1 message.
 

@@ -10,15 +10,12 @@ Owner: the event loop.
 
 import asyncio
 import logging
-from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
-from highway.broker.connections.incoming_packets import receive
-from highway.broker.connections.plain_messages import take_plain
-from highway.broker.connections.registry import Client
+from highway.broker.connections.client import Client
 from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
@@ -106,7 +103,7 @@ class Connections:
                 try:
                     # PUBLISH and PUBACK begin with at most 0x40 ("@"), all later packets with a higher byte.
                     if may_take_plain and connection.can_take_plain and data < b"A":
-                        position = take_plain(connection.client, data)
+                        position = connection.client.inbox.take_plain(data)
                         if position == len(data):
                             continue
                         data = data[position:]  # noqa: PLW2901
@@ -177,7 +174,7 @@ class Connection:
 
     @listener.setter
     def listener(self, name: str) -> None:
-        self.client.identity = replace(self.client.identity, listener=name)
+        self.client.rename_listener(name)
 
     # Called by the transport.
 
@@ -215,15 +212,15 @@ class Connection:
         if self._transport is None:
             return
         client = self.client
-        protocol = client.protocol
-        if data or protocol.undecoded_bytes or client.has_more:  # after most waits, nothing is left
-            receive(client, data)
-        self.can_take_plain = client.session is not None and not (
-            self.congested or client.is_waiting or protocol.undecoded_bytes
+        inbox, protocol = client.inbox, client.inbox.protocol
+        if data or protocol.undecoded_bytes or inbox.has_more:  # after most waits, nothing is left
+            inbox.receive(data)
+        self.can_take_plain = client.recipient is not None and not (
+            self.congested or inbox.is_waiting or protocol.undecoded_bytes
         )
         if protocol.error is not None:
             self._close_after_error(protocol.error)
-        elif client.has_more:
+        elif inbox.has_more:
             self._pause(_BUSY)
             if not self._paused & _THROTTLED:
                 self._shared.busy.schedule(client)
@@ -241,9 +238,9 @@ class Connection:
             self.pause_if_unread()
 
     def _count_unfinished(self) -> None:
-        client = self.client
+        inbox = self.client.inbox
         # Whole packets that wait are no more than one read, and it is the broker that lets them wait.
-        size = 0 if client.is_waiting or client.has_more else client.protocol.undecoded_bytes
+        size = 0 if inbox.is_waiting or inbox.has_more else inbox.protocol.undecoded_bytes
         self._shared.slots.set_unfinished_bytes(self._slot, size)
 
     def _end_throttle(self) -> None:
@@ -284,14 +281,14 @@ class Connection:
 
     def _finish(self) -> None:
         """Handle the packets that arrived before the connection was lost, then tell the client that it is lost."""
-        client = self.client
-        if not client.is_waiting and (client.has_more or client.protocol.undecoded_bytes):
-            receive(client, b"")
-        if client.has_more:
+        client, inbox = self.client, self.client.inbox
+        if not inbox.is_waiting and (inbox.has_more or inbox.protocol.undecoded_bytes):
+            inbox.receive(b"")
+        if inbox.has_more:
             self._shared.loop.call_soon(self._finish)
             return
         client.connection_lost()
-        if not client.is_waiting:
+        if not inbox.is_waiting:
             # Not before, so that `max_connections` also bounds the lost connections whose packets wait.
             self._shared.slots.release(self._slot)
             # Connection and client refer to each other. The garbage collector hardly ever looks at old objects, so
@@ -320,7 +317,7 @@ class Connection:
     @property
     def connect_received(self) -> bool:
         """Whether the CONNECT has arrived. From then on `max_packet` applies instead of `max_connect_packet`."""
-        return self.client.protocol.version != 0
+        return self.client.inbox.protocol.version != 0
 
     def move_to(self, address: tuple[str, int]) -> bool:
         """Use the address of the client instead of that of its proxy. Return False if a limit refuses it."""
@@ -472,4 +469,4 @@ class Connection:
     def _close_after_error(self, error: MqttError) -> None:
         if error.reason_code == ReasonCode.PACKET_TOO_LARGE and not self.is_closing:
             self._counters.limited["max_connect_packet" if self._is_half_open else "max_packet"] += 1
-        self.fail(error.detail, self.client.protocol.error_reply(connack_sent=self.client.connack_sent))
+        self.fail(error.detail, self.client.inbox.protocol.error_reply(connack_sent=self.client.connack_sent))

@@ -323,7 +323,7 @@ class Listeners:
             doubts = {}
             for connection in connections[start : start + CHECKED_AT_ONCE]:
                 # A client without a session is checked at its login.
-                if not connection.is_closing and connection.client.session is not None:
+                if not connection.is_closing and connection.client.recipient is not None:
                     name = connection.listener
                     if doubt := certificates.doubt_at_reload(
                         name, connection.ssl_object, self._earlier_trusts.get(name)

@@ -183,10 +183,11 @@ class Reloader:
         storage = self.broker.core.storage
         removed = {log.name for log in self.settings.logs} - {log.name for log in settings.logs}
         storage.change_logs(settings.logs, removed)
-        sessions = self.broker.sessions
-        self.authenticator = sessions.authenticator = authenticator
+        admission = self.broker.admission
+        self.authenticator = authenticator
+        admission.use_authenticator(authenticator)
         if authenticator is not old:
-            authenticator.adopt(sessions.clients.values())
+            authenticator.adopt(self.broker.clients.values())
             if authenticator.passwords is not None and old.passwords is not None:
                 authenticator.passwords.continue_from(old.passwords)
         self._reconfigure_broker(settings)
@@ -194,9 +195,9 @@ class Reloader:
             authenticator.plugins.forget_logins()
         has_plugins = authenticator.plugins is not None or old.plugins is not None  # they are asked again
         if has_plugins or _reading_of_rules(settings) != _reading_of_rules(self.settings):
-            sessions.refresh_rights()
+            admission.refresh_rights()
         if authenticator is not old:
-            sessions.disconnect_unknown_users()
+            admission.disconnect_unknown_users()
         if self.log_handler is not None:
             self.log_handler.configure(settings.file.logging.format, settings.file.logging.level)
         if settings.http_tokens != self.settings.http_tokens and self.on_new_tokens is not None:
@@ -257,7 +258,7 @@ class Reloader:
             await asyncio.sleep(self.settings.auth.plugin_cache_ms / 1000)
             plugins = self.authenticator.plugins
             if plugins is not None and plugins.topic_plugins:
-                self.broker.sessions.refresh_rights()
+                self.broker.admission.refresh_rights()
 
     def schedule(self) -> None:
         """Start a reload that reports its result in the log, for SIGHUP and for changed files."""

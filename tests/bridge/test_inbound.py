@@ -36,7 +36,7 @@ def test_a_message_that_this_broker_can_not_take_stops_no_others(
     tmp_path: Path, topic_name: bytes, properties: bytes, payload: bytes
 ):
     harness = BrokerHarness(tmp_path, max_packet_bytes=200_000)
-    harness.broker.sessions.authenticator = NobodyAuthenticator()
+    harness.broker.admission.use_authenticator(NobodyAuthenticator())
     written: list[bytes] = []
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section, counters = BridgeSection(addresses=["central:1883"], topics=['# in 1 plant/ ""']), Counters()
@@ -85,7 +85,7 @@ def test_the_acknowledgement_of_an_unwanted_message_overtakes_no_other(tmp_path:
 
 def test_a_message_is_acknowledged_once_it_is_stored_and_resent_after_the_disk_was_full(tmp_path: Path):
     harness = BrokerHarness(tmp_path, ((b"#", "s", Durability.SAFE),))
-    harness.broker.sessions.authenticator = NobodyAuthenticator()
+    harness.broker.admission.use_authenticator(NobodyAuthenticator())
     written: list[bytes] = []
     aborted: list[str] = []
     other: Any = SimpleNamespace(version=V5, write=written.append, abort=aborted.append)
@@ -105,7 +105,7 @@ def test_a_message_is_acknowledged_once_it_is_stored_and_resent_after_the_disk_w
     harness.advance(section.ack_timeout / 2000)
     assert aborted == ["this broker can't store messages now"]
     assert len(written) == 1
-    harness.broker.sessions.clients[client.client.peer].end(ReasonCode.QUOTA_EXCEEDED)
+    harness.broker.clients[client.client.peer].end(ReasonCode.QUOTA_EXCEEDED)
     client.end()
     assert aborted[1:] == ["this broker can't take messages now"]
 

@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any, Self
 
 from highway.broker import Broker, BrokerSettings, TopicEntry
-from highway.broker.connections.incoming_packets import handle_received, receive
-from highway.broker.connections.plain_messages import take_plain
 from highway.storage import Durability, LogSettings, Storage, StorageSettings
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
@@ -146,25 +144,36 @@ class FakeClient:
                 broker.dispatcher.buffer.begin()
                 stack.callback(broker.pause_publishers, [self.client])
                 stack.callback(broker.dispatcher.buffer.end)
-            taken = take_plain(self.client, data) if self._can_take_plain() else 0
+            taken = self.client.inbox.take_plain(data) if self._can_take_plain() else 0
             if not taken or taken < len(data):
                 self.take_more(data[taken:])
 
+    @property
+    def known_topics(self) -> set[bytes]:
+        """The topics on which the client's next messages need no checks."""
+        return set(self.client.inbox.protocol.publishes.known_topics)
+
+    def feed_once(self, data: bytes) -> None:
+        """Pass received bytes to the broker in the current turn, and give it no further turn for them."""
+        self.client.inbox.receive(data)
+
     def _can_take_plain(self) -> bool:
         client = self.client
-        is_busy = self.link.closed or self.link.congested or client.is_waiting or client.protocol.undecoded_bytes
-        is_busy = is_busy or client.core.settings.is_metered
-        return client.session is not None and client.core.storage.fault is None and not is_busy
+        is_busy = (
+            self.link.closed or self.link.congested or client.inbox.is_waiting or client.inbox.protocol.undecoded_bytes
+        )
+        is_busy = is_busy or self.harness.broker.core.settings.is_metered
+        return client.recipient is not None and self.harness.broker.core.storage.fault is None and not is_busy
 
     def take_more(self, data: bytes) -> None:
         """Do what a `Connection` does with received bytes."""
         client = self.client
-        receive(client, data)
-        while client.has_more:
-            handle_received(client)
-        error = client.protocol.error
+        client.inbox.receive(data)
+        while client.inbox.has_more:
+            client.inbox.receive(b"")
+        error = client.inbox.protocol.error
         if error is not None and not self.link.closed:
-            self.link.write(client.protocol.error_reply(connack_sent=client.connack_sent))
+            self.link.write(client.inbox.protocol.error_reply(connack_sent=client.connack_sent))
             self.link.close()
             client.protocol_violated()
 

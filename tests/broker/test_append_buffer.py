@@ -222,9 +222,9 @@ def test_acknowledgements_of_a_client_keep_their_order_at_the_end_of_a_turn(tmp_
     first, second = peers(harness, 2)
     with turn(harness):
         # The messages are not stored, so all acknowledgements are due at the end of the turn.
-        second.client.answer(b"\x40\2\0\1", SAFE)
-        first.client.answer(b"\x40\2\0\1", BALANCED)
-        first.client.answer(b"\x40\2\0\2", SAFE)
+        second.client.publisher.answer(b"\x40\2\0\1", SAFE)
+        first.client.publisher.answer(b"\x40\2\0\1", BALANCED)
+        first.client.publisher.answer(b"\x40\2\0\2", SAFE)
     assert first.take() == [(0x40, b"\0\1"), (0x40, b"\0\2")]
 
 

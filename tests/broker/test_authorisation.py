@@ -404,7 +404,8 @@ def test_a_client_that_waits_for_the_decision_about_its_will_can_not_take_over_a
     tmp_path: Path,
 ) -> None:
     harness = BrokerHarness(tmp_path)
-    by_name = harness.broker.sessions.authenticator = _ByName()
+    by_name = _ByName()
+    harness.broker.admission.use_authenticator(by_name)
     evil = harness.connect5("id", username="evil", will=("t", b"", 0, False))
     assert evil.connack is None
     owner = FakeClient(harness, "", clean=True, connect=packets.connect("id", clean=False, username="owner"))
@@ -419,7 +420,8 @@ def test_a_client_that_waits_for_the_decision_about_its_will_can_not_take_over_a
 
 def test_a_will_is_checked_again_if_the_rules_change_during_its_decision(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path)
-    by_name = harness.broker.sessions.authenticator = _ByName()
+    by_name = _ByName()
+    harness.broker.admission.use_authenticator(by_name)
     evil = harness.connect5("id", username="evil", will=("t", b"", 0, False))
     harness.broker.reconfigure(replace(harness.broker.core.settings, acl=(rule("deny", "t"), rule("allow", "#"))))
     by_name.authoriser.answers[0](True)

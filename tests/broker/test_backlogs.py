@@ -2,7 +2,6 @@
 
 import pytest
 
-from highway.broker.connections.incoming_packets import receive
 from highway.broker.logs import backlog_refills, feed, next_messages, router
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -107,7 +106,7 @@ def test_routing_keeps_up_with_the_first_messages_of_a_fleet_unless_searches_are
     monkeypatch.setattr(filters, "find", find_slowly)
     buffer.begin()
     for number, sensor in enumerate(sensors):
-        receive(sensor.client, burst([number]))
+        sensor.feed_once(burst([number]))
     buffer.end()
     harness.storage.settle()
     assert harness.broker.logs.feeds["other"].visible_end == visible

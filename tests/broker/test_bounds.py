@@ -35,7 +35,7 @@ class CheckedNames(EveryoneAuthenticator):
 
 def broker(directory: Path, **settings: Any) -> BrokerHarness:
     harness = BrokerHarness(directory, max_held_bytes=LIMIT, **settings)
-    harness.broker.sessions.authenticator = CheckedNames()
+    harness.broker.admission.use_authenticator(CheckedNames())
     return harness
 
 
@@ -115,7 +115,7 @@ def test_all_ways_together_stay_within_the_bound_and_leave_nothing(tmp_path: Pat
     if seed % 2:
         harness.restart()
         assert harness.broker.core.memory_budget.total >= stored_bytes(harness, b"w/") > 0
-    for client in list(harness.broker.sessions.clients.values()):
+    for client in list(harness.broker.clients.values()):
         client.connection_lost()
     for client_id in list(harness.broker.sessions):
         administration.drop_session(harness.broker, client_id)

@@ -104,7 +104,7 @@ def test_a_delay_uses_elapsed_time(scenario: Scenario) -> None:
 def test_message_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     harness = scenario.harness
     harness.connect5("s", clean_start=False, session_expiry_interval=3600).subscribe(("t/#", 1))
-    harness.broker.sessions.clients["s"].connection_lost()
+    harness.broker.clients["s"].connection_lost()
     scenario.publish("t/a", b"expires", retain=True, message_expiry_interval=60)
     scenario.publish("t/b", b"lives", retain=True, message_expiry_interval=600)
     harness.advance(40.0)

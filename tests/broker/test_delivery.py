@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.connections.incoming_packets import receive
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
@@ -204,8 +203,8 @@ def test_acknowledgements_keep_the_order_of_messages_with_different_durability(t
     harness = BrokerHarness(tmp_path, ((b"safe", "safe", SAFE), (b"#", "other", FAST)))
     publisher = harness.connect("p")
     publisher.take()
-    receive(publisher.client, packets.publish("safe", b"1", qos=1, packet_id=1))
-    receive(publisher.client, packets.publish("fast", b"2", qos=1, packet_id=2))
+    publisher.feed_once(packets.publish("safe", b"1", qos=1, packet_id=1))
+    publisher.feed_once(packets.publish("fast", b"2", qos=1, packet_id=2))
     assert publisher.take() == [], "the FAST message waits for the SAFE one"
     harness.settle()
     assert publisher.take() == [(0x40, b"\0\1"), (0x40, b"\0\2")]
@@ -214,7 +213,7 @@ def test_acknowledgements_keep_the_order_of_messages_with_different_durability(t
 def test_the_retained_message_of_a_new_subscription_is_never_newer_than_its_position(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path, ((b"#", "safe", SAFE),))
     publisher = harness.connect("p").send(packets.publish("t", b"1", retain=True))
-    receive(publisher.client, packets.publish("t", b"2", retain=True))
+    publisher.feed_once(packets.publish("t", b"2", retain=True))
     subscriber = harness.connect("s")  # the second message is appended but not synced yet
     subscriber.send(packets.subscribe(1, ("t", 0)))
     got = [(message.payload, message.retain) for message in subscriber.messages()]

@@ -34,7 +34,7 @@ def test_packets_of_a_client_that_disconnects_before_its_connack_are_handled(
     early.client.connection_lost()
     harness.settle()
     assert [message.payload for message in watcher.messages()] == [b"here I am"] + ([] if goodbye else [b"off"])
-    assert harness.broker.sessions.clients.keys() == {"w"}
+    assert harness.broker.clients.keys() == {"w"}
     assert harness.broker.sessions["hasty"].connection is None
     assert list(harness.storage.meta.items(b"w/")) == []
 
@@ -47,7 +47,7 @@ def test_packets_of_a_client_that_is_taken_over_before_its_connack_are_dropped(
     late = harness.connect("hasty", clean=False)
     assert late.take()[0] == (0x20, b"\1\0")
     assert [message.payload for message in watcher.messages()] == [b"off"]
-    assert harness.broker.sessions.clients["hasty"] is late.client
+    assert harness.broker.clients["hasty"] is late.client
     late.send(packets.publish("t/1", b"mine"))
     assert [message.payload for message in watcher.messages()] == [b"mine"]
 
@@ -57,7 +57,7 @@ def test_a_protocol_error_before_the_connack_publishes_the_will(harness: BrokerH
     harness.settle()
     assert early.link.closed
     assert [message.payload for message in watcher.messages()] == [b"x", b"off"]
-    assert "hasty" not in harness.broker.sessions.clients
+    assert "hasty" not in harness.broker.clients
 
 
 def test_a_client_that_is_taken_over_while_its_session_is_stored_gets_no_answer(harness: BrokerHarness) -> None:

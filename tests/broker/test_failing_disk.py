@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from highway.coroutines import wait_for
 from highway.errors import DiskFailedError, DiskFullError, StorageError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
@@ -157,7 +158,7 @@ def test_a_publisher_that_waited_for_a_decision_still_waits_for_a_slow_disk(
     monkeypatch.setattr(type(harness.storage._committer), "is_behind", True)
     publisher.send(packets.publish("t", b"1"))
     assert not publisher.link.reading
-    publisher.client.wait(lambda: None)()  # as if a plugin had to decide about its next packet
+    publisher.client.inbox.run(wait_for(lambda done: done()))  # as if a plugin had to decide about its next packet
     publisher.send(packets.publish("t", b"2"))
     assert not publisher.link.reading
 

@@ -8,6 +8,7 @@ from hypothesis import given, settings, strategies as st
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.client_caches import ClientCaches
 from highway.broker.delivery.groups.offline_members import OfflineMembers, Reading
+from highway.broker.operations import administration
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -81,10 +82,10 @@ def test_a_session_that_stops_being_stored_keeps_its_message(harness):
     assert drained(wake(harness, "stays")) == [0]
 
 
-def give_without_sync(harness, helper):
+def give_without_sync(harness):
     harness.connect("publisher").feed(packets.publish("t/1", b"0", qos=2, packet_id=1))
     for _ in range(10):
-        if helper.client.session.inflight:
+        if administration.session_summary(harness.broker.sessions["helper"])["inflight"]:
             return
         harness.storage.settle()
         harness.scheduler.turn()
@@ -95,7 +96,7 @@ def give_without_sync(harness, helper):
 def test_a_message_that_was_never_written_to_a_clean_member_goes_to_another(harness, stop):
     join(harness, "stays").drop()
     helper = join(harness, "helper", is_persistent=False)
-    give_without_sync(harness, helper)
+    give_without_sync(harness)
     assert not helper.link.written
     if stop != "restart":
         helper.drop()
@@ -105,7 +106,7 @@ def test_a_message_that_was_never_written_to_a_clean_member_goes_to_another(harn
 
 def test_a_group_of_clean_members_does_not_wait_for_the_disk(harness):
     helper = join(harness, "helper", is_persistent=False)
-    give_without_sync(harness, helper)
+    give_without_sync(harness)
     assert helper.link.written
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.connections.incoming_packets import receive
 from highway.broker.delivery.pending_messages import deliver_pending
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.operations import administration
@@ -437,7 +436,7 @@ def test_a_refused_connect_leaves_no_state(tmp_path: Path, settings: dict[str, o
     assert peer.link.closed
     peer.drop()
     harness.advance(60.0)
-    assert (keys(harness), set(harness.broker.sessions), harness.broker.sessions.clients) == (before, {"there"}, {})
+    assert (keys(harness), set(harness.broker.sessions), harness.broker.clients) == (before, {"there"}, {})
     assert (harness.storage.logs["other"].log_end_offset, len(harness.broker.sessions.wills._timers)) == (0, 0)
     harness.restart()
     assert set(harness.broker.sessions) == {"there"}
@@ -488,7 +487,7 @@ def test_filters_with_many_wildcards_do_not_block_other_clients(
     for limit in ("turns.TURN_S", "logs.router.MATCHING_S"):
         monkeypatch.setattr(f"highway.broker.{limit}", 0.0)
     harness.broker.dispatcher.buffer.begin()
-    receive(attacker.client, flood)
+    attacker.feed_once(flood)
     harness.broker.dispatcher.buffer.end()
     harness.storage.settle()
     found = [searches]

@@ -99,7 +99,7 @@ def test_an_anonymous_client_ends_no_session_with_more_rights_unless_its_user_is
     rule = AclRule(True, frozenset(Right), b"#", user="fleet")
     harness.broker.reconfigure(replace(harness.settings, acl=(rule,), checks_names=True))
     assert visit(harness, "i", None) == {REFUSED}
-    harness.broker.sessions.bans.add("user", "fleet", "", 0)
+    harness.broker.admission.bans.add("user", "fleet", "", 0)
     assert visit(harness, "i", None) == {NEW}
 
 

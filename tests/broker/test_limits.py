@@ -8,10 +8,10 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.access.token_bucket import MAX_BUCKETS, Rate, TokenBuckets
-from highway.broker.connections import subscribe
-from highway.broker.connections.incoming_packets import receive
+from highway.broker.connections import subscribe_operation
 from highway.broker.logs import router as routing
 from highway.broker.logs.topic_logs import LAST_ENTRIES
+from highway.broker.operations import administration
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
 from highway.storage.log.broker_runs import TIME_KEYS
@@ -122,7 +122,7 @@ def test_the_topics_that_clients_were_allowed_to_use_are_bounded(
     for number in range(50):
         for name, peer in enumerate(peers):
             peer.send(packets.publish(f"{name}/{number}", b"x") * 2)
-            assert sum(len(each.client.protocol.publishes.known_topics) for each in peers) <= 20
+            assert sum(len(each.known_topics) for each in peers) <= 20
     assert harness.storage.logs["other"].log_end_offset == 500
 
 
@@ -132,7 +132,7 @@ def test_a_topic_that_a_client_may_use_counts_once(monkeypatch: pytest.MonkeyPat
     peer = harness.connect("p").send(packets.publish("first", b"x"))
     for _ in range(10):
         peer.send(packets.publish("second", bytes(20_000)))  # too large to be read with others
-    assert peer.client.protocol.publishes.known_topics.keys() == {b"first", b"second"}
+    assert peer.known_topics == {b"first", b"second"}
 
 
 @pytest.mark.parametrize("length", [10, 100, 1000, 60_000])
@@ -273,7 +273,7 @@ def test_a_share_name_that_is_too_long_is_refused(tmp_path: Path) -> None:
 def test_the_number_of_positions_of_groups_and_replays_is_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscribe, "MAX_POSITIONS", 100)
+    monkeypatch.setattr(subscribe_operation, "MAX_POSITIONS", 100)
     harness = BrokerHarness(tmp_path, ((b"p/#", "p", FAST),), per_topic={"p": 30})
     harness.connect("w").send(b"".join(packets.publish(f"p/{number}", b"x") for number in range(30)))
     peer = harness.connect5("c")
@@ -310,7 +310,7 @@ def test_a_waiting_client_that_gave_up_takes_nothing_over(tmp_path: Path) -> Non
     second.drop()
     harness.advance(70.0)
     assert not first.link.closed
-    assert harness.broker.sessions.clients["twin"] is first.client
+    assert harness.broker.clients["twin"] is first.client
     assert second.take() == []
 
 
@@ -432,7 +432,7 @@ def test_subscriptions_that_are_looked_up_together_keep_to_the_limit(tmp_path: P
     peer.take()
     peer.send(packets.subscribe(1, *((name % number, 1) for number in range(5))))
     assert (0x90, b"\0\1" + bytes([1, 1, 1, 0x80, 0x80])) in peer.take()
-    assert len(peer.client.session.subscriptions) == 3
+    assert administration.session_summary(harness.broker.sessions["s"])["subscriptions"] == 3
 
 
 def test_many_expired_sessions_end_in_several_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -450,7 +450,8 @@ def test_many_expired_sessions_end_in_several_turns(tmp_path: Path, monkeypatch:
 def test_a_client_with_slow_packets_takes_turns_with_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     harness = BrokerHarness(tmp_path)
     peer = harness.connect("c")
-    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)
-    receive(peer.client, packets.publish("a", b"", retain=True) * 3)
+    monkeypatch.setattr("highway.broker.connections.inbox.TURN_S", 0.0)
+    peer.feed_once(packets.publish("a", b"", retain=True) * 3)
     assert harness.broker.core.counters.publish_received == 1
-    assert peer.client.has_more
+    peer.send(b"")
+    assert harness.broker.core.counters.publish_received == 3

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.broker import EXPIRY_INTERVAL_S
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
-from highway.broker.operations.topic_entry_reload import remove_empty_logs
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_awaited_messages import command, flood, wait
@@ -317,9 +317,9 @@ def test_a_retained_message_keeps_its_delay_when_retention_deletes_its_record(ha
     retain(harness, "public/a", b"1")
     wait(harness, HOUR_S / 2)
     assert all(log.is_empty for log in harness.storage.logs.values())
-    remove_empty_logs(harness.broker.sessions)
+    wait(harness, EXPIRY_INTERVAL_S)  # the broker tries to remove empty logs
     getattr(harness, stop)()
-    wait(harness, HOUR_S / 2 - 60)
+    wait(harness, HOUR_S / 2 - 60 - EXPIRY_INTERVAL_S)
     assert received(archive(harness, "public/#")) == []
     wait(harness, 70)
     assert received(archive(harness, "public/#")) == [1]

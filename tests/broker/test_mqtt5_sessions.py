@@ -218,7 +218,7 @@ def test_auth_without_an_authentication_method_ends_the_connection(harness: Brok
 
 def test_a_refused_client_gets_a_reason_code_and_its_packets_are_ignored(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path)
-    harness.broker.sessions.authenticator = NobodyAuthenticator()
+    harness.broker.admission.use_authenticator(NobodyAuthenticator())
     peer = FakeClient(harness, "c", clean=True, connect=packets5.connect("c") + packets5.publish("t", b"x"))
     assert packets5.parse_connack(*peer.take()[0]).reason_code == 0x87
     assert peer.link.closed

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.connections.subscribe import TURN_FILTERS
+from highway.broker.connections.subscribe_operation import TURN_FILTERS
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient5
 from tests.harness import packets, packets5

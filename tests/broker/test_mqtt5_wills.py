@@ -291,7 +291,7 @@ def test_a_will_that_does_not_fit_on_a_full_disk_is_published_later(harness: Bro
 
 def test_a_refused_connection_publishes_no_will(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path)
-    harness.broker.sessions.authenticator = NobodyAuthenticator()
+    harness.broker.admission.use_authenticator(NobodyAuthenticator())
     peer = with_will(harness)
     assert peer.connack.reason_code == 0x87
     assert stored_wills(harness) == []

@@ -502,7 +502,7 @@ def authoriser(harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> Topic
 
     found = TopicAuthoriser()
     monkeypatch.setattr(
-        type(harness.broker.sessions),
+        type(harness.broker.admission),
         "rights_for",
         lambda _, client: Rights(None, found) if client.client_id == "s" else None,
     )
@@ -520,7 +520,7 @@ def test_messages_wait_while_an_authoriser_fails_to_decide_about_their_topic(
     authoriser.answer(harness)
     assert received(peer) == []
     authoriser.allows = True
-    harness.broker.sessions.refresh_rights()
+    harness.broker.admission.refresh_rights()
     harness.settle()
     authoriser.answer(harness)
     assert received(peer) == [1, 2]
@@ -535,14 +535,14 @@ def test_a_temporary_denial_by_an_authoriser_loses_no_messages(
     authoriser.answer(harness)
     assert received(peer) == [1]
     authoriser.allows = False
-    harness.broker.sessions.refresh_rights()
+    harness.broker.admission.refresh_rights()
     publish(harness, 2)
     authoriser.answer(harness)
     publish(harness, 3)
     authoriser.answer(harness)
     assert received(peer) == []
     authoriser.allows = True
-    harness.broker.sessions.refresh_rights()
+    harness.broker.admission.refresh_rights()
     harness.settle()
     assert received(peer) == []
     authoriser.answer(harness)

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from highway.broker.connections.incoming_packets import receive
 from highway.broker.publishing.requests import MAX_GAPS, WINDOW, StoredSequences
 from highway.errors import DiskFullError
 from highway.mqtt import (
@@ -228,7 +227,7 @@ def test_a_message_can_request_higher_but_not_lower_durability(harness: BrokerHa
     assert dict(puback.properties.user_properties)["durability"] == "SAFE"
     raw = encode_properties(user(durability="SAFE"), PacketType.PUBLISH)
     packet = encode_publish(V5, T, b"c", qos=1, packet_id=3, properties=raw)
-    receive(publisher.client, packet)
+    publisher.feed_once(packet)
     assert publisher.take() == [], "acknowledged before the sync"
     harness.settle()
     assert len(publisher.take()) == 1

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.connections.incoming_packets import receive
 from tests.broker.harness import BrokerHarness, FakeClient5
 from tests.harness import packets, packets5
 
@@ -70,9 +69,10 @@ def test_retained_messages_are_not_sent_again_after_a_reconnect(harness: BrokerH
         peer.drop()
     else:
         getattr(harness, how)()
-    assert reconnect(harness).drain() == []
+    peer = reconnect(harness)
+    assert peer.drain() == []
     retain(harness, 1)
-    assert [m.retain for m in harness.broker.sessions.clients["s"].session.subscriptions.snapshots] == []
+    assert not any(message.retain for message in peer.drain())
 
 
 @pytest.mark.parametrize("how", ["drop", "restart", "kill"])
@@ -169,7 +169,7 @@ def test_a_live_message_does_not_overtake_a_retained_qos_2_message(harness: Brok
     peer.feed(packets5.subscribe(1, ("t/#", 2)))
     harness.storage.settle()  # the journal has the SUBSCRIBE, but not the retained message's packet id
     publisher = harness.connect("p")
-    receive(publisher.client, packets.publish("t/0", b"newer", retain=True))
+    publisher.feed_once(packets.publish("t/0", b"newer", retain=True))
     harness.settle()
     values = [m.payload for m in peer.messages()]
     assert values in ([b"0", b"newer"], [b"newer", b"newer"])

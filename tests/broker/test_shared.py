@@ -161,7 +161,7 @@ def test_an_invalid_share_name_closes_the_connection(harness: BrokerHarness, bad
     peer = harness.connect("a")
     peer.take()
     peer.send(packets.subscribe(1, (bad, 0)))
-    assert peer.client.protocol.error is not None
+    assert (peer.link.closed, peer.take()) == (True, [])
 
 
 def test_fetch_and_range_can_not_be_shared(harness: BrokerHarness) -> None:

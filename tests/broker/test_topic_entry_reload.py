@@ -58,12 +58,12 @@ def test_routes_and_rights_stay_cached_after_an_unrelated_change(
     subscribed(harness, "reader", "a/#")
     publish(harness, "a/x", b"1")
     route = harness.broker.router.route(b"a/x")
-    rights = harness.broker.sessions.clients["reader"].recipient.rights
+    rights = harness.broker.clients["reader"].recipient.rights
     assert rights is not None
     change(harness, max_connections=7)
     harness.storage.change_logs([LogSettings("a", SAFE, retention_ms=1000)])
     assert harness.broker.router.checked_route(b"a/x") is route
-    assert harness.broker.sessions.clients["reader"].recipient.rights is rights
+    assert harness.broker.clients["reader"].recipient.rights is rights
     change(harness, *NEW)
     assert harness.broker.router.checked_route(b"a/x") is None
 
@@ -142,7 +142,7 @@ def test_no_client_is_disconnected_and_no_unacknowledged_message_is_lost(harness
     peer.send(packets.ack(0x40, message.packet_id))
     harness.settle()
     assert [int(payload) for payload in peer.payloads()] == list(range(20))
-    assert harness.broker.sessions.clients["s"].session is not None
+    assert not peer.link.closed
 
 
 DENY = AclRule(allow=False, rights=frozenset(Right), topic_filter=b"a/secret/#")

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from highway.broker import TopicEntry
 from highway.broker.operations import administration
 from highway.broker.operations.topic_entry_reload import remove_empty_logs
+from highway.coroutines import run
 from highway.storage import Durability, LogSettings, LogTotals
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
@@ -321,10 +323,11 @@ def test_removing_a_log_examines_only_its_readers(
     short.connect("s", clean=False).send(packets.subscribe(1, ("a/#", 1))).drop()
     publish(short, "a/1", b"1")
     with monkeypatch.context() as patch:
-        patch.setattr("highway.broker.broker.remove_empty_logs", lambda *_: None)
+        patch.setattr("highway.broker.broker.remove_empty_logs", AsyncMock())
         expire_all_messages(short)
     assert "own/a/1" in logs(short)
-    assert calls_of(lambda: remove_empty_logs(short.broker.sessions)) < 600
+    broker = short.broker
+    assert calls_of(lambda: run(remove_empty_logs(broker.core, broker.router, broker.dispatcher.buffer))) < 600
     assert logs(short) == {"other": 0}
 
 

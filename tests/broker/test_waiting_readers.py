@@ -125,7 +125,7 @@ def test_an_error_in_storing_one_session_holds_up_no_qos_2_message_of_another(ha
     progress_puts = Session.progress_puts
 
     def failing(session):
-        if session is broken.client.session:
+        if session.client_id == "broken" and not broken.link.closed:
             raise RuntimeError("a simulated internal error")
         return progress_puts(session)
 

@@ -44,7 +44,7 @@ def test_a_will_that_exceeds_a_new_limit_is_dropped(
     else:
         harness.broker.reconfigure(replace(harness.broker.core.settings, **limit))
         peer.drop()
-    assert harness.broker.sessions.clients == {}
+    assert harness.broker.clients == {}
     assert list(harness.storage.meta.items(b"w/")) == []
     assert harness.storage.logs["st"].log_end_offset == 0
 

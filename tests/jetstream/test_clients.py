@@ -238,7 +238,7 @@ def test_a_backup_has_a_session_that_moves_and_publishes_while_the_logs_are_read
 def test_a_delayed_will_is_published_if_another_user_gets_the_client_id_at_another_node(pair, user, wills):
     node, other = pair
     for one in pair:
-        one.broker.sessions.authenticator.authenticate = lambda login, done: done(Identity(*[login.username] * 2))
+        one.broker.admission.authenticator.authenticate = lambda login, done: done(Identity(*[login.username] * 2))
     options = {"will": ("gone", b"c", 0, False), "will_properties": {"will_delay_interval": 60}}
     node.connect5("c", username="anna", **options).drop()
     assert not other.connect5("c", username=user).link.closed

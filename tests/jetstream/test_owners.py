@@ -40,8 +40,8 @@ def test_a_client_that_connects_to_two_nodes_at_once_is_never_served_by_both(pai
 
     def has_one_won():
         assert sum("c" in node.broker.sessions for node in pair) <= 1
-        states = {(one.link.closed, one.client.is_waiting) for one in clients}
-        return states == {(True, False), (False, False)}
+        still_open = [one for one in clients if not one.link.closed]
+        return len(still_open) == 1 and bool(still_open[0].link.written)  # its CONNACK
 
     run_until(pair, has_one_won)
 
@@ -107,7 +107,7 @@ def test_a_qos_2_message_of_a_group_stays_with_its_member_if_the_node_dies_befor
     claims.change = lambda *arguments: claims_at(node)[0].next or change(*arguments)
     node.connect("p").send(packets.publish("plant/1", b"0", qos=2, packet_id=1))
     assert len(member.drain() if is_completed else member.messages()) == 1
-    assert list(claims_at(node)[0].held.values()) == [[[0, 1]]]
+    assert list(claims_at(node)[0].claimed.values()) == [[[0, 1]]]
     node.engine.kill()
     take_over(other, node)
     assert work([other], join(other, "b")) == [[]]

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from highway.broker.access.token_bucket import Rate
-from highway.broker.connections.incoming_packets import receive
-from highway.mqtt import ReasonCode
+from highway.mqtt import ReasonCode, ServerProtocol
 from highway.server.connection import MAX_QUEUED_BYTES, Connection, Connections
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
@@ -106,7 +105,7 @@ def test_reading_pauses_while_a_client_does_not_read_its_answers(tmp_path: Path)
 
 
 def test_many_small_packets_are_handled_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)  # one packet in each turn
+    monkeypatch.setattr("highway.broker.connections.inbox.TURN_S", 0.0)  # one packet in each turn
     connection, transport, loop = connected(BrokerHarness(tmp_path))
     transport.written = b""
     connection.data_received(packets.PINGREQ * 50)
@@ -123,7 +122,7 @@ def test_many_small_packets_are_handled_in_parts(tmp_path: Path, monkeypatch: py
 def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)  # one packet in each turn
+    monkeypatch.setattr("highway.broker.connections.inbox.TURN_S", 0.0)  # one packet in each turn
     harness = BrokerHarness(tmp_path)
     shared, _ = connections(harness, 0)
     connection = accepted(shared)
@@ -135,11 +134,11 @@ def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
     connection.connection_lost(None)
     assert shared.loop.run()  # type: ignore[attr-defined]
     assert harness.storage.logs["other"].log_end_offset == 3000  # all, and no will
-    assert not harness.broker.sessions.clients
+    assert not harness.broker.clients
 
 
 def test_a_lost_connection_keeps_its_rate_and_its_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("highway.broker.connections.incoming_packets.TURN_S", 0.0)  # one packet in each turn
+    monkeypatch.setattr("highway.broker.connections.inbox.TURN_S", 0.0)  # one packet in each turn
     harness = BrokerHarness(tmp_path, publish_rate=Rate(100, 1), max_connections=1)
     shared, ((connection, _),) = connections(harness, 1)
     connection.data_received(b"".join(packets.publish(f"t/{number}", b"1") for number in range(250)))
@@ -149,7 +148,7 @@ def test_a_lost_connection_keeps_its_rate_and_its_slot(tmp_path: Path, monkeypat
         harness.advance(stored > 100)
         shared.loop.run()  # type: ignore[attr-defined]
         assert harness.storage.logs["other"].log_end_offset == stored
-    assert not harness.broker.sessions.clients
+    assert not harness.broker.clients
     assert shared.slots.acquire(("peer", 2)) is not None
 
 
@@ -239,12 +238,12 @@ def test_an_internal_error_closes_only_the_connection_that_caused_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     shared, ((bad, bad_transport), *others) = connections(BrokerHarness(tmp_path), 3)
+    receive_data = ServerProtocol.receive_data
     monkeypatch.setattr(
-        "highway.server.connection.receive",
-        lambda client, data: 1 / (client is not bad.client) and receive(client, data),
+        ServerProtocol, "receive_data", lambda self, data: 1 / (data != b"bug") and receive_data(self, data)
     )
     for connection in (others[0][0], bad, others[1][0]):
-        connection.data_received(packets.PINGREQ)
+        connection.data_received(b"bug" if connection is bad else packets.PINGREQ)
     shared.handle_reads()
     assert [transport.written for _, transport in others] == [b"\xd0\0"] * 2
     assert bad_transport.closing

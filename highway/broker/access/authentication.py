@@ -1,7 +1,7 @@
 """Authentication: the interface that finds out which user a client is.
 
 The broker reads no state of a session before the client has an `Identity`, so knowing a client id is not enough to
-change anything. `connections.client_id_owners` says which identities get the session of a client id.
+change anything. `connections.admission` says which identities get the session of a client id.
 """
 
 from collections.abc import Callable
@@ -29,6 +29,29 @@ class Login:
     listener: str = ""  # its name
     is_queued: bool = False  # it waits for the check of its password or for the disk, through no fault of its own
     is_id_reserved: bool = False  # the authenticator has made the user name the client id
+
+    def reserve_id(self, user: str) -> None:
+        """Make the user name the client id."""
+        self.client_id = user
+        self.is_id_reserved = True
+
+    def begin_queueing(self) -> None:
+        """Suspend the time-out of the login, because the client waits for the broker."""
+        self.is_queued = True
+
+    def end_queueing(self) -> None:
+        self.is_queued = False
+
+    def forget_username(self) -> None:
+        self.username = None
+
+    def forget_password(self) -> None:
+        self.password = None
+
+    def abandon(self) -> None:
+        """Note that the connection has ended during the login."""
+        self.is_abandoned = True
+        self.forget_password()
 
 
 class ClientObserver(Protocol):

@@ -318,11 +318,11 @@ class Rights:
         "__weakref__",
         "_asked",
         "_authoriser",
+        "_caches",
         "_grants_wide",
         "_known",
         "_names",
         "_rules",
-        "caches",
         "has_authoriser",
     )
 
@@ -343,9 +343,13 @@ class Rights:
         self._names = names
         self._authoriser = authoriser
         self.has_authoriser = authoriser is not None  # whether decisions may take time
-        self.caches: ClientCaches | None = None  # bounds `_known`; None until it is needed, unless a broker sets it
+        self._caches: ClientCaches | None = None  # bounds `_known`; None until it is needed, unless a broker sets it
         self._known: dict[tuple[Right, bool], dict[bytes, bool]] = {}  # by (right, `Question.selects`)
         self._asked: dict[Question, list[Callable[[], None]]] = NO_ITEMS if authoriser is None else {}
+
+    def use_caches(self, caches: ClientCaches) -> None:
+        """Count the remembered decisions together with the caches of all other clients."""
+        self._caches = caches
 
     def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool:
         """Return the answer to a `Question`. Raises Undecided if the authoriser must decide first."""
@@ -404,8 +408,8 @@ class Rights:
         return verdict
 
     def _remember(self, right: Right, topic: bytes, *, selects: bool, verdict: bool) -> None:
-        self.caches = self.caches or ClientCaches()
-        self.caches.remember(self._known.setdefault((right, selects), {}), topic, verdict)
+        self._caches = self._caches or ClientCaches()
+        self._caches.remember(self._known.setdefault((right, selects), {}), topic, verdict)
 
     def ask(self, questions: Iterable[Question], done: Callable[[], None]) -> None:
         """Ask the authoriser to decide, and call `done` when all answers are cached."""

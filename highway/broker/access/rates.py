@@ -1,7 +1,7 @@
 """What each client sends, compared with `publish_rate`, `publish_bytes` and `new_topics`.
 
 A packet waits until the rates allow it, so that no message is dropped. It is counted when it is handled, with the size
-that it expands to, and may leave a debt. The token buckets belong to `Client.rate_key`, so that a client can't
+that it expands to, and may leave a debt. The token buckets belong to a `rate_key`, so that a client can't
 escape its limits by reconnecting.
 
 Owner: the event loop.
@@ -11,12 +11,19 @@ import sys
 
 from highway.broker.core import Core
 
+from .authentication import Identity
 from .token_bucket import TokenBuckets
 
 # A client above its rate gets a turn this often at most, with all that the rate has allowed since.
 MIN_WAIT_S = 0.1
 # It looks again this often at least, because a reload may raise the rate, and its timer keeps a packet in memory.
 MAX_WAIT_S = 1.0
+
+
+def rate_key(client_id: str, identity: Identity) -> str:
+    """Return the key of a client's rates. Another user that knows its client id has another key, and can't leave it a debt."""
+    owner = identity.owner
+    return client_id if owner == client_id else f"{client_id}\0{owner}\0{identity.listener}"
 
 
 class ClientRates:

@@ -9,8 +9,10 @@ from functools import partial
 from typing import Any
 
 from highway.broker.awaited_messages import AwaitedMessages, NeededCopies
-from highway.broker.connections.registry import Registry
+from highway.broker.connections.all_sessions import Sessions
+from highway.broker.core import Core
 from highway.broker.logs.feed import NO_LIMIT, Feed
+from highway.broker.logs.router import Router
 from highway.broker.turns import let_others_run
 from highway.coroutines import answer_to, run, wait_for
 from highway.storage import ORDER
@@ -23,9 +25,11 @@ _MOVE_S = 5.0  # no node has a session while it moves, so a copy must be unneede
 class SharedAwaitedMessages(AwaitedMessages):
     """The awaited messages of the sessions at one node."""
 
-    def __init__(self, sessions: Registry, wait_for_sessions: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, core: Core, router: Router, sessions: Sessions, wait_for_sessions: Callable[[], Awaitable[None]]
+    ) -> None:
         """`wait_for_sessions` waits until the sessions have arrived that are on their way to this node now."""
-        super().__init__(sessions)
+        super().__init__(core, router, sessions)
         assert self._core.storage.cluster is not None
         self._cluster = self._core.storage.cluster
         self._wait_for_sessions = wait_for_sessions

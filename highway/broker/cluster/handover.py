@@ -8,14 +8,16 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from highway.broker.connections import client_id_owners
-from highway.broker.connections.incoming_packets import handle_last_packets
-from highway.broker.connections.registry import Registry
+from highway.broker.connections.admission import Admission, Claim, refusal
+from highway.broker.connections.all_sessions import Sessions
+from highway.broker.connections.connected_clients import ConnectedClients
 from highway.broker.connections.stored_sessions import load_foreign_session
-from highway.broker.core import Puts, serve
+from highway.broker.core import Core, Puts, serve
 from highway.broker.logs.backlog import offset_of
 from highway.broker.logs.loader import EmptyRange
 from highway.broker.logs.next_messages import tails_of
+from highway.broker.logs.router import Router
+from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.sessions.session import Session
 from highway.coroutines import answer_to, run
 from highway.errors import ProtocolError
@@ -38,10 +40,23 @@ def _no_lease() -> ProtocolError:
 class Handover:
     """The clients that come to this node, or leave it."""
 
-    def __init__(self, cluster: Cluster, registry: Registry) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        core: Core,
+        router: Router,
+        dispatcher: Dispatcher,
+        sessions: Sessions,
+        clients: ConnectedClients,
+        admission: Admission,
+    ) -> None:
         self._cluster = cluster
-        self._registry = registry
-        self._core = registry.core
+        self._core = core
+        self._router = router
+        self._dispatcher = dispatcher
+        self._sessions = sessions
+        self._clients = clients
+        self._admission = admission
         self._logins: dict[str, deque[Callable[[], None]]] = {}  # by client id, each as its start; the first one runs
         self.requests: set[object] = set()  # one for each answer that may still bring a session
 
@@ -64,9 +79,9 @@ class Handover:
         return is_here
 
     def _load(self, client_id: str) -> None:
-        session = None if client_id in self._registry else load_foreign_session(self._registry.groups, client_id)
+        session = None if client_id in self._sessions else load_foreign_session(self._sessions.groups, client_id)
         if session is not None:
-            self._registry.add_offline(session)
+            self._sessions.add_offline(session)
             self._skip_to_missed(session)
 
     def take(self, wish: Wish, done: Done, is_wanted: Callable[[], bool] = lambda: True) -> None:
@@ -84,15 +99,15 @@ class Handover:
             waiting[0]()
 
     async def _take_in_turn(self, wish: Wish, done: Done, is_wanted: Callable[[], bool]) -> None:
-        client_id, refusal, has_arrived = wish.client_id, None, False
+        client_id, why_refused, has_arrived = wish.client_id, None, False
         try:
             while not has_arrived and is_wanted() and not self.load_if_here(client_id):
                 has_arrived = await self._try_to_take(wish, is_wanted)
         except ProtocolError as error:
-            refusal = error
+            why_refused = error
         except Exception:  # later logins of this client must get their turn
             logger.exception("internal error", extra=about(client=client_id))
-            refusal = ProtocolError("the session could not be loaded", ReasonCode.SERVER_UNAVAILABLE)
+            why_refused = ProtocolError("the session could not be loaded", ReasonCode.SERVER_UNAVAILABLE)
         waiting = self._logins[client_id]
         waiting.popleft()
         if waiting:
@@ -100,7 +115,7 @@ class Handover:
         else:
             del self._logins[client_id]
         try:
-            done(refusal)
+            done(why_refused)
         except Exception:  # the caller has the other logins of its turn to continue
             logger.exception("internal error in a login")
 
@@ -111,7 +126,7 @@ class Handover:
         arrival: Arrival = await answer_to(partial(self._cluster.get_client, wish, is_wanted=is_wanted))
         self.requests.remove(request)
         if arrival.refusal:
-            raise client_id_owners.refusal(arrival.refusal)
+            raise refusal(arrival.refusal)
         if arrival.error is not None:
             raise ProtocolError(str(arrival.error), ReasonCode.SERVER_UNAVAILABLE)
         if arrival.is_here:
@@ -121,9 +136,9 @@ class Handover:
 
     def _schedule_will(self, client_id: str) -> None:
         """Continue the will of a client that has arrived. If a login follows, it decides as on a single broker."""
-        wills, grace_s = self._registry.wills, self._core.settings.will_grace_ms / 1000
+        wills, grace_s = self._sessions.wills, self._core.settings.will_grace_ms / 1000
         wills.resumed(client_id)
-        wills.connection_lost(client_id, self._registry.get(client_id), grace_s)
+        wills.connection_lost(client_id, self._sessions.get(client_id), grace_s)
 
     def take_back_overdue(self) -> None:
         """Take back the clients that no other node has continued, because one must end their sessions and wills in time.
@@ -138,23 +153,23 @@ class Handover:
 
     def refuses(self, wish: Wish) -> str:
         """See `storage.interface.ClusterMember`."""
-        if wish.is_for_offline and wish.client_id in self._registry.clients:
+        if wish.is_for_offline and wish.client_id in self._clients:
             return "its client is connected"
         try:
             if wish.claim:
-                self._registry.check_claim(client_id_owners.Claim(*wish.claim))
-        except ProtocolError as refusal:
-            return refusal.detail
+                self._admission.check_claim(Claim(*wish.claim))
+        except ProtocolError as error:
+            return error.detail
         return ""
 
     def may_read_below(self, client_id: str, ends: Mapping[str, int]) -> bool:
         """See `storage.interface.ClusterMember`."""
-        session = self._registry.get(client_id)
+        session = self._sessions.get(client_id)
         if session is None:
             return True  # it isn't loaded yet, or is offered to another node
         if session.connection is None:
             self._skip_to_missed(session)
-        feeds = self._registry.router.logs.feeds
+        feeds = self._router.logs.feeds
         for log, end in ends.items():
             for reader in session.subscriptions.readers if log in feeds else ():
                 if any(reader.position_of(one, feeds[log]) < end for one in reader.reading(feeds[log])):
@@ -167,23 +182,21 @@ class Handover:
 
     def release(self, wish: Wish) -> Puts:
         """See `storage.interface.ClusterMember`."""
-        registry, client_id = self._registry, wish.client_id
-        if (client := registry.clients.get(client_id)) is not None:
-            serve(client, handle_last_packets, client)
-        registry.dispatcher.buffer.flush()
-        if (client := registry.clients.get(client_id)) is not None:
+        client_id, wills = wish.client_id, self._sessions.wills
+        if (client := self._clients.get(client_id)) is not None:
+            serve(client, client.inbox.handle_last_packets)
+        self._dispatcher.buffer.flush()
+        if (client := self._clients.get(client_id)) is not None:
             serve(client, client.end, ReasonCode.SESSION_TAKEN_OVER)
-            if wish.ends_session or client_id not in registry:
-                registry.wills.session_ended(client_id)
-            registry.dispatcher.buffer.flush()
-        registry.wills.resumed(client_id)
+            if wish.ends_session or client_id not in self._sessions:
+                wills.session_ended(client_id)
+            self._dispatcher.buffer.flush()
+        wills.resumed(client_id)
         progress: Puts = []
-        if (session := registry.get(client_id)) is not None:
+        if (session := self._sessions.get(client_id)) is not None:
             self._skip_to_missed(session)
             progress = session.position_puts()
-            session.give_up()
-            registry.end_session(session, "the client connected to another node")
-        registry.histories.pop(client_id.encode(), None)  # the other node continues it
+        self._sessions.moved_away(client_id)
         return progress
 
     def _skip_to_missed(self, session: Session) -> None:
@@ -196,7 +209,7 @@ class Handover:
             start = cursor.next_offset
             if not feed.log.log_start_offset <= start < feed.visible_end:
                 continue
-            tails = tails_of(reader, feed, start, self._registry.router)
+            tails = tails_of(reader, feed, start, self._router)
             if tails is not None:
                 missed = [offset_of(backlog.entries[index]) for backlog, index in tails]
             elif len(reader.filters) <= _FEW_FILTERS:

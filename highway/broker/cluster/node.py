@@ -9,12 +9,16 @@ from typing import NamedTuple, cast
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
 from highway.broker.awaited_messages import AwaitedMessages
-from highway.broker.connections.registry import Registry
-from highway.broker.core import Puts
+from highway.broker.connections.admission import Admission
+from highway.broker.connections.all_sessions import Sessions
+from highway.broker.connections.connected_clients import ConnectedClients
+from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.group import Group
 from highway.broker.extensions.generations import Generations
 from highway.broker.logs.feed import Feed
+from highway.broker.logs.router import Router
 from highway.broker.peers import Peers
+from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.retained import Retained
 from highway.coroutines import answer_to, run, wait_for
 from highway.errors import ProtocolError
@@ -43,15 +47,20 @@ class Parts(NamedTuple):
     feed_type: type[Feed]
     group_type: type[Group]
     retained_type: type[Retained]
-    start: Callable[[Registry], AwaitedMessages]  # to call when the sessions are loaded
+    # To call when the sessions are loaded.
+    start: Callable[[Core, Router, Dispatcher, Sessions, ConnectedClients, Admission], AwaitedMessages]
 
 
 def parts_for(storage: Engine) -> Parts:
     """Return the parts of a broker on an engine. No other code of the broker asks whether there is a cluster."""
     if storage.cluster is None:
-        return Parts(Peers(), Feed, Group, Retained, AwaitedMessages)
+        return Parts(Peers(), Feed, Group, Retained, _start_alone)
     peers = ClusterPeers(storage.cluster)
     return Parts(peers, SharedFeed, SharedGroup, SharedRetained, peers.start)
+
+
+def _start_alone(core: Core, router: Router, _: Dispatcher, sessions: Sessions, *_others: object) -> AwaitedMessages:
+    return AwaitedMessages(core, router, sessions)
 
 
 class _OneGeneration(Generations):
@@ -77,18 +86,30 @@ class ClusterPeers(Peers):
         self._had_lease = True  # at the last tick
         self._loading = 0  # the number of runs of `_continue_sessions` that haven't ended
 
-    def start(self, registry: Registry) -> AwaitedMessages:
+    def start(
+        self,
+        core: Core,
+        router: Router,
+        dispatcher: Dispatcher,
+        sessions: Sessions,
+        clients: ConnectedClients,
+        admission: Admission,
+    ) -> AwaitedMessages:
         """Begin to work with the other nodes."""
         cluster = self._cluster
-        self._registry = registry
-        self._core = registry.core
-        self._handover = Handover(cluster, registry)
-        self._shares = SessionShares(cluster, registry, self._handover)
+        self._core = core
+        self._router = router
+        self._dispatcher = dispatcher
+        self._sessions = sessions
+        self._clients = clients
+        self._admission = admission
+        self._handover = Handover(cluster, core, router, dispatcher, sessions, clients, admission)
+        self._shares = SessionShares(cluster, core, sessions, self._handover)
         cluster.serve(self)
         cluster.handlers["may_get"] = self._may_get
-        delete_abandoned(self._core, cluster.claims, registry.groups)
+        delete_abandoned(self._core, cluster.claims, sessions.groups)
         self._core.storage.on_changes = self._apply_changes
-        self._awaited = SharedAwaitedMessages(registry, self._wait_for_sessions)
+        self._awaited = SharedAwaitedMessages(core, router, sessions, self._wait_for_sessions)
         return self._awaited
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -130,10 +151,10 @@ class ClusterPeers(Peers):
         return self._handover.may_read_below(client_id, ends)
 
     def is_connected(self, client_id: str) -> bool:
-        return client_id in self._registry.clients
+        return client_id in self._clients
 
     def connected_clients(self) -> Iterable[str]:
-        return self._registry.clients
+        return self._clients
 
     async def _wait_for_sessions(self) -> None:
         """Wait until the sessions have arrived that are on their way to this node now, or from it."""
@@ -154,7 +175,7 @@ class ClusterPeers(Peers):
         source, topic_name = (text.encode() for text in request)
         if self._loading or self._cluster.is_taking_over or self._cluster.released_clients():
             return True  # no node has these sessions at the moment
-        group = self._registry.groups.get(source)
+        group = self._sessions.groups.get(source)
         return isinstance(group, SharedGroup) and group.has_member_for(topic_name)
 
     # Losing touch with the cluster.
@@ -184,8 +205,8 @@ class ClusterPeers(Peers):
     def _send_clients_away(self, why: str) -> None:
         """Close all connections. The wills of clients that don't reconnect anywhere follow after `limits.will_grace`."""
         logger.warning("%s: closing all connections, so that clients use other nodes", why)
-        for client in self._registry.clients.values():
-            client.leaves_will = True
+        for client in self._clients.values():
+            client.leave_will()
         self._close_connections()
         run(self._continue_sessions(self._core.storage.when_current))
 
@@ -196,17 +217,17 @@ class ClusterPeers(Peers):
         for key, value in puts:
             kind = key[:2]
             if kind == BANS:
-                self._registry.bans.note_stored(key)
-                self._core.scheduler.call_soon(self._registry.disconnect_banned)
+                self._admission.bans.note_stored(key)
+                self._core.scheduler.call_soon(self._admission.disconnect_banned)
             elif kind == b"i/":
-                self._registry.dispatcher.producers.restore([(key, value)])
+                self._dispatcher.producers.restore([(key, value)])
             elif kind in (b"r/", b"d/"):
-                cast("SharedRetained", self._registry.dispatcher.retained).follow(key, value)
+                cast("SharedRetained", self._dispatcher.retained).follow(key, value)
             elif kind in (b"k/", b"K/"):
                 self._awaited.follow(key, value)
             elif key.startswith(GROUPS):
-                group = self._registry.groups.get(source_of(key))
-                feed = self._registry.router.logs.feeds.get(log_of(key))
+                group = self._sessions.groups.get(source_of(key))
+                feed = self._router.logs.feeds.get(log_of(key))
                 if group is not None and feed in group.cursors:
                     group.cursors[feed].wake()
 
@@ -217,13 +238,13 @@ class ClusterPeers(Peers):
         """Continue the sessions and wills that this node has got from one that is gone, as soon as `when` calls back."""
         await wait_for(when)
         stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(b"s/")]
-        missing = [client_id for client_id in stored if client_id not in self._registry]
+        missing = [client_id for client_id in stored if client_id not in self._sessions]
         self._loading += 1
         await self._core.for_each(missing, self._handover.load_if_here)
         self._loading -= 1
-        self._registry.wills.start(self._registry, self._registry.clients)
+        self._sessions.wills.start(self._sessions, self._clients)
         self._shares.nodes_changed()
-        delete_abandoned(self._core, self._cluster.claims, self._registry.groups)
-        for group in self._registry.groups.values():
+        delete_abandoned(self._core, self._cluster.claims, self._sessions.groups)
+        for group in self._sessions.groups.values():
             for cursor in group.cursors.values():
                 cursor.wake()  # the claims of a node that is gone are free

@@ -8,7 +8,8 @@ sessions has the others take some that are offline.
 from collections.abc import Callable
 from itertools import islice
 
-from highway.broker.connections.registry import Registry
+from highway.broker.connections.all_sessions import Sessions
+from highway.broker.core import Core
 from highway.errors import StorageError
 from highway.storage import Cluster, Wish
 
@@ -23,9 +24,10 @@ _TAKE_S = 10.0
 class SessionShares:
     """The sessions that this node has, compared with the others."""
 
-    def __init__(self, cluster: Cluster, registry: Registry, handover: Handover) -> None:
+    def __init__(self, cluster: Cluster, core: Core, sessions: Sessions, handover: Handover) -> None:
         self._cluster = cluster
-        self._registry = registry
+        self._core = core
+        self._sessions = sessions
         self._handover = handover
         self._may_be_uneven = self._is_moving = False
         cluster.handlers["share"] = self._share
@@ -51,24 +53,24 @@ class SessionShares:
 
     async def _move_some(self) -> bool:
         """Have the node with the fewest sessions take some of this one; return whether more may have to move."""
-        registry, meta = self._registry, self._registry.core.storage.meta
-        if len(registry) < MIN_SURPLUS:
+        sessions, meta = self._sessions, self._core.storage.meta
+        if len(sessions) < MIN_SURPLUS:
             return False
         shares = await self._cluster.ask_each("share", None)
         (least, node), mean = min(shares), sum(count for count, _ in shares) / len(shares)
-        if len(registry) - mean * _TOLERANCE < MIN_SURPLUS:
+        if len(sessions) - mean * _TOLERANCE < MIN_SURPLUS:
             return False
         # The delay of a will would begin again at the other node.
         movable = (
             client_id
-            for client_id, session in registry.items()
+            for client_id, session in sessions.items()
             if session.connection is None and meta.get(b"w/" + client_id.encode()) is None
         )
-        some = list(islice(movable, min(_AT_ONCE, int(len(registry) - mean), int(mean - least) + 1)))
+        some = list(islice(movable, min(_AT_ONCE, int(len(sessions) - mean), int(mean - least) + 1)))
         return bool(some and await self._cluster.call(node, "take", some, _TAKE_S))
 
     async def _share(self, _: None) -> list[int | str]:
-        return [len(self._registry), self._registry.core.storage.node]
+        return [len(self._sessions), self._core.storage.node]
 
     def _take(self, client_ids: list[str], answer: Callable[[int], None]) -> None:
         """Take offline sessions from their node, and answer how many have arrived."""

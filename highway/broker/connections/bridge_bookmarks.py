@@ -39,7 +39,7 @@ _STRANGER = "-"  # the visit of a client that names none
 
 
 def is_foreign(session: Session | None, connect: Properties) -> bool:
-    """Return whether a gateway has bookmarks, and somebody else has used its session since it did."""
+    """Return whether a gateway has bookmarks, and another client has used its session since it did."""
     if session is None or not session.visit:
         return False
     for value in values_of(connect, VISITED):
@@ -50,8 +50,9 @@ def is_foreign(session: Session | None, connect: Properties) -> bool:
 
 
 def note_visit(session: Session, connect: Properties) -> None:
-    """Record who uses a session from now on."""
-    session.visit = (connect.first_user_property(VISIT) or _STRANGER)[:MAX_VISIT_CHARS]
+    """Record which client uses a session from now on."""
+    visit = connect.first_user_property(VISIT) or _STRANGER
+    session.note_visit(visit[:MAX_VISIT_CHARS])
 
 
 def _secret(core: Core) -> bytes:
@@ -102,7 +103,7 @@ class Resumption:
                 self._removed.setdefault(topic_filter, []).extend(self._removed_since(bookmark, part))
 
     def _owns(self, bookmark: Bookmark) -> bool:
-        """Return whether the client may continue the session that a bookmark came from: see `client_id_owners`."""
+        """Return whether the client may continue the session that a bookmark came from: see `connections.admission`."""
         return bookmark.owner == self._session.owner or (bookmark.owner is None and not self._accepts_anonymous)
 
     def known_parts(self, topic_filter: bytes) -> list[bytes]:

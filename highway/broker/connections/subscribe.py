@@ -1,656 +1,125 @@
-"""Handle SUBSCRIBE, for ordinary filters and for filters that are requests to the log.
+"""Handle SUBSCRIBE: wait for what it needs to know, and answer it at once if it changes nothing.
 
-Some filters need data from the log before they can be granted. The subscriptions of a persistent session must also be
-stored before they are granted, because a crash could lose them otherwise. So each SUBSCRIBE is one operation: it
-determines a return code for each filter, in order, then sends the SUBACK, and only then starts the delivery. Until then
-the connection is paused, so it gets no messages. Its new cursors wait in CATCHUP at the start of the
-subscription.
-
-A generator answers each filter. The generators of filters that need data from the log yield. After all other filters
-are answered, these generators run one after the other as one lookup (see `turns.Lookups`). The same applies to
-filters that don't fit into one turn of the event loop.
+Most sensors subscribe after each CONNECT, although their session has the subscriptions. Unless a retained message has to
+be sent again, the SUBACK is all that follows. Every other SUBSCRIBE continues in `subscribe_operation.py`.
 """
 
-import json
-import logging
-from collections.abc import Callable, Sequence
+from __future__ import annotations
+
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
-from typing import Any
 
-from highway.broker.access.authorisation import Question, Right, Rights, Undecided, is_reserved
-from highway.broker.core import Puts
-from highway.broker.delivery.groups.group import Group
-from highway.broker.delivery.outlet import send_message
-from highway.broker.delivery.paused_subscriptions import settle_rights
+from highway.broker.access.authorisation import Question, Rights
+from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import BridgeKind, as_meant_by
-from highway.broker.extensions.plain_replays import reply_qos
-from highway.broker.extensions.replay_requests import (
-    NO_OPTIONS,
-    FromKind,
-    LogRequest,
-    ReplayOptions,
-    options_of,
-    parse_special,
-    source_of,
-)
+from highway.broker.extensions.replay_requests import NO_OPTIONS, options_of
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.replay_start import find_starts
-from highway.broker.logs.subscription import DeliveryOptions, Subscription
-from highway.broker.memory_budget import why_refused
-from highway.broker.message import Message
-from highway.broker.publishing.fetch_requests import UNREADABLE, fetch, reach
-from highway.broker.sessions import positions
-from highway.broker.sessions.notices import ANY_READER, NOTICE_TOPICS
-from highway.broker.sessions.reader import ORDINARY, SessionReader
+from highway.broker.logs.router import Router
+from highway.broker.sessions.notices import NOTICE_TOPICS
+from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import ANSWER, Recipient
-from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
-from highway.broker.topic_tables import MAX_NAME_BYTES
-from highway.broker.turns import Cancellable, let_others_run
-from highway.coroutines import answer_to, wait_for
-from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError, describe_range
-from highway.log_lines import counted
-from highway.mqtt import (
-    V5,
-    ReasonCode,
-    SharedFilter,
-    SubackPacket,
-    SubscribePacket,
-    Subscription as Request,
-    parse_shared,
-)
-from highway.mqtt.reason_codes import REASON_CODES, PacketType
-from highway.record_fields import COMMIT_MS, OFFSET
-from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
+from highway.coroutines import answer_to, run, wait_for
+from highway.errors import ProtocolError, StorageError
+from highway.mqtt import ReasonCode, SubackPacket, SubscribePacket, Subscription as Request
+from highway.storage import BALANCED, FAST
 
+from .admission import Admission
+from .all_sessions import Sessions
 from .bridge_bookmarks import Resumption
-from .registry import Client
-from .repeated_subscribe import changes_nothing, grant_again, may_have_retained
-from .session_attachment import attach_reader
-from .unsubscribe import drop_unneeded, on_unsubscribe as on_unsubscribe  # noqa: PLC0414  0.1.0 has it here
+from .client import Client
+from .subscribe_operation import SubscribeOperation, may_have_retained, parse_filter
 
-logger = logging.getLogger("highway.broker")
-
-REFUSED = 0x80
-_TOO_MANY_REPLIES = "too many replies: read earlier ones first, and request fewer at a time"
 # Filters of one SUBSCRIBE that plugins may have to decide about.
 MAX_QUESTIONS = 1000
-# Filters of one SUBSCRIBE that are answered in the current turn. Each takes about 50 us.
-TURN_FILTERS = 100
-TURN_LEVELS = 2000  # of these filters together; each takes about 3 us
-# Positions in logs that the groups and replays of one session may have, at half a kilobyte each. With `per_topic` there
-# are thousands of logs, and every `$share/<name>/#` and `$replay/<from>/#` has a position in each of them.
-MAX_POSITIONS = 100_000
+# Filters of the packet times logs of the session. With more, looking for a change costs as much as subscribing again.
+MAX_CHECKS = 100
+_NO_RETAINED_AGAIN = (1, 2)  # values of Retain Handling
 
 
-def on_subscribe(client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
-    """Start the operation that answers a SUBSCRIBE, once all decisions about rights are known."""
-    if client.bridge:
-        packet = as_meant_by(client.bridge, packet)
-    rights = recipient.rights
-    if rights is not None and rights.has_authoriser:
-        questions = _open_questions(recipient.session, packet, rights, client.core.clock.now_ms())
-        if len(questions) > MAX_QUESTIONS:
-            why = f"a SUBSCRIBE has {len(questions)} filters for plugins to decide, the limit is {MAX_QUESTIONS}"
-            client.end_because(why, ReasonCode.QUOTA_EXCEEDED)
-            return
-        if questions:
-            raise Undecided(rights, *questions)
-    if changes_nothing(client, recipient, packet):
-        grant_again(client, recipient, packet)
-        return
-    operation = SubscribeOperation(client, recipient, packet)
-    if unknown := _unknown_logs(client, recipient.session, packet):
-        client.run(_when_known(unknown, partial(_start, client, operation)))
-    else:
-        _start(client, operation)
+class SubscribeHandler:
+    """Answers the SUBSCRIBE of every client."""
 
+    def __init__(self, core: Core, router: Router, sessions: Sessions, admission: Admission) -> None:
+        self._core = core
+        self._router = router
+        self._sessions = sessions
+        self._admission = admission
 
-def _unknown_logs(client: Client, session: Session, packet: SubscribePacket) -> list[Feed]:
-    """Return the delayed logs of a SUBSCRIBE that have not found their visible end since the start."""
-    logs, now_ms, found = client.router.logs, client.core.clock.now_ms(), []
-    for request in packet.subscriptions if logs.has_unknown_ends else ():
-        with suppress(ProtocolError):  # the filter will be refused
-            _, _, question = _parse(session, request.topic_filter, NO_OPTIONS, None, now_ms)
-            found += [feed for feed in logs.holding([question.topic]) if not feed.is_known]
-    return found
+    def handle(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
+        if recipient.bridge:
+            packet = as_meant_by(recipient.bridge, packet)
+        client.inbox.run(self._subscribe(client, recipient, packet))
 
-
-async def _when_known(feeds: list[Feed], then: Callable[[], None]) -> None:
-    for feed in feeds:
-        if not feed.is_known:
-            await wait_for(feed.when_known)
-    then()
-
-
-def _start(client: Client, operation: "SubscribeOperation") -> None:
-    if client.core.peers.may_publish:
-        # The offsets of messages that were accepted before are unknown until they are stored.
-        client.core.after(Durability.BALANCED, client, client.wait(lambda _: operation.run()))
-    else:
-        operation.run()
-
-
-class SubscribeOperation:
-    """One SUBSCRIBE, until its SUBACK is sent. [MQTT-3.8.4-1]
-
-    The filters are handled one after the other, and answered in one SUBACK in their order: 3.1.1 [MQTT-3.8.4-4], 5.0
-    [MQTT-3.8.4-5]; [MQTT-3.9.3-1].
-    """
-
-    def __init__(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
-        self._client = client
-        self._recipient = recipient
-        self._session = session = recipient.session
-        self._core = client.core
-        self._router = client.router
-        self._logs = client.router.logs
-        self._groups = client.registry.groups
-        self._packet = packet
-        self._codes: list[int | None] = [None] * len(packet.subscriptions)
-        self._options = NO_OPTIONS
-        # Keep these rights, which have the decisions for this packet. The session may get others during a look-up.
-        self._rights = recipient.rights
-        self._replies: list[tuple[int, int, Message]] = []  # (index of the filter, QoS, reply) of $fetch or $range
-        self._joined: list[Group] = []
-        self._puts: Puts = []  # changes other than those of the session, its subscriptions and positions
-        self._unstored: set[bytes] = set()  # filters that can only be granted once they are stored
-        self._changed: dict[bytes, None] = {}  # names of changed subscriptions
-        self._has_moved = False  # a subscription continues with another reader, or a cursor has stepped back
-        self._waiting: dict[bytes, list[tuple[int, Cancellable]]] = {}  # (index, its lookup) by filter
-        self._room = self._core.settings.write_buffer_bytes  # bytes left for replies
-        # The SUBACK waits until earlier messages are visible and their retained messages are set.
-        self._due = Durability.BALANCED if session.persistent else Durability.FAST
-        self._refused: list[tuple[str, str]] = []  # (filter, reason) that are not logged yet
-        self._reason = ""  # of the first filter that was refused
-        self._resumption: Resumption | None = None
-        if client.bridge is BridgeKind.BOOKMARKING:
-            accepts_anonymous = client.registry.authenticator.accepts_anonymous
-            self._resumption = Resumption(recipient, packet, accepts_anonymous=accepts_anonymous)
-
-    def run(self) -> None:
-        """Start the operation. If no data from the log is needed, the SUBACK follows in this turn of the event loop."""
-        core, recipient = self._core, self._recipient
-        recipient.pause(ANSWER)
-        lookups: list[Cancellable] = []
-        room = core.settings.max_subscriptions - core.lookups.waiting(recipient)
-        levels = 0
-        for index, request in enumerate(self._packet.subscriptions):
-            steps = Cancellable(partial(self._answer, index, request))
-            levels += request.topic_filter.count(b"/")
-            if index < TURN_FILTERS and levels <= TURN_LEVELS and steps.start():
-                continue  # it is answered
-            if len(lookups) < room:
-                lookups.append(steps)
-                self._waiting.setdefault(request.topic_filter, []).append((index, steps))
-            else:
-                core.counters.limited["max_subscriptions"] += 1
-                why = "too many requests to the log are waiting: limits.max_subscriptions"
-                self._refuse(index, ProtocolError(why, ReasonCode.QUOTA_EXCEEDED))
-        if lookups:
-            self._client.withdrawals.append(self._withdraw)
-            core.lookups.run(recipient, partial(self._look_up, lookups), self._looked_up, size=len(lookups))
-        else:
-            self._complete()
-
-    async def _look_up(self, lookups: list[Cancellable]) -> None:
-        for steps in lookups:
-            await steps
-            await let_others_run()
-
-    def _looked_up(self, outcome: Exception | None) -> None:
-        """Complete the operation: all filters are answered, or the client has disconnected."""
-        self._client.withdrawals.remove(self._withdraw)
-        self._waiting.clear()  # a lookup that hasn't ended refers to this operation
-        if outcome is not None:
-            self._recipient.failed(outcome)
-        self._complete()
-
-    def _withdraw(self, name: bytes) -> bool:
-        """Cancel a filter after an UNSUBSCRIBE, while its start is being looked up.
-
-        It is granted, but gets no messages. Returns False if the operation does not wait for this filter.
-        """
-        lookups = self._waiting.pop(name, ())
-        for index, steps in lookups:
-            steps.cancel()
-            self._codes[index] = self._packet.subscriptions[index].qos
-        return bool(lookups)
-
-    async def _answer(self, index: int, request: Request) -> None:
-        """Grant or refuse one filter; yield first if this needs data from the log."""
-        try:
-            await self._request(index, request)
-        except ProtocolError as error:
-            self._refuse(index, error)
-        except StorageError as error:
-            self._refuse(index, ProtocolError(error.detail, REFUSED))
-            if self._rights is not None:  # the error may name the log of a denied topic
-                self._reason = self._reason or "a log can't be read now"
-        else:
-            self._codes[index] = request.qos
-            if request.no_local:
-                self._client.forget_topics()
-
-    async def _request(self, index: int, request: Request) -> None:
-        name, now_ms = request.topic_filter, self._core.clock.now_ms()
-        self._options = options_of(self._packet.properties, now_ms)
-        if exceeded := self._router.exceeded_by(name):
-            self._core.counters.limited[exceeded] += 1
-            raise ProtocolError(f"the topic filter exceeds limits.{exceeded}", ReasonCode.TOPIC_FILTER_INVALID)
-        shared, special, question = _parse(self._session, name, self._options, self._rights, now_ms)
-        rights = None if name.startswith(NOTICE_TOPICS) else self._rights
-        while rights is not None and rights.answer(question) is None:  # its cache was emptied since `on_subscribe`
-            await let_others_run()
-            await wait_for(partial(rights.ask, [question]))
-            shared, special, question = _parse(self._session, name, self._options, rights, now_ms)
-        if rights is not None and not rights.answer(question):
-            why = f"no right to {question.right.name.lower()} {question.topic.decode()!r}"
-            raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
-        if special is not None and question.right is Right.FETCH:
-            await self._fetch(index, request, special)
-            return
-        self._check_count(name)
-        if shared is not None:
-            await self._share(request, shared, special)
-        elif special is None:
-            if self._resumption is not None:
-                await self._resumption.look_up(name)
-            self._ordinary(request)
-        else:
-            await self._replay(request, special)
-
-    def _check_count(self, name: bytes, positions: int = 0) -> None:
-        limit = self._core.settings.max_subscriptions
-        subscriptions = self._session.subscriptions
-        if subscriptions.reader_of(name) is None and len(subscriptions) >= limit:
-            self._core.counters.limited["max_subscriptions"] += 1
-            why = f"the session already has {limit} subscriptions: limits.max_subscriptions"
-            raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
-        if not subscriptions.has_room(name, positions):
-            raise ProtocolError(why_refused("another subscription"), ReasonCode.QUOTA_EXCEEDED)
-
-    def _check_positions(self, count: int) -> None:
-        """Refuse a new group or replay with `count` positions if the session could exceed MAX_POSITIONS."""
-        subscriptions = self._session.subscriptions
-        if count * (len(subscriptions.groups) + len(subscriptions.replays) + 1) > MAX_POSITIONS:
-            self._core.counters.limited["max_subscriptions"] += 1
-            why = f"the filter matches {count} logs, too many for one session: use a narrower filter"
-            raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
-
-    def _ordinary(self, request: Request) -> None:
-        name = request.topic_filter
-        subscriptions = self._session.subscriptions
-        reader, before = subscriptions.ordinary, subscriptions.reader_of(name)
-        subscription, is_new = self._subscription(request, name), before is None
-        subscriptions.enter_logs()
-        feeds = self._logs.read_by(subscription)
-        starts = {feed: self._begin(feed) for feed in feeds}
-        if before is reader:
-            self._replace(reader, subscription)
-        elif before is None and self._resumption is not None:
-            self._note_changed(self._resumption.begin(subscription, starts))
-        elif before is None:
-            self._note_changed(positions.begin(reader, subscription, starts))
-        else:
-            self._take_over(before, subscription, starts)
-        # 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9], [MQTT-3.3.1-10], [MQTT-3.3.1-11]. They are sent after the SUBACK.
-        is_owed = name in subscriptions.snapshots  # the subscription that this one replaces did not get all of them
-        wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
-        known: Sequence[bytes] = () if self._resumption is None else self._resumption.known_parts(name)
-        if is_owed or (wants_retained and name not in known and may_have_retained(self._core, name, feeds)):
-            if is_owed:
-                known = subscriptions.snapshots[name].known
-            (order,) = self._core.order.take(1)
-            subscriptions.send_retained(RetainedSnapshot(subscription, feeds, order, known))
-
-    def _note_changed(self, names: list[bytes]) -> None:
-        self._changed.update(dict.fromkeys(names))
-        self._has_moved |= len(names) > 1
-
-    def _replace(self, reader: SessionReader, subscription: Subscription) -> None:
-        """Give a subscription other options. The client has the right to it, so it is not paused afterwards."""
-        before = reader.subscriptions[subscription.name]
-        if before.is_paused:
-            settle_rights(self._recipient)  # all together
-        if before.is_paused:
-            self._note_changed(positions.resume(reader, [before]))
-        reader.add(subscription)
-        self._changed[subscription.name] = None
-
-    def _take_over(self, replay: SessionReader, subscription: Subscription, starts: dict[Feed, int]) -> None:
-        """Let an ordinary subscription continue a replay with the same name: 5.0 [MQTT-3.8.4-4]."""
-        session, reader = self._session, self._session.subscriptions.ordinary
-        before = replay.subscriptions[subscription.name]
-        subscription.history_ms = subscription.begun_ms or self._core.time.now_ms()
-        self._note_changed(positions.take_over(reader, subscription, starts, replay, before))
-        for feed in starts:
-            reader.examine_until(feed, feed.subscription_start)  # for `history_ms`
-        session.notices.move(replay.source, ORDINARY)
-        self._puts += session.subscriptions.end(replay)
-        self._has_moved = True
-
-    def _begin(self, feed: Feed) -> int:
-        """Return the start of a new subscription in a log, which is after all messages that were published before."""
-        feed.check_known()
-        if feed.subscription_start > feed.visible_end:
-            self._due = max(self._due, feed.log.acknowledge_at)
-        return feed.subscription_start
-
-    # Shared subscriptions: 3.1.1 clients may use them too.
-
-    async def _share(self, request: Request, shared: SharedFilter, special: LogRequest | None) -> None:
-        if len(shared.share_name) > MAX_NAME_BYTES:  # it is part of the key of each stored position
-            why = f"the share name is longer than {MAX_NAME_BYTES} bytes"
-            raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
-        topic_filter = shared.topic_filter if special is None else special.topic_filter
-        source = b"$share/%b/%b" % (shared.share_name, topic_filter)
-        before = self._session.subscriptions.groups.get(request.topic_filter)
-        options = self._options
-        until, until_ms = await self._find_end(topic_filter, before)
-        subscription = self._subscription(request, topic_filter, special)
-        holding = set() if source in self._groups else self._logs.read_by(subscription)
-        if source in self._groups or special is None:
-            starts = {feed: self._begin(feed) for feed in holding}
-        else:
-            taking = self._logs.feeds_of([topic_filter])
-            starts = await find_starts(special.start, [topic_filter], holding, taking=taking)
-        is_new = source not in self._groups  # another session may have joined it first
-        self._check_count(request.topic_filter, len(starts) if is_new else 0)  # others may have been added
-        self._check_positions(len(starts) if is_new else 0)
-        group = self._groups.join(self._session, source, subscription)
-        group.members[self._session].set_replay_options(options, until, until_ms)
-        if is_new:
-            self._session.subscriptions.count_positions(request.topic_filter, len(starts))
-            for feed, offset in self._still_there(starts).items():
-                group.place(feed, offset).history_until = (
-                    feed.subscription_start if offset < feed.subscription_start else 0
-                )
-        group.enter_new_logs()
-        self._changed[request.topic_filter] = None
-        self._joined.append(group)
-
-    def _still_there(self, starts: dict[Feed, int]) -> dict[Feed, int]:
-        """Return the result of a look-up without the logs that were removed meanwhile."""
-        return {feed: offset for feed, offset in starts.items() if self._logs.feeds.get(feed.log.name) is feed}
-
-    def _subscription(self, request: Request, topic_filter: bytes, special: LogRequest | None = None) -> Subscription:
-        identifiers = self._packet.properties.subscription_identifiers
-        name = request.topic_filter
-        reader = self._session.subscriptions.reader_of(name)
-        return Subscription(
-            name,
-            topic_filter,
-            request.qos,
-            request.no_local,
-            request.retain_as_published,
-            identifiers[0] if identifiers else 0,
-            self._core.time.now_ms() if reader is None else reader.subscriptions[name].begun_ms,
-            is_plain=special is not None and special.is_plain,
-            with_offset=self._options.with_offset,
-        )
-
-    async def _fetch(self, index: int, request: Request, special: LogRequest) -> None:
-        """Answer `$fetch` or `$range`: grant the filter, and send one message after the SUBACK."""
-        feeds = self._logs.holding([special.topic_filter])
-        is_range = special.keyword == b"$range"
-        if not feeds:
-            why = f"no log stores topic {special.topic_filter.decode()!r}"
-            raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
-        if not is_range and all(special.start.value >= feed.visible_end for feed in feeds):
-            raise _no_offset(OffsetNotFoundError.status, feeds, special)
-        await let_others_run()
-        if self._room <= 0:
-            raise ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED)
-        name, properties = request.topic_filter, b""
-        qos = granted = reply_qos(request.qos, is_plain=special.is_plain)
-        if is_range:
-            payload = json.dumps(await self._range_of(feeds)).encode()
-        else:
-            try:
-                _, flags, _, _, properties, payload = await fetch(feeds, special)
-            except OffsetError as error:
-                raise _no_offset(error.status, feeds, special) from error
-            except StorageError as error:
-                raise ProtocolError(f"{UNREADABLE}: {error.detail}", REFUSED) from error
-            qos = min(granted, flags & FLAG_QOS_MASK)
-        reply = Message(name, payload, qos, False, properties)
-        size, limit = len(reply.encode(self._recipient.version, qos, 1)), self._recipient.max_packet_bytes
-        if size > limit:
-            why = f"the reply has {size} bytes, the client's Maximum Packet Size is {limit}"
-            raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
-        self._room -= len(name) + len(properties) + len(payload)
-        self._replies.append((index, granted, reply))
-
-    async def _range_of(self, feeds: set[Feed]) -> dict[str, Any]:
-        """Return the answer to `$range`.
-
-        The times are None if there is no message, or if the disk can't be read now.
-        """
-        wall_ms = self._core.time.wall_ms
-        # If the topic has moved to another log, its oldest messages are in the log with the lowest offsets.
-        first = min(feeds, key=lambda feed: feed.log.log_start_offset).log
-        last = max(feeds, key=lambda feed: feed.visible_end)
-        start, end = first.log_start_offset, last.visible_end
-        found: RecordBatch | StorageError | None = None
-        if start < end:
-            found = await answer_to(partial(first.load, start))
-        records = found.records() if isinstance(found, RecordBatch) else []
-        return {
-            "log": last.log.name,
-            "log_start_offset": start,
-            "high_watermark": end,
-            "oldest": next((wall_ms(record[COMMIT_MS]) for record in records if start <= record[OFFSET] < end), None),
-            "newest": wall_ms(last.log.last_ms) if records else None,
-        }
-
-    async def _replay(self, request: Request, special: LogRequest) -> None:
-        """Start a replay. If one with the same filter and another <from> exists, move it."""
-        session, name, options = self._session, request.topic_filter, self._options
-        subscription = self._subscription(request, special.topic_filter, special)
-        reader = session.subscriptions.replays.get(source_of(name))
-        if reader and name in reader.subscriptions and options.start_text in (b"", reader.replay_options.start_text):
-            # The same <from> again, or none, does not move the position; only the options may change.
-            until, until_ms = await self._find_end(special.topic_filter, reader)
-            if session.subscriptions.reader_of(name) is reader:  # another SUBSCRIBE may have replaced it meanwhile
-                self._change_options(reader, subscription, options, until, until_ms)
+    async def _subscribe(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
+        """Begin to answer a SUBSCRIBE. The client's next packets wait until it has begun, but not for its SUBACK."""
+        core = self._core
+        while (rights := recipient.rights) is not None and rights.has_authoriser:
+            questions = _open_questions(recipient.session, packet, rights, core.clock.now_ms())
+            if not questions:
+                break
+            if len(questions) > MAX_QUESTIONS:
+                why = f"a SUBSCRIBE has {len(questions)} filters for plugins to decide, the limit is {MAX_QUESTIONS}"
+                client.end_because(why, ReasonCode.QUOTA_EXCEEDED)
                 return
-        filters = [special.topic_filter]
-        feeds, taking = self._logs.read_by(subscription), self._logs.feeds_of(filters)
-        starts = await find_starts(special.start, filters, feeds, taking=taking)
-        until, until_ms = await self._find_end(special.topic_filter, None)
-        self._check_count(name, len(starts))  # other subscriptions may have been added
-        self._check_positions(len(starts))
-        ordinary, reader = session.subscriptions.ordinary, session.reader(source_of(name))
-        if reader.online is None:
-            attach_reader(reader, self._recipient)
-        starts, before = self._still_there(starts), ordinary.subscriptions.get(name)
-        if before is not None:  # the new subscription gets what this one had missed: 5.0 [MQTT-3.8.4-4]
-            for feed in ordinary.logs_of(before):
-                offset = ordinary.position_of(before, feed)
-                starts[feed] = min(offset, starts.get(feed, offset))
-            self._has_moved = True
-        for other in list(reader.subscriptions):
-            reader.remove(other)
-            self._changed[other] = None
-        reader.set_replay_options(options, {})
-        positions.start_over(reader)
-        for feed, offset in starts.items():
-            reader.place(feed, offset)
-        self._changed[name] = None
-        reader.add(subscription)
-        reader.enter_logs(None)  # those that began during the look-up
-        reader.set_replay_options(options, until, until_ms)
-        if before is not None:  # only now, so that the filter keeps its backlogs
-            self._note_changed(positions.end(ordinary, [before]))
-            session.notices.move(ORDINARY, ANY_READER)
-            self._puts += drop_unneeded(ordinary)
-        session.subscriptions.count_positions(name, len(starts))
+            await wait_for(partial(rights.ask, questions))
 
-    def _change_options(
-        self,
-        reader: SessionReader,
-        subscription: Subscription,
-        options: ReplayOptions,
-        until: dict[str, int],
-        until_ms: int,
-    ) -> None:
-        """Replace the subscription of a replay, and keep its positions."""
-        self._replace(reader, subscription)
-        if reader.until and reader.until is not until:  # it continues in the logs in which it had reached its end
-            for feed in self._logs.read_by(subscription) - reader.cursors.keys():
-                reader.place(feed, reader.until.get(feed.log.name, reader.position_in(feed)))
-        if reader.replay_options.start_text:
-            options = replace(options, start_text=reader.replay_options.start_text)
-        reader.set_replay_options(options, until, until_ms)
-
-    async def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> tuple[dict[str, int], int]:
-        """Return the end of a replay as (offset by log, time in the future); see `delivery.replay_end`.
-
-        The same `replay-until` as that of the subscription `before` doesn't move the end.
-        """
-        end, filters = self._options.until, [topic_filter]
-        if end is None:
-            return {}, 0
-        if (
-            before is not None
-            and before.has_end
-            and before.replay_options.until_text in (b"", self._options.until_text)
-        ):
-            return before.until, before.until_ms
-        if end.kind is FromKind.TIME and end.value > self._core.clock.now_ms():
-            return {}, end.value
-        feeds, taking = self._logs.holding(filters), self._logs.feeds_of(filters)
-        if end.kind is FromKind.OFFSET and len(taking) == 1:
-            ends = {feed: end.value if feed in taking else min(end.value, feed.visible_end) for feed in feeds}
-        else:
-            ends = await find_starts(end, filters, feeds, taking=taking)
-        return {feed.log.name: offset for feed, offset in ends.items()}, 0
-
-    def _refuse(self, index: int, error: ProtocolError) -> None:
-        known = error.reason_code in REASON_CODES[PacketType.SUBACK]
-        self._codes[index] = error.reason_code if known and self._recipient.version == V5 else REFUSED
-        self._refused.append((self._packet.subscriptions[index].topic_filter.decode(), error.detail))
-
-    def _note_refused(self) -> None:
-        """Log the refused filters in one line, because a SUBSCRIBE may have thousands."""
-        if not self._refused:
+        if self._changes_nothing(client, recipient, packet):
+            # An earlier SUBSCRIBE for these filters may not be stored yet.
+            recipient.pause(ANSWER)
+            core.after(
+                BALANCED if recipient.session.persistent else FAST, client, partial(_grant_again, client, packet)
+            )
             return
-        (topic_filter, why), *others = self._refused
-        self._refused, self._reason = [], self._reason or why
-        more = f"; {counted(len(others), 'more filter')} refused" if others else ""
-        what = "subscription to %r refused: %s%s"
-        self._session.note(logging.WARNING, what, topic_filter, why, more, topic=topic_filter)
-        self._client.note_refusal(what % (topic_filter, why, more))
 
-    def _alive(self) -> bool:
-        return self._client.recipient is self._recipient
+        resumption = None
+        if recipient.bridge is BridgeKind.BOOKMARKING:
+            resumption = Resumption(
+                recipient, packet, accepts_anonymous=self._admission.authenticator.accepts_anonymous
+            )
+        operation = SubscribeOperation(client, recipient, packet, core, self._router, self._sessions, resumption)
+        for feed in self._unknown_logs(recipient.session, packet):
+            if not feed.is_known:
+                await wait_for(feed.when_known)
+        if core.peers.may_publish:
+            # In a cluster, the offsets of the messages that were accepted before are unknown until they are stored.
+            _: StorageError | None = await answer_to(partial(core.storage.after, BALANCED))
+        run(operation.run())
 
-    def _complete(self) -> None:
-        """Store the changes, and then send the SUBACK."""
-        session, core, registry = self._session, self._core, self._client.registry
-        self._note_refused()
-        if not self._alive():
-            # Store nothing for a session that has ended.
-            if session.persistent and registry.get(session.client_id) is session:
-                core.store([*self._puts, *session.change_puts(self._changed)])
-            return
-        if session.persistent:
-            meta = core.storage.meta
-            self._unstored = {name for name in self._changed if not session.subscriptions.is_stored(name, meta)}
-            readers = dict.fromkeys(map(session.subscriptions.reader_of, self._changed))
-            puts = [*self._puts, session.put(), *session.subscriptions.puts(self._changed)]
-            puts += session.position_puts(cursor for r in readers if r is not None for cursor in r.cursors.values())
-            # Store the messages in flight in two cases. After a move, no position refers to them any more. And after a
-            # crash, the reader would go back to them, so a new subscription would get messages from before its start.
-            if self._has_moved or (self._unstored and session.inflight and session.subscriptions.ordinary in readers):
-                puts += session.progress_puts()
-            for group in self._joined:
-                puts += group.puts()
-            core.store(puts)
-        core.after(self._due, self._client, self._finish)
+    def _changes_nothing(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> bool:
+        """Return whether all filters of a SUBSCRIBE can be granted without any change to the session."""
+        subscriptions = recipient.session.subscriptions
+        reader = subscriptions.ordinary
+        # After a fault, or during the look-ups of an earlier SUBSCRIBE, a subscription may exist only in memory.
+        if self._core.storage.fault is not None or recipient.withdrawals:
+            return False
+        if client.publisher is None or client.publisher.unsent_answers:
+            return False
+        if reader.paused or subscriptions.snapshots:
+            return False
+        if len(packet.subscriptions) * (len(reader.cursors) or 1) > MAX_CHECKS:
+            return False
+        identifier = 0
+        if packet.properties:
+            if packet.properties.user_properties:  # they may ask for a replay
+                return False
+            (identifier,) = packet.properties.subscription_identifiers
+        for request in packet.subscriptions:  # noqa: SIM110  `all` would add a third to the time
+            if not _is_repeated(recipient, reader, request, identifier):
+                return False
+        return True
 
-    def _finish(self, error: StorageError | None) -> None:
-        recipient, client = self._recipient, self._client
-        if not self._alive():
-            return
-        replies = []
-        for index, qos, message in self._replies:
-            # A request of 20 bytes may have a reply of a megabyte.
-            if recipient.is_backed_up:
-                self._refuse(index, ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED))
-            else:
-                self._codes[index] = qos
-                replies.append(message)
-        # Repeated subscriptions, fetches and sessions that aren't stored need no disk.
-        for index, request in enumerate(self._packet.subscriptions):
-            if error is not None and request.topic_filter in self._unstored:
-                self._refuse(index, ProtocolError("a new subscription can't be stored now", REFUSED))
-        self._note_refused()
-        # One code for each filter, either the granted QoS or an error: 3.1.1 [MQTT-3.8.4-5], 5.0 [MQTT-3.8.4-6],
-        # [MQTT-3.8.4-7], [MQTT-3.9.3-2]; under the packet id of the SUBSCRIBE: [MQTT-3.8.4-2], 3.1.1 [MQTT-2.3.1-7],
-        # 5.0 [MQTT-2.2.1-6].
-        codes = [REFUSED if code is None else code for code in self._codes]
-        suback = SubackPacket(self._packet.packet_id, codes)
-        if self._reason and client.wants_reasons and recipient.version == V5:  # 5.0 [MQTT-3.1.2-29]
-            suback.properties.reason_string = self._reason
-        if self._resumption is not None:
-            self._resumption.answer(suback)
-        client.send_suback(self._packet, suback)
-        for message in replies:
-            # A client that asks for one message gets it even if it has expired.
-            reply = message._replace(stored_ms=self._core.time.now_ms())
-            if not send_message(recipient, reply, DeliveryOptions(reply.qos)):
-                send_message(recipient, reply, DeliveryOptions(0))  # the window is full, and no log holds the reply
-        for group in self._joined:
-            member = group.members.get(self._session)
-            if member is not None:  # it may have unsubscribed in the meantime
-                group.came_online(member, recipient)
-
-
-def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolError:
-    logs = ", ".join(sorted(repr(feed.log.name) for feed in feeds))
-    stored = describe_range(*reach(feeds))
-    error = f"{status}: the topic has no message at offset {special.start.value} of log {logs}: {stored}"
-    return ProtocolError(error, ReasonCode.TOPIC_FILTER_INVALID)
-
-
-def _parse(
-    session: Session, name: bytes, options: ReplayOptions, rights: Rights | None, now_ms: int
-) -> tuple[SharedFilter | None, LogRequest | None, Question]:
-    """Return what a subscription asks for: (parts of `$share`, request to the log, the needed right).
-
-    Raises ProtocolError if its filter is invalid.
-    """
-    shared = parse_shared(name)
-    inner = name if shared is None else shared.topic_filter
-    is_plain = session.subscriptions.is_plain(name, default=session.core.settings.plain_replays)
-    special = parse_special(inner, now_ms, is_plain=is_plain)
-    if shared is not None and special is not None and special.keyword != b"$replay":
-        why = "of the $ filters, only $replay/<from>/<filter> can be shared"
-        raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
-    # The other options of a member don't change what its group reads.
-    is_replay = options.is_replay if shared is None else bool(options.start_text)
-    if options.with_offset and not is_replay and shared is None and special is None and rights is not None:
-        is_replay = _may_only_replay(rights, inner)
-    if special is None and is_replay and not is_reserved(inner):
-        special = LogRequest(b"$replay", options.start, inner, is_plain)
-    if special is None:
-        return shared, None, Question(Right.SUBSCRIBE, inner, selects=True)
-    right = Right.REPLAY if special.keyword in (b"$replay", b"$log") else Right.FETCH
-    return shared, special, Question(right, special.topic_filter, selects=True)
-
-
-def _may_only_replay(rights: Rights, topic_filter: bytes) -> bool:
-    """Return whether a client can get offsets only from a replay, which then begins at `latest`.
-
-    It is True while the decision about the right to replay is pending, so that the caller asks for it.
-    """
-    if rights.verdict(Right.SUBSCRIBE, topic_filter, selects=True) is False or rights.only_filters(topic_filter):
-        return rights.verdict(Right.REPLAY, topic_filter, selects=True) is not False
-    return False
+    def _unknown_logs(self, session: Session, packet: SubscribePacket) -> list[Feed]:
+        """Return the delayed logs of a SUBSCRIBE that have not found their visible end since the start."""
+        logs, now_ms = self._router.logs, self._core.clock.now_ms()
+        if not logs.has_unknown_ends:
+            return []
+        found = []
+        for request in packet.subscriptions:
+            with suppress(ProtocolError):  # the filter will be refused
+                _, _, question = parse_filter(session, request.topic_filter, NO_OPTIONS, None, now_ms)
+                found += [feed for feed in logs.holding([question.topic]) if not feed.is_known]
+        return found
 
 
 def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, now_ms: int) -> list[Question]:
@@ -659,7 +128,24 @@ def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, n
     for request in packet.subscriptions:
         with suppress(ProtocolError):  # the filter will be refused
             options = options_of(packet.properties, now_ms)
-            _, _, question = _parse(session, request.topic_filter, options, rights, now_ms)
+            _, _, question = parse_filter(session, request.topic_filter, options, rights, now_ms)
             if not request.topic_filter.startswith(NOTICE_TOPICS) and rights.answer(question) is None:
                 questions.append(question)
     return questions
+
+
+def _is_repeated(recipient: Recipient, reader: SessionReader, request: Request, identifier: int) -> bool:
+    name = request.topic_filter
+    known = reader.subscriptions.get(name)
+    options = request.qos, request.no_local, request.retain_as_published, identifier
+    if known is None or options != (known.qos, known.no_local, known.retain_as_published, known.identifier):
+        return False
+    if known.with_offset or reader.router.exceeded_by(name) or not recipient.may(reader.right, name, selects=True):
+        return False
+    return request.retain_handling in _NO_RETAINED_AGAIN or not may_have_retained(recipient.core, name, reader.cursors)
+
+
+def _grant_again(client: Client, packet: SubscribePacket, _: StorageError | None) -> None:
+    if client.recipient is not None:
+        codes = [request.qos for request in packet.subscriptions]
+        client.send_suback(packet, SubackPacket(packet.packet_id, codes))

@@ -1,71 +1,78 @@
 """Handle UNSUBSCRIBE."""
 
-from highway.broker.core import Puts
+from highway.broker.core import Core, Puts
+from highway.broker.delivery.groups.registry import Groups
 from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions import positions
 from highway.broker.sessions.reader import MANY_SUBSCRIPTIONS, SessionReader
 from highway.broker.sessions.recipient import Recipient
-from highway.broker.sessions.session import Session
 from highway.errors import StorageError
 from highway.mqtt import ReasonCode, UnsubackPacket, UnsubscribePacket, encode_within
 from highway.storage import Durability
 
-from .registry import Client
+from .client import Client
 
 
-def on_unsubscribe(client: Client, recipient: Recipient, packet: UnsubscribePacket) -> None:
-    """End the named subscriptions, then send UNSUBACK; for a persistent session, after the change is stored."""
-    core, session = client.core, recipient.session
-    puts: Puts = session.progress_puts() if session.persistent and session.inflight else []
-    codes = _end_subscriptions(client, session, packet, puts)
-    observer = client.identity.observer
-    if observer is not None:
-        for name, code in zip(packet.topic_filters, codes, strict=True):
-            if code == ReasonCode.SUCCESS:
-                observer.unsubscribed(name)
+class UnsubscribeHandler:
+    """Answers the UNSUBSCRIBE of every client."""
 
-    def answer(error: StorageError | None) -> None:
-        # Always answer, in the order of the filters and with the same packet id: [MQTT-3.10.4-4], [MQTT-3.10.4-5],
-        # 3.1.1 [MQTT-2.3.1-7], 5.0 [MQTT-2.2.1-6], [MQTT-3.11.3-1], [MQTT-3.11.3-2].
-        has_ended = error is None or not session.persistent
-        answers: list[int] = codes if has_ended else [ReasonCode.UNSPECIFIED_ERROR] * len(codes)
-        unsuback = UnsubackPacket(packet.packet_id, answers)
-        core.counters.control_sent += 1
-        client.link.write(encode_within(unsuback, recipient.version, recipient.max_packet_bytes))
+    def __init__(self, core: Core, groups: Groups) -> None:
+        self._core = core
+        self._groups = groups
 
-    if session.persistent:
-        puts += [session.put(), *session.subscriptions.puts(packet.topic_filters)]
-    core.store(puts)
-    core.after(Durability.BALANCED if session.persistent else Durability.FAST, client, answer)
+    def handle(self, client: Client, recipient: Recipient, packet: UnsubscribePacket) -> None:
+        """End the named subscriptions, then send UNSUBACK; for a persistent session, after the change is stored."""
+        core, session = self._core, recipient.session
+        puts: Puts = session.progress_puts() if session.persistent and session.inflight else []
+        codes = self._end_subscriptions(recipient, packet, puts)
+        observer = client.identity.observer
+        if observer is not None:
+            for name, code in zip(packet.topic_filters, codes, strict=True):
+                if code == ReasonCode.SUCCESS:
+                    observer.unsubscribed(name)
 
+        def answer(error: StorageError | None) -> None:
+            # Always answer, in the order of the filters and with the same packet id: [MQTT-3.10.4-4], [MQTT-3.10.4-5],
+            # 3.1.1 [MQTT-2.3.1-7], 5.0 [MQTT-2.2.1-6], [MQTT-3.11.3-1], [MQTT-3.11.3-2].
+            has_ended = error is None or not session.persistent
+            answers: list[int] = codes if has_ended else [ReasonCode.UNSPECIFIED_ERROR] * len(codes)
+            unsuback = UnsubackPacket(packet.packet_id, answers)
+            core.counters.control_sent += 1
+            client.link.write(encode_within(unsuback, recipient.version, recipient.max_packet_bytes))
 
-def _end_subscriptions(client: Client, session: Session, packet: UnsubscribePacket, puts: Puts) -> list[int]:
-    """End subscriptions; return a reason code for each, and add the changes to store to `puts`.
+        if session.persistent:
+            puts += [session.put(), *session.subscriptions.puts(packet.topic_filters)]
+        core.store(puts)
+        core.after(Durability.BALANCED if session.persistent else Durability.FAST, client, answer)
 
-    Filters are compared byte by byte, one after the other: [MQTT-3.10.4-1], [MQTT-3.10.4-6]. An ended subscription gets
-    no new messages, and the delivery of earlier ones is completed: [MQTT-3.10.4-2], [MQTT-3.10.4-3].
-    """
-    codes: list[int] = []
-    subscriptions, ordinary = session.subscriptions, session.subscriptions.ordinary
-    ended: dict[bytes, Subscription] = {}
-    for name in packet.topic_filters:
-        withdrawn = [withdraw(name) for withdraw in client.withdrawals]
-        existed = any(withdrawn)
-        reader = None if name in ended else subscriptions.reader_of(name)
-        subscriptions.snapshots.pop(name, None)  # a replay may have replaced the subscription that it belongs to
-        if name in subscriptions.groups:
-            puts += client.registry.groups.leave(session, name)
-        elif reader is ordinary:
-            ended[name] = ordinary.subscriptions[name]
-        elif reader is not None:
-            puts += subscriptions.end(reader)
-        codes.append(ReasonCode.SUCCESS if existed or reader else ReasonCode.NO_SUBSCRIPTION_EXISTED)
-    if ended:
-        if changed := positions.end(ordinary, ended.values()):
-            puts += session.change_puts(changed)
-        puts += drop_unneeded(ordinary)
-    session.wake()  # a cursor may have waited for one in a log that the session has left
-    return codes
+    def _end_subscriptions(self, recipient: Recipient, packet: UnsubscribePacket, puts: Puts) -> list[int]:
+        """End subscriptions; return a reason code for each, and add the changes to store to `puts`.
+
+        Filters are compared byte by byte, one after the other: [MQTT-3.10.4-1], [MQTT-3.10.4-6]. An ended subscription gets
+        no new messages, and the delivery of earlier ones is completed: [MQTT-3.10.4-2], [MQTT-3.10.4-3].
+        """
+        session = recipient.session
+        codes: list[int] = []
+        subscriptions, ordinary = session.subscriptions, session.subscriptions.ordinary
+        ended: dict[bytes, Subscription] = {}
+        for name in packet.topic_filters:
+            withdrawn = [withdraw(name) for withdraw in recipient.withdrawals]
+            existed = any(withdrawn)
+            reader = None if name in ended else subscriptions.reader_of(name)
+            subscriptions.snapshots.pop(name, None)  # a replay may have replaced the subscription that it belongs to
+            if name in subscriptions.groups:
+                puts += self._groups.leave(session, name)
+            elif reader is ordinary:
+                ended[name] = ordinary.subscriptions[name]
+            elif reader is not None:
+                puts += subscriptions.end(reader)
+            codes.append(ReasonCode.SUCCESS if existed or reader else ReasonCode.NO_SUBSCRIPTION_EXISTED)
+        if ended:
+            if changed := positions.end(ordinary, ended.values()):
+                puts += session.change_puts(changed)
+            puts += drop_unneeded(ordinary)
+        session.wake()  # a cursor may have waited for one in a log that the session has left
+        return codes
 
 
 def drop_unneeded(reader: SessionReader) -> Puts:

@@ -32,7 +32,7 @@ import zstandard
 
 from highway.compression import compress, decompressor
 from highway.errors import MqttError, ProtocolError
-from highway.mqtt import ReasonCode, check_stored_properties
+from highway.mqtt import PublishPacket, ReasonCode, check_stored_properties
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, pick
 
 BUNDLE_TOPIC = b"$bridge"
@@ -84,6 +84,11 @@ def encode_bundle(bundle: Bundle) -> bytes:
     )
     head = pack(_HEAD, len(payloads), len(numbers), len(topics))
     return compress(b"".join([head, pack(_arrays(len(payloads), len(numbers)), *columns), *numbers, topics, *payloads]))
+
+
+def is_bundle(packet: PublishPacket) -> bool:
+    """Return whether a PUBLISH carries a bundle."""
+    return packet.topic_name == BUNDLE_TOPIC and packet.qos == 1
 
 
 def decode_bundle(payload: bytes) -> Bundle:

@@ -174,7 +174,7 @@ class Router:
 
     def _keep_only(self, routes: dict[bytes, Route]) -> None:
         self._routes, self._route_bytes = routes, 0
-        self._core.devices.just_noted.clear()  # it would keep the other routes in memory
+        self._core.devices.note_all_again()  # `just_noted` would keep the other routes in memory
         self._forget_known_topics()
         self._forget_all_matching()
 

@@ -340,7 +340,7 @@ def _first_kept(kept: MessageCopies, feed: Feed, topic_filters: Iterable[bytes],
 def disconnect(broker: Broker, client_id: str) -> None:
     """Disconnect a client if it is online. Its session stays, and it may reconnect."""
     session_of(broker, client_id)
-    client = broker.sessions.clients.get(client_id)
+    client = broker.clients.get(client_id)
     if client is not None:
         logger.info("closed by an operator", extra=about(client=client_id, peer=client.link.peer))
         client.end(ReasonCode.ADMINISTRATIVE_ACTION)

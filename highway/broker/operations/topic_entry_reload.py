@@ -15,46 +15,47 @@ for ever. When a topic is used again, it gets a new log, which starts above the 
 stands for two messages.
 """
 
-from highway.broker.connections.registry import Registry
-from highway.broker.core import Puts
+from highway.broker.core import Core, Puts
+from highway.broker.delivery.groups.registry import Groups
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
+from highway.broker.publishing.append_buffer import AppendBuffer
 
 # Limits for one turn of the event loop: logs that are removed, and readers that are examined.
 MAX_LOGS, MAX_READERS = 50, 1000
 PAUSE_S = 0.5  # because each removal clears the table of routes
 
 
-def change_entries(sessions: Registry) -> None:
+def change_entries(core: Core, router: Router, groups: Groups) -> None:
     """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
-    core, router = sessions.core, sessions.router
     begun = router.logs.begun
     router.logs.change(core.settings.all_entries)
     router.clear()
     if router.logs.begun == begun:
         return
     router.follow_epoch()
-    for group in sessions.groups.values():  # a member at another node would begin the group at the end of such a log
+    for group in groups.values():  # a member at another node would begin the group at the end of such a log
         group.enter_new_logs()
         core.store(group.puts())
 
 
-def remove_empty_logs(sessions: Registry, *, at_once: bool = False) -> None:
+async def remove_empty_logs(core: Core, router: Router, buffer: AppendBuffer, *, at_once: bool = False) -> None:
     """Remove the empty logs of single topics, in several turns of the event loop unless `at_once`."""
-    _remove_some(sessions, [feed for feed in sessions.router.logs.of_topics() if feed.log.is_empty], at_once=at_once)
+    empty = [feed for feed in router.logs.of_topics() if feed.log.is_empty]
+    while empty and core.storage.fault is None:
+        buffer.flush()  # the current batch may have a message for one of these logs
+        _remove_some(core, router, empty, at_once=at_once)
+        if empty:
+            await core.sleep(PAUSE_S)
 
 
-def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False) -> None:
-    """Remove the logs in `empty` that are not needed, and continue in a later turn.
+def _remove_some(core: Core, router: Router, empty: list[Feed], *, at_once: bool) -> None:
+    """Take as many logs out of `empty` as one turn allows, and remove those that are not needed.
 
     A log is needed if it has delayed or kept messages, if a client may still acknowledge one of its messages, or if a replay
     ends there.
     """
-    core, router = sessions.core, sessions.router
-    if not empty or core.storage.fault is not None:
-        return
-    sessions.dispatcher.buffer.flush()  # the current batch may have a message for one of these logs
     removed: set[Feed] = set()
     puts: Puts = []
     examined = 0
@@ -79,8 +80,6 @@ def _remove_some(sessions: Registry, empty: list[Feed], *, at_once: bool = False
         router.clear()
         if router.logs.begun != begun:
             router.follow_epoch([feed.topic_name for feed in removed if feed.topic_name in router.filters])
-    if empty:
-        core.scheduler.call_later(PAUSE_S, _remove_some, sessions, empty)
 
 
 def _place_absent(router: Router, feed: Feed) -> list[Cursor]:

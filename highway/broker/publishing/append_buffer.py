@@ -7,6 +7,8 @@ all of its messages:
     begin() ... messages and acknowledgements of many clients ... end()
 
 A packet that reads a log must call `flush` first, so that all earlier messages are in the log.
+
+The way of a message continues at `Feed.append` (`logs/feed.py`).
 """
 
 import logging
@@ -34,7 +36,7 @@ logger = logging.getLogger("highway.broker")
 
 
 class PublishingClient(Served, Protocol):
-    """A client that gets answers to its packets."""
+    """A client that gets answers to its packets: a `Publisher`. The buffer changes its two fields."""
 
     unsent_answers: int
     """Number of answers that wait for the disk."""
@@ -63,17 +65,25 @@ class AppendBuffer:
     def __init__(self, core: Core, retained: Retained) -> None:
         self.batch = Batch()
         self.is_open = False
-        # Called with the changes of each failed append. State in memory that is ahead of storage must go back to what
-        # is stored. Otherwise the broker would take a resent message for a repetition, and acknowledge it without
-        # storing it.
-        self.on_append_failed: list[Callable[[Puts], None]] = []
-        self.released: dict[bytes, None] = {}  # keys of QoS 2 packet ids to delete after the messages are appended
+        self._on_failure: list[Callable[[Puts], None]] = []
+        self._released: dict[bytes, None] = {}  # keys of QoS 2 packet ids to delete after the messages are appended
         self._core = core
         self._retained = retained
         self._answers: list[Answer] = []
         self._bytes = 0  # size of the messages that `add` has added
         self._puts: dict[Feed, Puts] = {}  # changes that are stored atomically with the messages
         self._durability: dict[Feed, Durability] = {}  # if a message requests more than the durability of its log
+
+    def watch_failures(self, restore: Callable[[Puts], None]) -> None:
+        """Call `restore` with the changes of each failed append.
+
+        State in memory that is ahead of storage must go back to what is stored. Otherwise the broker would take a resent
+        message for a repetition, and acknowledge it without storing it.
+        """
+        self._on_failure.append(restore)
+
+    def unwatch_failures(self, restore: Callable[[Puts], None]) -> None:
+        self._on_failure.remove(restore)
 
     def begin(self) -> None:
         """Collect messages until `end` is called."""
@@ -98,7 +108,7 @@ class AppendBuffer:
         batch, feed = self.batch, route.feed
         assert feed is not None
         if flags & FLAG_RETAIN:
-            batch.retained_by[len(batch.payloads)] = client_id
+            batch.note_retained(len(batch.payloads), client_id)
         batch.append(route, flags, properties, payload)
         if durability:
             self._durability[feed] = max(durability, self._durability.get(feed, durability))
@@ -108,18 +118,29 @@ class AppendBuffer:
         assert feed is not None
         self._puts.setdefault(feed, []).extend(puts)
 
+    def put_packet_id(self, feed: Feed | None, put: tuple[bytes, bytes | None]) -> None:
+        """Store the packet id of a QoS 2 message atomically with it. It replaces the same id of an earlier message."""
+        key, _ = put
+        self._released.pop(key, None)
+        self.put(feed, [put])
+
+    def delete_packet_ids(self, puts: Puts) -> None:
+        """Delete the packet ids of released QoS 2 messages, after the collected messages are appended."""
+        self._released.update((key, None) for key, _ in puts)
+
+    def keep_only(self, indexes: Sequence[int]) -> None:
+        """Remove all other messages from the batch. No answer may wait for these, or for later ones."""
+        self.batch = self.batch.select(indexes)
+
     def add_bundle(self, routes: Sequence[Route], bundle: Bundle, client_id: str) -> None:
         """Add the messages of a bundle. The caller must call `answer` next."""
         batch = self.batch
         for index, flags in enumerate(bundle.flags, len(batch.payloads)):
             if flags & FLAG_RETAIN:
-                batch.retained_by[index] = client_id
+                batch.note_retained(index, client_id)
         # Readers must not see them before the sync: the bridge would resend what a crash takes, and they would get it twice.
         self._durability.update(dict.fromkeys(map(_FEED, routes), Durability.SAFE))
-        batch.routes += routes
-        batch.flags += bundle.flags
-        batch.properties += bundle.properties
-        batch.payloads += bundle.payloads
+        batch.extend(routes, bundle.flags, bundle.properties, bundle.payloads)
         self._bytes += MAX_BATCH_BYTES
 
     def answer(
@@ -158,8 +179,8 @@ class AppendBuffer:
             return
         self._answers, self._bytes = [], 0
         outcomes = self._append(batch) if batch.payloads else {}
-        if self.released:
-            released, self.released = self.released, {}
+        if self._released:
+            released, self._released = self._released, {}
             self._core.store(list(released.items()), Durability.SAFE)
         distinct = set(outcomes.values())
         common = distinct.pop() if len(distinct) == 1 else None
@@ -192,7 +213,7 @@ class AppendBuffer:
     def _append(self, batch: Batch) -> dict[Feed | None, Outcome]:
         """Begin a new batch, append each message of the old one to its log, and return the outcome for each log."""
         self.batch = Batch()
-        batch.orders = self._core.order.take(len(batch.payloads))
+        batch.set_orders(self._core.order.take(len(batch.payloads)))
         requested, self._durability = self._durability, {}
         puts, self._puts = self._puts, {}
         outcomes: dict[Feed | None, Outcome] = {}
@@ -207,7 +228,7 @@ class AppendBuffer:
                 if error is not feed.log.fault:  # storage has logged that once
                     logger.exception("log %s: append failed, %d messages refused", feed.log.name, len(part.payloads))
                 outcomes[feed] = error if isinstance(error, StorageError) else StorageError(repr(error))
-                for restore in self.on_append_failed:
+                for restore in self._on_failure:
                     restore(puts.get(feed, []))
             else:
                 outcomes[feed] = feed.log.acknowledge_at

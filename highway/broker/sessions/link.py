@@ -51,6 +51,11 @@ class Link(Protocol):
         """Handle the packets that were received while the client waited."""
 
 
+def host_of(peer: str) -> str:
+    """Return the address of a client without its port, so that log lines about its connections are equal."""
+    return peer.rpartition(":")[0] or peer
+
+
 class TopicAliases(dict[bytes, int]):
     """The topic aliases that the broker has set on one connection, by topic name: 5.0 [MQTT-3.3.2-7]."""
 

@@ -223,7 +223,7 @@ class SessionReader(Reader):
         self.router.add(self, subscription)  # first, because this may replace its name by an equal one
         self.subscriptions = with_item(self.subscriptions, subscription.name, subscription)
         if subscription.no_local:
-            self.session.uses_no_local = True
+            self.session.subscriptions.note_no_local()
         if self.source:
             self.prefix = subscription.topic_prefix
             self.is_plain = subscription.is_plain

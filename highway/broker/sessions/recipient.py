@@ -19,7 +19,7 @@ import enum
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
@@ -45,6 +45,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger("highway.broker")
 
 _NONE: frozenset = frozenset()  # type: ignore[type-arg]  # of any kind
+
+
+# Cancels one filter of a SUBSCRIBE after an UNSUBSCRIBE, and returns False if the SUBSCRIBE doesn't wait for that filter.
+Withdrawal: TypeAlias = Callable[[bytes], bool]
 
 
 class Pause(enum.Enum):
@@ -85,6 +89,8 @@ class Recipient:
         "stopped_logs",
         "topic_aliases",
         "version",
+        "wants_reasons",
+        "withdrawals",
     )
 
     def __init__(
@@ -108,6 +114,8 @@ class Recipient:
         self.version = packet.protocol_version
         self.max_packet_bytes = MAX_PACKET_BYTES  # the largest packet that the client takes
         self.topic_aliases: TopicAliases | None = None  # None if the client takes none: 5.0 [MQTT-3.1.2-27]
+        self.wants_reasons = False  # whether acknowledgements may have a reason string: 5.0 [MQTT-3.1.2-29]
+        self.withdrawals: tuple[Withdrawal, ...] = ()  # one for each SUBSCRIBE that waits for a lookup
         self.inflight = session.own_inflight()
         self.inflight.limit = core.settings.max_inflight
         self.paused = [ANSWER]
@@ -129,6 +137,7 @@ class Recipient:
         asked = packet.properties
         self.inflight.limit = min(asked.receive_maximum or MAX_PACKET_ID, self.inflight.limit)
         self.max_packet_bytes = asked.maximum_packet_size or MAX_PACKET_BYTES
+        self.wants_reasons = asked.request_problem_information != 0
         if asked.topic_alias_maximum:
             self.topic_aliases = TopicAliases(asked.topic_alias_maximum)
 
@@ -233,6 +242,14 @@ class Recipient:
         if wait_s and self.wake_after(wait_s):
             self.counters.limited["catchup_bytes"] += 1
         return not wait_s
+
+    # SUBSCRIBEs that wait for a lookup.
+
+    def add_withdrawal(self, withdraw: Withdrawal) -> None:
+        self.withdrawals += (withdraw,)
+
+    def remove_withdrawal(self, withdraw: Withdrawal) -> None:
+        self.withdrawals = tuple(other for other in self.withdrawals if other != withdraw)
 
     # Rights.
 

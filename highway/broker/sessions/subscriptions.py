@@ -62,13 +62,14 @@ _ENDED = SessionReader(cast("Any", None), cast("Any", None), ORDINARY)
 class Subscriptions:
     """All subscriptions of one session, also shared ones, and its positions in the logs."""
 
-    __slots__ = ("_logs_seen", "_positions", "_size", "groups", "ordinary", "replays", "snapshots")
+    __slots__ = ("_logs_seen", "_positions", "_size", "groups", "ordinary", "replays", "snapshots", "uses_no_local")
 
     def __init__(self, ordinary: SessionReader) -> None:
         self.ordinary = ordinary
         self.replays: dict[bytes, SessionReader] = NO_ITEMS  # one for each $replay and $log, by source
         self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
         self.snapshots: dict[bytes, RetainedSnapshot] = NO_ITEMS  # to send, by name of the subscription
+        self.uses_no_local = False  # whether a subscription that isn't shared has or had No Local
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._size = 0  # estimated memory
         self._positions: dict[bytes, int] = NO_ITEMS  # that a group or replay began with, by name of the subscription
@@ -112,6 +113,9 @@ class Subscriptions:
         self._positions = self._positions or {}
         self._grow((positions - self._positions.get(name, 0)) * _POSITION_BYTES)
         self._positions[name] = positions
+
+    def note_no_local(self) -> None:
+        self.uses_no_local = True
 
     def count_added(self, name: bytes) -> None:
         self._grow(self._size_of(name))

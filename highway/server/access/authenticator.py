@@ -25,7 +25,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
-from highway.broker.connections.registry import Client
+from highway.broker.connections.client import Client
 from highway.config.access import AuthSettings
 from highway.errors import ProtocolError
 from highway.metrics import Histogram
@@ -90,7 +90,7 @@ class ConfiguredAuthenticator:
             observer = None
             if self.plugins is not None and client.login is not None:
                 observer = self.plugins.new_client(client.login, client.identity.user)
-            client.identity = replace(client.identity, observer=observer)
+            client.replace_observer(observer)
 
     def authenticate(self, login: Login, done: Callable[[Answer], None]) -> None:
         found = self._check(login)
@@ -127,7 +127,7 @@ class ConfiguredAuthenticator:
             if user is None:
                 why = "the client sent no user name, which use_username_as_clientid needs"
                 return ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
-            login.client_id, login.is_id_reserved = user, True
+            login.reserve_id(user)
         if user is not None and passwords is not None:
             if passwords.is_correct(login, user):
                 return self._accept(login, Identity(user, user, by_password=True, listener=login.listener))
@@ -137,7 +137,7 @@ class ConfiguredAuthenticator:
             return self._ask_plugins(login, Identity(user, user or ""), must_accept=True)
         if access.anonymous:
             if self.checks_names:
-                login.username = None  # topic plugins must not see it either
+                login.forget_username()  # topic plugins must not see it either
             if login.username is None:
                 return self._accept(login, anonymous_at(login.listener))
             return self._accept(login, Identity(login.username, listener=login.listener))
@@ -175,16 +175,16 @@ class ConfiguredAuthenticator:
         if claimed not in (None, name):
             return _delayed(_refusal(f"the certificate belongs to {name!r}, but the user name is {claimed!r}"))
         if self.settings.at(login.listener).names_clients:
-            login.client_id, login.is_id_reserved = name, True
+            login.reserve_id(name)
         identity = Identity(name, name, by_certificate=True, listener=login.listener)
         if self._plugins_check_logins:
             return self._ask_plugins(login, identity, must_accept=False)
         return self._accept(login, identity)
 
     async def _check_password(self, passwords: PasswordChecker, login: Login, user: str) -> Answer:
-        login.is_queued = True
+        login.begin_queueing()
         is_correct = await passwords.check(login, user)
-        login.is_queued = False
+        login.end_queueing()
         if passwords.is_closed:
             # After a reload, the broker asks the new authenticator. When it stops, the answer must not be "wrong
             # password", after which some clients never try again.

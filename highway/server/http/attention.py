@@ -125,8 +125,8 @@ def _readers(broker: Broker) -> Iterator[dict[str, Any]]:
     limit = broker.core.storage.time.now_ms() - WINDOW_FULL_S * 1000
     stuck = [
         client_id
-        for client_id, client in broker.sessions.clients.items()
-        if client.session is not None and (client.session.inflight.full_since_ms or limit) < limit
+        for client_id, client in broker.clients.items()
+        if client.recipient is not None and (client.recipient.inflight.full_since_ms or limit) < limit
     ]
     for client_id in stuck[:_MAX_NAMED]:
         yield _item(WARNING, "stuck", f"Client {_name(client_id)} has acknowledged nothing for more than a minute")

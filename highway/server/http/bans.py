@@ -24,17 +24,17 @@ _NAME = query("name", "User name, client id, IP address or network", required=Tr
 @operation("get", "/api/v1/bans", list_of("Ban"))
 async def bans(api: Api, _: web.Request) -> web.Response:
     """List the bans."""
-    return web.json_response([ban async for ban in in_turns(api.broker.sessions.bans)])
+    return web.json_response([ban async for ban in in_turns(api.broker.admission.bans)])
 
 
 @operation("post", "/api/v1/bans", json_of("Ban"), _KIND, _NAME, query("reason", "A note for other operators"))
 async def add_ban(api: Api, request: web.Request) -> web.Response:
     """Refuse a user, client id or address, and close its connections; its sessions stay."""
     kind, name = _subject_of(request)
-    sessions, reason, now_ms = api.broker.sessions, request.query.get("reason", ""), api.broker.core.clock.now_ms()
-    sessions.bans.add(kind, name, reason, now_ms)
+    admission, reason, now_ms = api.broker.admission, request.query.get("reason", ""), api.broker.core.clock.now_ms()
+    admission.bans.add(kind, name, reason, now_ms)
     logger.info("banned: %s=%r reason=%r", kind, name, reason)
-    count = sessions.disconnect_banned()
+    count = admission.disconnect_banned()
     await _synced(api)
     return web.json_response({"kind": kind, "name": name, "reason": reason, "since_ms": now_ms, "disconnected": count})
 
@@ -43,7 +43,7 @@ async def add_ban(api: Api, request: web.Request) -> web.Response:
 async def lift_ban(api: Api, request: web.Request) -> web.Response:
     """Lift a ban."""
     kind, name = _subject_of(request)
-    stored = api.broker.sessions.bans
+    stored = api.broker.admission.bans
     if not stored.has(kind, name):
         raise Problem(404, "no such ban", f"there is no ban of {kind} {name!r}; `highway ban list` shows all")
     stored.remove(kind, name)

@@ -38,11 +38,11 @@ def _publish(api: Api, topic_name: bytes, payload: bytes, qos: int, *, retain: b
     """Publish a message. Raises StorageError if its log doesn't take it."""
     dispatcher = api.broker.dispatcher
     failures: list[object] = []
-    dispatcher.buffer.on_append_failed.append(failures.append)
+    dispatcher.buffer.watch_failures(failures.append)
     try:
         dispatcher.publish(PublishPacket(topic_name, _PUBLISH | qos << 1 | retain, payload), [])
     finally:
-        dispatcher.buffer.on_append_failed.remove(failures.append)
+        dispatcher.buffer.unwatch_failures(failures.append)
     if failures:
         raise StorageError(f"the message on {topic_name.decode()!r} can't be stored", "`highway status` says why")
 

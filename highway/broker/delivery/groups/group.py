@@ -341,6 +341,12 @@ class Group(Reader):
                 puts.append((group_key(self.source, log), encode_offsets(*offsets)))
         return puts
 
+    def add_holder(self, session: Session, *, is_active: bool = True) -> None:
+        """Note that a session has messages of the group in flight; `is_active` unless it is offline and has stored them."""
+        self.holders.add(session)
+        if is_active:
+            self.active_holders.add(session)
+
     def _lowest_in_flight(self) -> dict[Cursor, int]:
         """Return the lowest offset that is neither acknowledged nor stored, for each cursor that has one.
 

@@ -1,0 +1,220 @@
+"""Decide which clients may connect and stay: by their logins, by bans and rates, and by the owners of client ids.
+
+If a client id has a session already, its owner decides:
+
+    the session is that of        the client is                                  then
+    a user                        the same user                                  it continues the session
+    anyone else                   a user whose listener makes its name its id    the session gives way
+    a banned or removed user      any other client                               the session gives way
+    an anonymous client           anonymous, with all rights that this one had   it continues the session
+    an anonymous client           a user, and no listener accepts anonymous      it continues the session
+
+A session that gives way ends before the client gets a new one. Every other client is refused, even though this tells it
+that the id is in use.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from highway.broker.access.authentication import Authenticator, Identity
+from highway.broker.access.authorisation import Rights
+from highway.broker.access.bans import Bans
+from highway.broker.access.rates import ClientRates, rate_key
+from highway.broker.access.rights_comparison import has_all_rights
+from highway.broker.access.token_bucket import TokenBuckets
+from highway.broker.core import Core, serve
+from highway.broker.delivery.paused_subscriptions import change_rights
+from highway.broker.logs.router import Router
+from highway.broker.publishing.wills import Wills
+from highway.broker.sessions.session import Session
+from highway.errors import ProtocolError
+from highway.log_lines import about
+from highway.mqtt import ReasonCode
+
+from .all_sessions import Sessions
+from .client import Client
+from .connected_clients import ConnectedClients
+
+logger = logging.getLogger("highway.broker")
+
+
+class Claim(NamedTuple):
+    """A client that asks for a client id. The nodes of a cluster send it to each other as JSON."""
+
+    client_id: str
+    user: str | None  # these three as in `Identity`
+    owner: str | None
+    listener: str
+    is_id_reserved: bool  # as in `Login`
+
+
+def refusal(why: str) -> ProtocolError:
+    """Return the error for a client that doesn't get its client id."""
+    return ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
+
+
+class Admission:
+    """The authenticator, the bans and the rates that are in force."""
+
+    def __init__(
+        self,
+        core: Core,
+        router: Router,
+        sessions: Sessions,
+        clients: ConnectedClients,
+        wills: Wills,
+        authenticator: Authenticator,
+    ) -> None:
+        self._core = core
+        self._router = router
+        self._sessions = sessions
+        self._clients = clients
+        self._wills = wills
+        self.authenticator = authenticator
+        self.bans = Bans(core.storage)
+        self.rates = ClientRates(core)
+        self._reconnects = TokenBuckets()  # by `rate_key`
+
+    # Clients that connect: `connect.py` asks in this order.
+
+    def check_bans(self, client: Client) -> None:
+        """Raise ProtocolError if a ban applies to a client."""
+        if why := self.bans.find(client.identity.user, client.client_id, client.link.peer):
+            raise ProtocolError(why, ReasonCode.BANNED)
+
+    def reconnect_delay_s(self, client_id: str, identity: Identity) -> float:
+        """Return the seconds that a CONNECT must wait because the client id exceeds the reconnect rate, normally 0.
+
+        Two devices with the same client id would otherwise take over the session from each other without end.
+        """
+        if not client_id:
+            return 0.0
+        core, settings = self._core, self._core.settings
+        key = rate_key(client_id, identity)
+        longest_s = settings.connect_timeout_ms / 1000
+        wait_s = self._reconnects.take(key, settings.reconnect_rate, 1, core.clock.monotonic(), longest_s)
+        if wait_s:
+            core.counters.limited["reconnect_rate"] += 1
+        return wait_s
+
+    def rights_for(self, client: Client) -> Rights | None:
+        """Return the rights of a client, or None if it may do everything."""
+        rights = self._core.settings.rights_for(client.identity, client.client_id)
+        if rights is not None:
+            rights.use_caches(self._core.caches)
+        return rights
+
+    def check_claim(self, claim: Claim) -> str:
+        """Return why the session of a client id must end for a client; "" if it may continue it, or there is none.
+
+        Raises ProtocolError if the client doesn't get the id.
+        """
+        session = self._sessions.find(claim.client_id)
+        connected = self._clients.get(claim.client_id)
+        if connected is not None and connected.identity.is_internal:
+            raise refusal("this client id belongs to a part of the broker")
+        return "" if session is None else self._why_it_gives_way(session, claim)
+
+    def _why_it_gives_way(self, session: Session, claim: Claim) -> str:
+        """Return why a session ends for a client, or "" if the client continues it. Raises ProtocolError to refuse it."""
+        if session.owner is not None and session.owner == claim.owner:
+            return ""
+        if session.owner is None and claim.owner is None:
+            if self._has_rights_of(session, claim):
+                return ""
+            raise refusal("the session of this client id was made with more rights than this anonymous client has")
+        if session.owner is None and not self.authenticator.accepts_anonymous:
+            return ""  # its client could not use it otherwise
+        if claim.is_id_reserved and claim.owner is not None:
+            return f"the client id is reserved for user {claim.owner!r} by use_username_as_clientid"
+        if lapse := self._lapse_of(session):
+            return f"{lapse}, and another client asked for the client id"
+        raise refusal(f"user {claim.user!r}: the session of this client id belongs to another user")
+
+    def make_room(self, claim: Claim) -> bool:
+        """End an offline session for that of a new client, because `max_sessions` is reached; False if none may end."""
+        core = self._core
+        limit = core.settings.max_idle_sessions_per_user
+        session = self._sessions.idle.giving_way_to(claim.owner, limit)
+        if session is None or not self._may_displace(session, claim):
+            return False
+        core.counters.limited["max_idle_sessions_per_user"] += 1
+        logger.warning(
+            "limits.max_sessions is reached: the oldest offline sessions of user %r end, because it has more than %d "
+            "(limits.max_idle_sessions_per_user); raise limits.max_sessions to keep them",
+            session.owner,
+            limit,
+        )
+        why = f"limits.max_sessions is reached, and user {session.owner!r} exceeds limits.max_idle_sessions_per_user"
+        core.store(self._sessions.end_session(session, why))
+        return True
+
+    def _may_displace(self, session: Session, claim: Claim) -> bool:
+        """Return whether the session of another client id may end because `max_sessions` leaves no room for a client."""
+        return claim.owner is not None or bool(self._lapse_of(session)) or self._has_rights_of(session, claim)
+
+    def _lapse_of(self, session: Session) -> str:
+        """Return why the user of a session can't come back, or ""."""
+        user = session.owner
+        if user is None:
+            return ""
+        if self.bans.has("user", user):
+            return f"user {user!r} is banned"
+        if not self.authenticator.may_know(user, by_password=session.by_password):
+            return f"user {user!r} was removed"
+        return ""
+
+    def _has_rights_of(self, session: Session, claim: Claim) -> bool:
+        """Return whether the access rules allow a client all that they allow the last client of a session."""
+        settings = self._core.settings
+        if settings.acl is None:
+            return True
+        if session.owner is not None:
+            earlier = settings.possible_rights(session.owner, session.user, session.client_id)
+        elif session.listener:
+            earlier = [settings.rights_for(Identity(session.user, listener=session.listener), session.client_id)]
+        else:
+            return True  # an earlier release stored the session, and its own client must not be locked out
+        own = settings.rights_for(Identity(claim.user, claim.owner, listener=claim.listener), claim.client_id)
+        return all(has_all_rights(own, rights) for rights in earlier)
+
+    # Clients that are connected when the rules change.
+
+    def use_authenticator(self, authenticator: Authenticator) -> None:
+        """Let another authenticator decide, also about the logins that have begun."""
+        self.authenticator = authenticator
+
+    def refresh_rights(self) -> None:
+        """Give all clients the rights that the settings and the plugins allow now."""
+        for client in self._clients.values():
+            serve(client, self._refresh_rights_of, client)
+        self._router.clear()
+
+    def _refresh_rights_of(self, client: Client) -> None:
+        if client.recipient is None or client.publisher is None:
+            return
+        change_rights(client.recipient, self.rights_for(client))
+        # The listener may have a new name.
+        client.recipient.session.note_listener(client.identity.listener)
+        self._wills.note_listener(client.client_id, client.identity)
+        client.publisher.forget_topics()
+
+    def disconnect_unknown_users(self) -> None:
+        """Disconnect the clients that could not log in again in the same way; their sessions stay."""
+        for client in list(self._clients.values()):
+            if not self.authenticator.still_accepts(client.identity):
+                why = "closed: the login of user %r is not valid any more"
+                logger.info(why, client.identity.user, extra=about(client=client.client_id, peer=client.link.peer))
+                serve(client, client.end, ReasonCode.NOT_AUTHORIZED)
+
+    def disconnect_banned(self) -> int:
+        """Disconnect the clients that a ban applies to, and return their number; their sessions stay."""
+        count = 0
+        for client in list(self._clients.values()):
+            why = self.bans.find(client.identity.user, client.client_id, client.link.peer)
+            if why and not client.identity.is_internal:
+                count += 1
+                serve(client, client.end_because, why, ReasonCode.NOT_AUTHORIZED)  # only a CONNACK can say "banned"
+        return count

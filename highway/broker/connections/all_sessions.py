@@ -1,0 +1,195 @@
+"""All sessions of a broker, online or offline: how they begin, expire and end.
+
+A session outlives its connection for as long as the client requested and the settings allow: 3.1.1 [MQTT-4.1.0-1],
+[MQTT-4.1.0-2]; 5.0 [MQTT-4.1.0-1], [MQTT-4.1.0-2].
+"""
+
+from __future__ import annotations
+
+import logging
+
+from highway.broker.core import Core, Puts
+from highway.broker.delivery.groups.registry import Groups, groups_in_flight, return_to_group
+from highway.broker.logs.router import Router
+from highway.broker.publishing.wills import Wills
+from highway.broker.sessions.history import Events
+from highway.broker.sessions.link import host_of
+from highway.broker.sessions.session import Session
+from highway.broker.topic_tables import TopicCache
+from highway.coroutines import run
+
+from .stored_sessions import load_sessions
+
+# Ended sessions whose history is remembered, mostly half a kilobyte each.
+MAX_HISTORIES = 5000
+
+
+class Sessions(dict[str, Session]):
+    """The sessions by client id."""
+
+    def __init__(self, core: Core, router: Router, groups: Groups, wills: Wills) -> None:
+        """Load the stored sessions, and add their groups to `groups`."""
+        super().__init__(load_sessions(groups))
+        self._core = core
+        self._router = router
+        self.groups = groups
+        self.wills = wills
+        self.idle = IdleSessions()
+        # What happened to sessions that have ended, by client id. The client's next session continues it.
+        self.histories: TopicCache[Events] = TopicCache(MAX_HISTORIES)
+        self._is_closed = False
+        for session in sorted(self.values(), key=lambda session: session.since_ms):
+            self.idle.add(session)
+            session.count_loaded()
+        self.count()
+
+    def find(self, client_id: str) -> Session | None:
+        """Return the session of a client; if it has expired, end it."""
+        session = self.get(client_id)
+        if session is None or not session.has_expired:
+            return session
+        self._end_if_expired(session)
+        return self.get(client_id)
+
+    def resume_or_begin(self, client_id: str, peer: str, *, clean_start: bool) -> tuple[Session, bool, Puts]:
+        """Return (the session for a new connection, whether it existed, changes to store).
+
+        3.1.1 [MQTT-3.1.4-3], [MQTT-3.2.2-1], [MQTT-3.2.2-2], [MQTT-3.2.2-3]; 5.0 [MQTT-3.1.4-4], [MQTT-3.2.2-2],
+        [MQTT-3.2.2-3].
+        """
+        session = self.get(client_id)
+        if session is not None and not clean_start:
+            self.idle.remove(session)
+            return session, True, []  # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-5]
+        puts: Puts = []
+        if session is not None:
+            # Delete the old session completely: 3.1.1 [MQTT-3.1.2-6], 5.0 [MQTT-3.1.2-4].
+            puts = self.end_session(session, f"a clean start from {host_of(peer)}")
+        # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-6]
+        session = self[client_id] = Session(self._core, self._router, client_id)
+        session.begin(self.histories.pop(client_id.encode(), None), self._core.time.now_ms())
+        return session, False, puts
+
+    def suspend_or_end(self, session: Session) -> None:
+        """Keep a session whose connection has ended if it is persistent. 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]"""
+        if session.persistent:
+            self.idle.add(session)
+        else:
+            self._core.store(self.end_session(session, "it lasted only as long as its connection"))
+
+    def add_offline(self, session: Session) -> None:
+        """Add a session that was loaded after the start."""
+        self[session.client_id] = session
+        self.idle.add(session)
+        session.count_loaded()
+        self.count()
+
+    def end_session(self, session: Session, why: str) -> Puts:
+        """Delete a session, and publish its will if one is delayed; return the changes to store.
+
+        `why` is logged; at the level `debug` if the session had to end with its connection.
+        """
+        session.note(logging.INFO if session.persistent else logging.DEBUG, "session ended: %s", why)
+        self.histories.remember(session.client_id.encode(), session.history.events)
+        self.pop(session.client_id, None)
+        self.idle.remove(session)
+        self.wills.session_ended(session.client_id)
+        puts = session.drop_puts()
+        groups = groups_in_flight(session) if puts else []
+        for entry in session.inflight.clear():  # other members of the groups get these messages
+            return_to_group(entry)
+        for name in list(session.subscriptions.groups):
+            puts += self.groups.leave(session, name)
+        for group in groups:
+            puts += group.puts()  # messages that were stored as in flight belong to the groups again
+        session.subscriptions.clear()
+        if self._core.memory_budget:
+            for holder in (session, session.subscriptions, session.inflight):
+                self._core.memory_budget.release(holder)
+        self.count()
+        return puts
+
+    def moved_away(self, client_id: str) -> None:
+        """Forget a client that has connected to another node, which continues its session and its history."""
+        session = self.get(client_id)
+        if session is not None:
+            session.give_up()
+            self.end_session(session, "the client connected to another node")
+        self.histories.pop(client_id.encode(), None)
+
+    def forget_received(self, puts: Puts) -> None:
+        """Forget the QoS 2 messages whose packet ids are in `puts`, because these changes were not stored."""
+        for key, _ in puts:
+            session = self.get(key[2:-3].decode()) if key.startswith(b"q/") else None
+            if session is not None:
+                session.forget_received(int.from_bytes(key[-2:], "big"))
+
+    def expire(self) -> None:
+        """End the sessions that have expired, in several turns of the event loop if there are many."""
+        run(self._core.for_each(list(self.values()), self._end_if_expired))
+
+    def _end_if_expired(self, session: Session) -> None:
+        if session.has_expired and self.get(session.client_id) is session and not self._is_closed:
+            self._core.counters.clients_expired += 1
+            self._core.store(self.end_session(session, "it had expired"))
+
+    def close(self) -> None:
+        """Store the positions of the groups, and keep the wills for the next start. All clients are disconnected."""
+        self._is_closed = True
+        self._core.store([put for group in self.groups.values() for put in group.checkpoint()])
+        self.wills.close()
+
+    def count(self) -> None:
+        """Update the number of offline sessions in the statistics."""
+        counters = self._core.counters
+        counters.clients_disconnected = len(self) - counters.clients_connected
+
+
+class IdleSessions:
+    """The offline sessions of each user, which may give way to new ones. Those of anonymous clients have the owner None."""
+
+    def __init__(self) -> None:
+        self._by_owner: dict[str | None, dict[Session, None]] = {}  # the one that is offline longest comes first
+        # A full broker may get thousands of CONNECTs a second, and must not look at all users for each of them.
+        self._above_limit: set[str | None] = set()
+        self._limit: int | None = None  # for which `_above_limit` is kept; None until the broker is full
+
+    def add(self, session: Session) -> None:
+        self._by_owner.setdefault(session.owner, {})[session] = None
+        if self._limit is not None:
+            self._compare_with_limit(session.owner, self._limit)
+
+    def remove(self, session: Session) -> None:
+        """Remove a session that has resumed or ended, if it was offline."""
+        idle = self._by_owner.get(session.owner, {})
+        idle.pop(session, None)
+        if not idle:
+            self._by_owner.pop(session.owner, None)
+        if self._limit is not None:
+            self._compare_with_limit(session.owner, self._limit)
+
+    def _count(self, owner: str | None) -> int:
+        return len(self._by_owner.get(owner, ()))
+
+    def _compare_with_limit(self, owner: str | None, limit: int) -> None:
+        if self._count(owner) > limit:
+            self._above_limit.add(owner)
+        else:
+            self._above_limit.discard(owner)
+
+    def giving_way_to(self, newcomer: str | None, limit: int) -> Session | None:
+        """Return the session that may end for a new one of the user `newcomer`, or None.
+
+        It is the oldest one of a user with more than `limit` offline sessions. If the newcomer is such a user, it is
+        one of its own, so that a device that invents client ids doesn't displace a large fleet. Anonymous clients have
+        nothing to do with each other, so their sessions never give way.
+        """
+        if limit != self._limit:
+            self._limit = limit
+            self._above_limit = {owner for owner, idle in self._by_owner.items() if len(idle) > limit}
+        owner = newcomer
+        if newcomer not in self._above_limit:
+            owner = max(self._above_limit, key=self._count, default=None)
+        if owner is None:
+            return None
+        return next(iter(self._by_owner[owner]))

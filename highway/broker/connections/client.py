@@ -1,0 +1,233 @@
+"""One network connection as the broker sees it: who the client is, and how its connection ends.
+
+A `Client` has three parts:
+
+    Inbox        the bytes that it has sent, until they are handled     from the start
+    Publisher    its messages, and the answers to its packets           from its accepted CONNECT to its end
+    Recipient    the messages that it gets, and its session             likewise
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from highway.broker.access.authentication import ClientObserver, Identity, Login
+from highway.broker.access.rates import ClientRates, rate_key
+from highway.broker.core import Core
+from highway.broker.sessions.link import Link
+from highway.broker.sessions.recipient import ANSWER, SOCKET, Recipient
+from highway.log_lines import about
+from highway.mqtt import (
+    V5,
+    ConnectPacket,
+    DisconnectPacket,
+    Packet,
+    ReasonCode,
+    SubackPacket,
+    SubscribePacket,
+    encode_within,
+)
+
+from .inbox import Inbox
+
+if TYPE_CHECKING:
+    from .connected_clients import ConnectedClients
+    from .publish import Publisher
+
+logger = logging.getLogger("highway.broker")
+
+
+class Client:
+    """The client of one network connection."""
+
+    __slots__ = (
+        "_clients",
+        "_core",
+        "client_id",
+        "connack_sent",
+        "has_will",
+        "identity",
+        "inbox",
+        "leaves_will",
+        "link",
+        "login",
+        "publisher",
+        "recipient",
+        "version",
+    )
+
+    def __init__(
+        self,
+        link: Link,
+        identity: Identity,
+        core: Core,
+        clients: ConnectedClients,
+        rates: ClientRates,
+        handle: Callable[[Client, Packet], None],
+    ) -> None:
+        """Create a client before its CONNECT. Its inbox passes each packet to `handle`."""
+        self._core = core
+        self._clients = clients
+        self.link = link
+        self.identity = identity
+        self.inbox = Inbox(self, core, rates, handle)
+        self.publisher: Publisher | None = None
+        self.recipient: Recipient | None = None
+        self.version = 0  # of the protocol; 0 before CONNECT
+        self.client_id = ""
+        self.login: Login | None = None  # without its password once it is accepted, unless a plugin needs it
+        self.connack_sent = False  # with success; before that, the broker must not send DISCONNECT
+        self.has_will = False  # its CONNECT had one, and no DISCONNECT has deleted it
+        self.leaves_will = False  # another node publishes the will, or this one later
+
+    @property
+    def is_logging_in(self) -> bool:
+        return self.inbox.is_waiting and self.recipient is None
+
+    @property
+    def rate_key(self) -> str:
+        """The key of the rates that the client uses up."""
+        return rate_key(self.client_id, self.identity)
+
+    # The steps of a CONNECT, in their order.
+
+    def introduce(self, client_id: str, version: int) -> None:
+        """Take the client id and the protocol version of the CONNECT."""
+        self.client_id = client_id
+        self.version = version
+
+    def begin_login(self, packet: ConnectPacket) -> Login:
+        """Return what an authenticator needs to know of a CONNECT."""
+        username, password = packet.username, packet.password
+        if username == "":  # many clients send the empty fields of a form
+            username, password = None, password or None
+        self.login = Login(
+            self.client_id,
+            username,
+            password,
+            self.link.peer,
+            self.link.ssl_object,
+            packet.clean_start,
+            packet.keep_alive,
+            listener=self.identity.listener,
+        )
+        return self.login
+
+    def authenticated(self, identity: Identity) -> None:
+        """Take the identity that an authenticator has found. A reload may have renamed the listener meanwhile."""
+        listener = self.identity.listener
+        self.identity = identity if identity.listener == listener else replace(identity, listener=listener)
+
+    def accept(self, recipient: Recipient, publisher: Publisher, *, has_will: bool) -> None:
+        """Let the client send and get messages."""
+        self.client_id = recipient.session.client_id  # an equal string, so that only one stays in memory
+        self.recipient = recipient
+        self.publisher = publisher
+        self.has_will = has_will
+
+    def send_connack(self, connack: bytes, keep_alive_s: int) -> None:
+        """Answer an accepted CONNECT, and start the delivery. 3.1.1 [MQTT-3.1.4-4], 5.0 [MQTT-3.1.4-5]"""
+        assert self.recipient is not None
+        self.link.established(keep_alive_s)
+        self.link.write(connack)
+        self._core.counters.control_sent += 1
+        self.connack_sent = True
+        self.recipient.resume(ANSWER)
+
+    # While it is connected.
+
+    def send_suback(self, packet: SubscribePacket, suback: SubackPacket) -> None:
+        """Answer a SUBSCRIBE, and end its pause."""
+        recipient, observer = self.recipient, self.identity.observer
+        assert recipient is not None
+        self._core.counters.control_sent += 1
+        self.link.write(encode_within(suback, self.version, recipient.max_packet_bytes))
+        recipient.resume(ANSWER)
+        if observer is not None:
+            for request, code in zip(packet.subscriptions, suback.reason_codes, strict=True):
+                if code < ReasonCode.UNSPECIFIED_ERROR:
+                    observer.subscribed(request.topic_filter, code)
+
+    def write_buffer_filled(self) -> None:
+        """Pause deliveries, because the write buffer of the connection is above its high water mark."""
+        if self.recipient is not None and SOCKET not in self.recipient.paused:
+            self.recipient.pause(SOCKET)
+
+    def write_buffer_drained(self) -> None:
+        """Continue deliveries after the write buffer of the connection has fallen below its low water mark."""
+        if self.recipient is not None and SOCKET in self.recipient.paused:
+            self.recipient.resume(SOCKET)
+
+    def rename_listener(self, listener: str) -> None:
+        """Take the name that a reload has given to the client's listener."""
+        self.identity = replace(self.identity, listener=listener)
+
+    def replace_observer(self, observer: ClientObserver | None) -> None:
+        """Report to the plugins that a reload has started."""
+        self.identity = replace(self.identity, observer=observer)
+
+    def note_refusal(self, reason: str, topic: bytes | None = None) -> None:
+        """Note for the list of devices why the client was refused something."""
+        where = "" if topic is None else f": topic {topic.decode(errors='replace')!r}"
+        self._core.note_refusal(self.client_id, self.link.peer, reason + where)
+
+    # The end of the connection.
+
+    def discard_will(self) -> None:
+        """Publish no will, because the client has sent DISCONNECT."""
+        self.has_will = False
+
+    def leave_will(self) -> None:
+        """Publish no will when the connection ends, because the client may reconnect to another node."""
+        self.leaves_will = True
+
+    def end(self, reason_code: int) -> None:
+        """Close the connection; MQTT 5 clients get a DISCONNECT with the reason code first.
+
+        5.0 [MQTT-3.14.0-1], [MQTT-3.14.2-2], [MQTT-3.14.4-2], [MQTT-4.13.2-1]
+        """
+        is_told = self.version == V5 and self.connack_sent
+        self.link.close(DisconnectPacket(reason_code).encode(V5) if is_told else b"")
+        self._ended()
+
+    def end_because(self, why: object, reason_code: int, topic: bytes | None = None) -> None:
+        """Close the connection like `end`, and log the reason."""
+        logger.warning("closed: %s", why, extra=about(client=self.client_id, topic=topic))
+        self.note_refusal(f"closed: {why}", topic)
+        self.end(reason_code)
+
+    def connection_lost(self) -> None:
+        """Cancel the login, or suspend or end the session, after the network connection has closed. Idempotent.
+
+        A client may close the connection without waiting for CONNACK. The packets that it sent before are handled
+        first.
+        """
+        if self.inbox.is_waiting and self.recipient is not None:
+            self.inbox.end_after_wait()
+        else:
+            self._ended()
+
+    def protocol_violated(self) -> None:
+        """Handle a protocol error: the session is treated as after a lost connection."""
+        self._core.counters.malformed_packets += 1
+        self.connection_lost()
+
+    def failed(self, error: Exception) -> None:
+        """Log an error that occurred while serving the client, and disconnect it in a later turn of the event loop."""
+        if self.recipient is not None:
+            self.recipient.failed(error)
+        else:
+            logger.error("internal error after the disconnection", extra=about(client=self.client_id), exc_info=error)
+
+    def _ended(self) -> None:
+        if self.is_logging_in and self.login is not None:
+            self.login.abandon()
+        # The three parts refer to the client. Without these references, all are freed at once.
+        self.inbox.close()
+        recipient = self.recipient
+        self.recipient = self.publisher = None
+        if recipient is not None:
+            self._clients.disconnected(self, recipient)

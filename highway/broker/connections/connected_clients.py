@@ -1,0 +1,111 @@
+"""The clients whose CONNECT was accepted: how one takes over from another, and what follows when a connection ends."""
+
+from __future__ import annotations
+
+import json
+import logging
+
+from highway.broker.core import Core
+from highway.broker.logs.router import Router
+from highway.broker.message import Message
+from highway.broker.publishing.dispatcher import Dispatcher
+from highway.broker.publishing.wills import Wills
+from highway.broker.sessions.link import host_of
+from highway.broker.sessions.recipient import Recipient
+from highway.log_lines import about
+from highway.mqtt import ReasonCode
+
+from .all_sessions import Sessions
+from .client import Client
+from .session_attachment import detach
+
+logger = logging.getLogger("highway.broker")
+
+_CONNECTED, _DISCONNECTED = b"$SYS/highway/connections/connected", b"$SYS/highway/connections/disconnected"
+
+
+class ConnectedClients(dict[str, Client]):
+    """The connected clients by client id."""
+
+    def __init__(self, core: Core, router: Router, dispatcher: Dispatcher, sessions: Sessions, wills: Wills) -> None:
+        super().__init__()
+        self._core = core
+        self._router = router
+        self._dispatcher = dispatcher
+        self._sessions = sessions
+        self._wills = wills
+        self._is_closing = False
+
+    def connected(self, client: Client) -> None:
+        """Add a client whose CONNECT is accepted."""
+        self[client.client_id] = client
+        self._announce("client connected", _CONNECTED, client)
+        self._count()
+        self._core.counters.connects["accepted"] += 1
+        if client.identity.observer is not None:
+            client.identity.observer.connected()
+
+    def disconnected(self, client: Client, recipient: Recipient) -> None:
+        """Remove a client, suspend or end its session, and publish its will or schedule it."""
+        core, session = self._core, recipient.session
+        self._announce("client disconnected", _DISCONNECTED, client)
+        if client.identity.observer is not None:
+            client.identity.observer.disconnected()
+        del self[client.client_id]
+        if client in core.memory_budget:
+            core.memory_budget.release(client)
+        core.store(detach(recipient, core.time.now_ms()))
+        self._sessions.suspend_or_end(session)
+        if client.has_will and not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]
+            self._wills.connection_lost(client.client_id, session if session.persistent else None)
+        self._count()
+
+    def take_over(self, client: Client, *, clean_start: bool) -> None:
+        """Close an older connection with the same client id, and publish its will.
+
+        The new client gets its answer afterwards: 3.1.1 [MQTT-3.1.4-2], 5.0 [MQTT-3.1.4-3].
+        """
+        older = self[client.client_id]
+        session = self._sessions[client.client_id]
+        what = "session taken over by a new connection from %s; the one before was from %s"
+        session.note(logging.INFO, what, host_of(client.link.peer), host_of(older.link.peer), peer=client.link.peer)
+        older.end(ReasonCode.SESSION_TAKEN_OVER)
+        if clean_start or not session.persistent:
+            self._wills.session_ended(client.client_id)
+
+    def give_way(self, client_id: str, why: str) -> None:
+        """End the connection and the session of a client id, so that its next client gets nothing of them."""
+        if client_id in self:
+            self[client_id].end(ReasonCode.SESSION_TAKEN_OVER)
+        self._wills.session_ended(client_id)
+        session = self._sessions.get(client_id)
+        if session is not None:
+            self._core.store(self._sessions.end_session(session, why))
+
+    def close(self) -> None:
+        """Disconnect all clients without publishing their wills, because the broker stops."""
+        self._is_closing = True
+        for client in list(self.values()):
+            client.end(ReasonCode.SERVER_SHUTTING_DOWN)
+
+    def _announce(self, event: str, topic_name: bytes, client: Client) -> None:
+        """Tell the subscribers of a `$SYS` topic about a client, after the change of its session is complete.
+
+        It is logged only at the level `debug`, because a fleet may reconnect at once.
+        """
+        if logger.isEnabledFor(logging.DEBUG):
+            subject = about(client=client.client_id, peer=client.link.peer, user=client.identity.user)
+            logger.debug(event, extra=subject)
+        if self._is_closing or not self._router.has_filters(topic_name):
+            return
+        now_ms = self._core.clock.now_ms()
+        value = {"client": client.client_id, "user": client.identity.user, "peer": client.link.peer, "time_ms": now_ms}
+        message = Message(topic_name, json.dumps(value).encode(), 0, False, b"")
+        self._core.scheduler.call_soon(self._dispatcher.send_without_log, message)
+
+    def _count(self) -> None:
+        counters = self._core.counters
+        counters.clients_connected = online = len(self)
+        if online > counters.clients_maximum:  # noqa: PLR1730  `max` takes five times as long
+            counters.clients_maximum = online
+        self._sessions.count()

@@ -1,0 +1,222 @@
+"""Decode the bytes of one connection, and hand over its packets in order, each as soon as it may be handled.
+
+The server calls `take_plain` and `receive`. A packet continues at `PacketHandlers.handle` (`packet_handlers.py`), and plain
+messages at the `Publisher` (`publish.py`).
+
+A handler that has to wait, for a password check, a plugin, a rate or the disk, passes a coroutine to `run`. Later packets
+stay in the inbox or in the network until that has ended.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from highway.broker.access.rates import ClientRates
+from highway.broker.core import Core, serve
+from highway.broker.extensions.bundle import is_bundle
+from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
+from highway.broker.turns import TURN_S
+from highway.log_lines import about
+from highway.mqtt import PUBACK, ConnectPacket, Packet, PublishPacket, ServerProtocol
+
+if TYPE_CHECKING:
+    from .client import Client
+
+logger = logging.getLogger("highway.broker")
+
+
+class Inbox:
+    """The packets that a client has sent, and that aren't handled yet."""
+
+    __slots__ = (
+        "_client",
+        "_core",
+        "_go_on",
+        "_handle",
+        "_ignores_rates",
+        "_is_lost",
+        "_rates",
+        "_waits_for_rate",
+        "has_more",
+        "is_waiting",
+        "protocol",
+    )
+
+    def __init__(
+        self, client: Client, core: Core, rates: ClientRates, handle: Callable[[Client, Packet], None]
+    ) -> None:
+        self._client: Client | None = client  # None after `close`
+        self._core = core
+        self._rates = rates
+        self._handle = handle
+        self.protocol = ServerProtocol(
+            max_packet_bytes=core.settings.max_packet_bytes,
+            max_connect_bytes=core.settings.max_connect_packet_bytes,
+            topic_alias_maximum=TOPIC_ALIAS_MAXIMUM,
+        )
+        self.has_more = False  # the client's time was used up; the server calls `receive` again in a later turn
+        self.is_waiting = False  # a coroutine of `run` hasn't ended
+        self._go_on: Callable[[object], None] | None = None  # continues that coroutine
+        self._waits_for_rate = False  # that coroutine is in `wait_for_rates`
+        self._ignores_rates = False  # during `hurry`
+        self._is_lost = False  # see `end_after_wait`
+
+    def take_plain(self, data: bytes) -> int:
+        """Handle a lone PUBACK, or the plain messages at the start of `data`; return the position after them.
+
+        This is a shortcut for most reads from most devices, and the rest of `data` goes to `receive`. Call it only if no
+        earlier bytes are unhandled, and no rate is limited.
+        """
+        client = self._client
+        if client is None or client.recipient is None or client.publisher is None:
+            return 0
+        if len(data) != 4 or not data.startswith(PUBACK):
+            return client.publisher.take_plain(data)
+        # If a PUBACK breaks a rule, `receive` says which.
+        packet_id = data[2] << 8 | data[3]
+        if not packet_id or not client.recipient.inflight.complete((packet_id,)):
+            return 0
+        self._core.counters.messages_received += 1
+        client.recipient.acknowledged()
+        return 4
+
+    def receive(self, data: bytes) -> None:
+        """Handle the packets in `data`, after those that are still unhandled."""
+        client = self._client
+        if client is None:
+            return
+        self.protocol.receive_data(data)
+        if self.is_waiting:
+            client.link.pause_reading()  # further data stays in the network
+        else:
+            self._handle_received(client)
+
+    def _handle_received(self, client: Client) -> None:
+        """Handle received packets in order, and set `has_more` if some are left when the client's time is used up.
+
+        One read may contain 130,000 of the smallest packets, and other clients must not wait until they are handled.
+        """
+        core, protocol = self._core, self.protocol
+        self.has_more = False
+        turn_ends = core.clock.monotonic() + TURN_S
+        is_metered = core.settings.is_metered and not client.identity.is_internal
+        while protocol.undecoded_bytes:
+            if protocol.is_at_plain() and client.publisher is not None and core.storage.fault is None:
+                client.publisher.take_plain_from(protocol, is_metered=is_metered)
+
+            undecoded_bytes = protocol.undecoded_bytes
+            packet = protocol.next_event()
+            if packet is None:
+                return
+            if type(packet) is ConnectPacket:
+                self._handle(client, packet)
+            elif client.recipient is None:
+                protocol.receive_eof()  # the client was refused: 3.1.1 [MQTT-3.1.4-5], 5.0 [MQTT-3.1.4-6]
+            elif is_metered:
+                self.run(self._handle_metered(client, packet, undecoded_bytes - protocol.undecoded_bytes))
+            else:
+                self._handle(client, packet)
+
+            if self.is_waiting:
+                if protocol.undecoded_bytes:
+                    client.link.pause_reading()
+                return
+            if core.clock.monotonic() >= turn_ends:
+                self.has_more = protocol.undecoded_bytes > 0
+                return
+
+    # Waiting.
+
+    def run(self, task: Coroutine[Any, Any, None], answer: object = None) -> None:
+        """Run a coroutine (see `highway.coroutines`), and handle no further packets until it has ended.
+
+        It may call `run` itself, but only as its last step. It is dropped if the connection ends. `answer` is the result
+        of its last `await`.
+        """
+        try:
+            ask = task.send(answer)
+        except StopIteration:
+            return
+        client = self._client
+        if client is None:
+            return
+        self._go_on = partial(self.run, task)
+        self.is_waiting = True
+        client.link.pause_reading()
+        ask(partial(serve, client, self._resume, self._go_on))
+
+    def _resume(self, go_on: Callable[[object], None], answer: object = None) -> None:
+        """Continue the coroutine that waits, and then handle the packets that arrived in the meantime."""
+        client = self._client
+        if client is None or go_on is not self._go_on:  # the connection has ended, or `hurry` has ended the wait
+            return
+        self._stop_waiting()
+        go_on(answer)
+        if not self.is_waiting and client.recipient is not None:
+            client.link.resume_reading()
+            client.link.go_on()
+        if self._is_lost and not self.has_more:  # otherwise the link reports the loss again, after the last packet
+            client.connection_lost()
+
+    def _stop_waiting(self) -> None:
+        self._go_on = None
+        self.is_waiting = self._waits_for_rate = False
+
+    def end_after_wait(self) -> None:
+        """Note that the connection is lost. The client ends when the packets that it has sent before are handled."""
+        self._is_lost = True
+
+    def close(self) -> None:
+        """Drop all unhandled packets, and the coroutine that waits, because the client has ended."""
+        self._client = None
+        self.has_more = False
+        self._stop_waiting()
+        self.protocol.receive_eof()
+
+    # Rates: see `access/rates.py`.
+
+    async def _handle_metered(self, client: Client, packet: Packet, size: int) -> None:
+        """Handle a packet of `size` bytes as soon as the rates allow it."""
+        is_message = False
+        if isinstance(packet, PublishPacket):
+            is_message = not is_bundle(packet)  # the messages of a bundle are counted when they are taken
+            without_alias = len(packet.topic_name) + len(packet.properties) + len(packet.payload)
+            size = max(size, without_alias)
+        await self.wait_for_rates(is_message=is_message)
+        self._rates.charge(client.rate_key, int(is_message), size)
+        self._handle(client, packet)
+
+    async def wait_for_rates(self, *, is_message: bool) -> None:
+        """Wait until the client's rates allow another packet. Only a coroutine of `run` may await this."""
+        client = self._client
+        while client is not None and not self._ignores_rates:
+            wait_s, limit = self._rates.delay(client.rate_key, is_message=is_message)
+            if not wait_s:
+                return
+            self._core.counters.limited[limit] += 1
+            subject = about(client=client.client_id, peer=client.link.peer)
+            logger.info("reading is paused: limits.%s is reached", limit, extra=subject)
+            self._waits_for_rate = True
+            await self._core.sleep(wait_s)
+
+    def hurry(self) -> bool:
+        """Handle packets that wait for a rate, for one turn; return whether some are left. They leave a debt.
+
+        Call this before the broker closes a connection that has done nothing wrong, or they would be lost.
+        """
+        if self._waits_for_rate and self._go_on is not None:
+            self._ignores_rates = True
+            try:
+                self._resume(self._go_on)
+            finally:
+                self._ignores_rates = False
+        return self._waits_for_rate or (self.has_more and self._core.settings.is_metered)
+
+    def handle_last_packets(self) -> None:
+        """Handle all packets that wait for a rate, because the broker stops or gives the client to another node."""
+        while self.hurry():
+            if self.has_more:
+                self.receive(b"")

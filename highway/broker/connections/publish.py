@@ -1,0 +1,753 @@
+"""Take the messages of one client, and acknowledge them when they are stored. Read this file from top to bottom.
+
+A message comes in one of three ways:
+
+    plain      its topic is known and it asks for nothing special (`mqtt/plain_messages.py`), so it needs no checks
+    checked    any other PUBLISH. After its checks, its topic is known
+    bundled    a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
+
+Each way adds its messages and their acknowledgements to the `AppendBuffer` (`publishing/append_buffer.py`), where the way
+continues. The buffer appends the messages to their logs, and calls `send_answer` when they are durable enough.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
+from itertools import compress
+from typing import NamedTuple
+
+from highway.broker.access.authorisation import Right, Undecided, is_brokers_own
+from highway.broker.access.rates import ClientRates
+from highway.broker.core import Core, serve
+from highway.broker.devices import is_sign_of_life
+from highway.broker.extensions.bridge_properties import RESTORING, split_identity
+from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle, is_bundle
+from highway.broker.logs.feed import Route
+from highway.broker.logs.router import Router
+from highway.broker.memory_budget import why_refused
+from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
+from highway.broker.publishing.dispatcher import Dispatcher, check_writable
+from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_of
+from highway.broker.sessions.recipient import Recipient
+from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
+from highway.broker.topic_tables import MAX_NAME_BYTES
+from highway.coroutines import wait_for
+from highway.errors import ProtocolError, StorageError, UnknownSequenceError
+from highway.log_lines import about
+from highway.mqtt import (
+    PUBACK,
+    PUBREC,
+    V5,
+    AckPacket,
+    ConnectPacket,
+    PubackPacket,
+    PubcompPacket,
+    PublishColumns,
+    PublishPacket,
+    PubrecPacket,
+    PubrelPacket,
+    ReasonCode,
+    ServerProtocol,
+    ack_bytes,
+)
+from highway.mqtt.publish import MAX_ALIASED_TOPIC_BYTES, topic_name_in
+from highway.storage import BALANCED, FAST, FLAG_QOS_MASK, FLAG_RETAIN, SAFE, Durability
+
+from .client import Client
+
+logger = logging.getLogger("highway.broker")
+
+_PUBLISH = Right.PUBLISH  # attributes of an enum are slow
+_ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
+_USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
+_TURN_NEW_TOPICS = 100  # of a bundle in one turn, 40 us each
+
+
+class Publisher:
+    """The receiving side of one connection, from its accepted CONNECT on."""
+
+    __slots__ = (
+        "__weakref__",
+        "_buffer",
+        "_client",
+        "_core",
+        "_decoder",
+        "_dispatcher",
+        "_has_published",
+        "_known_topics",
+        "_rates",
+        "_recipient",
+        "_router",
+        "_window",
+        "acks_offsets",
+        "answers_wait_for",
+        "unsent_answers",
+    )
+
+    def __init__(
+        self,
+        client: Client,
+        recipient: Recipient,
+        packet: ConnectPacket,
+        core: Core,
+        router: Router,
+        dispatcher: Dispatcher,
+        rates: ClientRates,
+    ) -> None:
+        """Take the options of a CONNECT. `recipient` has the session and the rights of the client."""
+        decoder = client.inbox.protocol.publishes
+        assert decoder is not None  # the protocol has decoded the CONNECT
+        self._client = client
+        self._recipient = recipient
+        self._core = core
+        self._router = router
+        self._dispatcher = dispatcher
+        self._buffer = dispatcher.buffer
+        self._rates = rates
+        self._decoder = decoder
+        self._known_topics: dict[bytes, Route] | None = None  # that of the decoder, from the first topic on
+        self._has_published = False  # since `pause_until_storage_catches_up`
+        self._window: ReceiveWindow | None = None
+        self.acks_offsets = False  # whether PUBACK and PUBREC contain the offset of the message
+        self.unsent_answers = 0  # `AppendBuffer` changes these two: see `PublishingClient`
+        self.answers_wait_for = FAST
+        # The bridges of this broker pass on what their other brokers send, which may know no Receive Maximum.
+        if client.version == V5 and not client.identity.is_internal:
+            self._window = ReceiveWindow(core.settings.receive_maximum)
+            self.acks_offsets = packet.properties.first_user_property("ack-offsets") == "1"
+
+    # 1. Plain messages. The decoder writes them directly into the batch of the buffer.
+
+    def take_plain(self, data: bytes) -> int:
+        """Take the plain messages at the start of a read; return the position after them."""
+        decoder = self._decoder
+        if not decoder.known_topics and data < PUBACK:  # only PUBLISH and CONNECT begin with a lower byte
+            self._know_first_topic(data)
+        single = decoder.read_single(data)
+        if single is None:
+            return self._take_columns(partial(decoder.read_plain, data, 0))
+        self._take_single(*single)
+        return len(data)
+
+    def take_plain_from(self, protocol: ServerProtocol, *, is_metered: bool) -> None:
+        """Take the plain messages that come next in the inbox; if `is_metered`, as many as the rates allow."""
+        if not is_metered:
+            self._take_columns(protocol.read_publishes)
+            return
+        count, size = self._rates.allowance(self._client.rate_key)
+        if count > 0 and size > 0:
+            self._take_columns(partial(self._read_metered, protocol, count, size))
+
+    def _read_metered(
+        self, protocol: ServerProtocol, count: int, size: int, batch: PublishColumns, packet_ids: list[bytes]
+    ) -> int:
+        begin, undecoded_bytes = len(batch.payloads), protocol.undecoded_bytes
+        position = protocol.read_few_publishes(count, size, batch, packet_ids)
+        payloads = batch.payloads[begin:]
+        packet_bytes = undecoded_bytes - protocol.undecoded_bytes
+        without_aliases = sum(len(route.topic_name) for route in batch.routes[begin:]) + sum(map(len, payloads))
+        self._rates.charge(self._client.rate_key, len(payloads), max(packet_bytes, without_aliases))
+        return position
+
+    def _know_first_topic(self, data: bytes) -> None:
+        """Let the first message of a connection be plain if only the client's right to its topic has to be checked.
+
+        It is the only message of most sensors, and earlier ones have brought the topic through all other checks.
+        """
+        route = self._router.checked_route(topic_name_in(data))
+        rights = self._recipient.rights
+        if route is not None and (rights is None or rights.verdict(_PUBLISH, route.topic_name)):
+            self._know_topic(route)
+
+    def _take_single(self, route: Route, packet_id: bytes, payload: bytes) -> None:
+        """Take a read that is one plain QoS 1 message, in half the time of `_take_columns`."""
+        puback = PUBACK + packet_id
+        if self._window is not None:
+            if not self._take_room(1):
+                return
+            if reason_code := self._puback_code(route):
+                puback = ack_bytes([packet_id], reason_code=reason_code)
+        self._buffer.batch.append(route, 1, b"", payload)
+        self._buffer.answer(self, puback, 1, pubacks=1)
+
+        self._has_published = True
+        if route not in self._core.devices.just_noted:
+            self._note_devices((route,))
+        counters = self._core.counters
+        counters.messages_received += 1
+        counters.publish_received += 1
+        counters.publish_bytes_received += len(payload)
+        counters.control_sent += 1
+
+    def _take_columns(self, read: Callable[[PublishColumns, list[bytes]], int]) -> int:
+        """Let `read` add plain messages to the batch, and acknowledge them; return the position after them."""
+        batch = self._buffer.batch
+        begin = len(batch.payloads)
+        packet_ids: list[bytes] = []
+        position = read(batch, packet_ids)
+        if len(batch.payloads) == begin:
+            return position
+
+        routes, flags, payloads = batch.routes[begin:], batch.flags[begin:], batch.payloads[begin:]
+        is_usual = max(flags) <= 1  # no message has QoS 2 or RETAIN
+        qos_2_ids = {} if is_usual else self._examine_flags(begin, packet_ids)
+        refusal = self._why_no_room(len(packet_ids) - len(qos_2_ids), qos_2_ids.values()) if packet_ids else None
+        if refusal is not None:
+            self._buffer.keep_only(range(begin))  # first, because closing a connection appends the batch
+            self._client.end_because(refusal.detail, refusal.reason_code)
+            return position
+
+        self._count_received(len(payloads), sum(map(len, payloads)))
+        self._core.counters.messages_received += len(payloads)
+        just_noted = self._core.devices.just_noted
+        if not just_noted.issuperset(routes):
+            if not all(payloads):
+                routes = list(compress(routes, map(is_sign_of_life, flags, payloads)))
+            if unnoted := set(routes) - just_noted:
+                self._note_devices(unnoted)
+        self._acknowledge(begin, packet_ids, qos_2_ids)
+        return position
+
+    def _examine_flags(self, begin: int, packet_ids: list[bytes]) -> dict[int, int]:
+        """Note the publisher of the messages with RETAIN; return the packet ids of those with QoS 2, by index."""
+        batch, next_ids = self._buffer.batch, iter(packet_ids)
+        qos_2_ids = {}
+        for index, flags in enumerate(batch.flags[begin:], begin):
+            qos = flags & FLAG_QOS_MASK
+            packet_id = next(next_ids) if qos else b""
+            if qos == 2:
+                qos_2_ids[index] = int.from_bytes(packet_id, "big")
+            if flags & FLAG_RETAIN:
+                batch.note_retained(index, self._client.client_id)
+        return qos_2_ids
+
+    def _note_devices(self, routes: Collection[Route]) -> None:
+        """Note plain messages in the list of devices, which leaves out the next ones on their topics for a moment."""
+        core, client, devices = self._core, self._client, self._core.devices
+        if not devices.just_noted:
+            core.scheduler.call_later(devices.resolution_s, devices.note_all_again)
+        devices.note_plain(routes, client.client_id, core.clock.now_ms(), client.identity.owner)
+
+    def _know_topic(self, route: Route) -> None:
+        """Remember that the client may publish on a topic, so that its next messages there are plain if they can be."""
+        rights, session = self._recipient.rights, self._recipient.session
+        if self.acks_offsets or self._recipient.bridge or route.feed is None:
+            return
+        if rights is not None and rights.has_authoriser:  # a plugin decides about each message
+            return
+        uses_no_local = session.subscriptions.uses_no_local
+        if uses_no_local and session.has_no_local(route.topic_name):
+            return
+        if self._known_topics is None:
+            # Clients with the same rights share a table, unless No Local makes a topic special for one of them.
+            self._known_topics = self._router.known_topics(self if uses_no_local else rights)
+            if uses_no_local:
+                self._known_topics.clear()
+            self._decoder.use_known_topics(self._known_topics)
+        self._router.know_topic(self._known_topics, route)
+
+    def forget_topics(self) -> None:
+        """Check the next message on each topic again, because rights or subscriptions have changed."""
+        self._known_topics = None
+        self._decoder.use_known_topics({})
+
+    # 2. Checked messages.
+
+    def on_publish(self, packet: PublishPacket) -> None:
+        """Handle a PUBLISH that isn't plain. [MQTT-3.3.4-1]"""
+        inbox = self._client.inbox
+        if is_bundle(packet):
+            if self._take_room(1):
+                inbox.run(self._take_bundle(packet))
+            return
+
+        if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES:  # it may have a topic alias, or set one
+            if not self._has_room_for_aliases():
+                self._client.end_because(why_refused("topic aliases of this length"), ReasonCode.QUOTA_EXCEEDED)
+                return
+            if self._core.storage.is_behind:
+                inbox.run(self._try_again(packet, self._wait_for_storage))
+                return
+
+        try:
+            is_allowed = self._may_publish(packet)
+        except Undecided as undecided:  # a plugin has to be asked first
+            inbox.run(self._try_again(packet, partial(wait_for, undecided.ask)))
+            return
+
+        topics_before = self._router.new_topics
+        self._take_checked(packet, is_allowed=is_allowed)
+        if self._router.new_topics != topics_before:
+            self._count_new_topics(topics_before)
+            inbox.run(inbox.wait_for_rates(is_message=False))  # `new_topics` may be the only rate that is limited
+
+    async def _try_again(self, packet: PublishPacket, wait: Callable[[], Awaitable[None]]) -> None:
+        await wait()
+        self.on_publish(packet)
+
+    def _has_room_for_aliases(self) -> bool:
+        excess = self._decoder.alias_bytes - _USUAL_ALIAS_BYTES
+        return self._core.memory_budget.take(self._client, self._client.identity.owner, excess)
+
+    def _may_publish(self, packet: PublishPacket) -> bool:
+        """Return whether the access rules and the plugins allow a message. Raises Undecided."""
+        rights = self._recipient.rights
+        if rights is None:
+            return True
+        if packet.topic_name.startswith(b"$fetch/"):
+            return self._dispatcher.fetcher.may_fetch(packet, rights)
+        return rights.may(_PUBLISH, packet.topic_name)
+
+    def _take_checked(self, packet: PublishPacket, *, is_allowed: bool) -> None:
+        """Accept or refuse one message, now that nothing has to wait any more."""
+        self._count_received(1, len(packet.payload))
+        qos_2_ids = [packet.packet_id] if packet.qos == 2 else []
+        if packet.qos and not self._take_room(packet.qos == 1, qos_2_ids):
+            return
+        try:
+            requests = self._requests_of(packet)
+            if packet.qos == 2 and packet.dup and packet.packet_id in self._recipient.session.received:
+                self._acknowledge_repetition(packet, requests)
+            elif is_allowed:
+                self._take_allowed(packet, requests)
+            else:
+                self._refuse_denied(packet)
+        except StorageError as error:
+            self._refuse_unstored(packet, error)
+        except ProtocolError as error:
+            self._client.end_because(error, error.reason_code, packet.topic_name)
+
+    def _requests_of(self, packet: PublishPacket) -> Requests:
+        """Return the requests of a message, and remove those that a bridge has added. Raises ProtocolError or StorageError."""
+        if not self._recipient.bridge:
+            requests = requests_of(packet.properties) if packet.properties else NO_REQUESTS
+            if requests.durability == SAFE:
+                self._core.peers.check_safe()
+            return requests
+        # The other properties are the publisher's, and were meant for the first broker.
+        packet.properties, identity = split_identity(packet.properties)
+        # A bridge forgets what is acknowledged, so the message must be synced, whatever the durability of its log.
+        return requests_of(identity)._replace(durability=SAFE if packet.qos else FAST)
+
+    def _acknowledge_repetition(self, packet: PublishPacket, requests: Requests) -> None:
+        """Answer a QoS 2 message that was received before, when the first copy is durable."""
+        route = self._router.route(packet.topic_name)
+        check_writable(route.feed)
+        self._answer_publish(packet, durability=max(_durability_of(route), requests.durability))
+
+    def _take_allowed(self, packet: PublishPacket, requests: Requests) -> None:
+        """Find the log of a message, and add it to the batch. Raises ProtocolError or StorageError."""
+        dispatcher, topic_name = self._dispatcher, packet.topic_name
+        if self._recipient.bridge and requests.producer == RESTORING:
+            # A bridge sends its retained messages again, in case this broker has lost them.
+            requests = requests._replace(producer="")
+            retained = self._core.retained.get(topic_name)
+            if packet.payload == (b"" if retained is None else retained.payload):
+                self._answer_publish(packet)
+                return
+        if packet.retain and not packet.payload and dispatcher.is_stranded(topic_name):
+            dispatcher.delete_retained(topic_name)
+            self._answer_publish(packet, durability=BALANCED)
+            return
+
+        route = dispatcher.route(topic_name, packet.properties)
+        if route is not None:
+            self._add_to_batch(packet, route, requests.by(self._recipient.session.owner))
+        elif not (topic_name.startswith(b"$fetch/") and self._take_fetch(packet)):
+            self._refuse_unmatched(packet)
+
+    def _add_to_batch(self, packet: PublishPacket, route: Route, requests: Requests) -> None:
+        """Add a message that has passed all checks to the batch, and acknowledge it."""
+        is_new = self._dispatcher.add(packet, route, self._recipient, requests)
+        assert route.feed is not None
+        log = route.feed.log
+        durability = max(log.acknowledge_at, requests.durability)
+        if not is_new:
+            self._answer_publish(packet, durability=durability)
+            return
+        self._router.resolve_early(route)
+
+        with_offset = b""
+        if self.acks_offsets and packet.qos:
+            answer = _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id])
+            if not self._core.peers.may_publish:
+                answer.properties.add_user_property("offset", str(log.log_end_offset))
+            answer.properties.add_user_property("durability", durability.name)
+            with_offset = answer.encode(self._client.version)
+        index = len(self._buffer.batch.payloads) - 1
+        packet_ids = [packet.packet_id.to_bytes(2, "big")] if packet.qos else []
+        qos_2_ids = {index: packet.packet_id} if packet.qos == 2 else {}
+        self._acknowledge(index, packet_ids, qos_2_ids, requests.durability, with_offset)
+        self._know_topic(route)
+
+    def _take_fetch(self, packet: PublishPacket) -> bool:
+        """Answer and acknowledge a `$fetch` request, with QoS 2 once; return False if it is not valid."""
+        session, durability = self._recipient.session, FAST
+        if packet.qos < 2 or session.receive(packet.packet_id, packet.topic_name, packet.payload):
+            # Earlier messages of this turn can then be fetched, and the id of an earlier QoS 2 message is deleted first.
+            self._buffer.flush()
+            if not self._dispatcher.fetcher.answer(packet, self._recipient):
+                return False
+            if packet.qos == 2 and session.persistent:
+                self._core.store([session.received_put(packet.packet_id)])
+                durability = BALANCED
+        reason_code = self._puback_code(self._router.route(packet.topic_name)) if packet.qos == 1 else 0
+        self._answer_publish(packet, reason_code, durability)
+        return True
+
+    def _refuse_denied(self, packet: PublishPacket) -> None:
+        """Refuse a message that the client has no right to. 3.1.1 [MQTT-3.3.5-2]
+
+        MQTT 3.1.1 has no refusal: the message is acknowledged and dropped, or the connection is closed.
+        """
+        client = self._client
+        note_denied(self._core, Denial.RULES, packet.topic_name, client.client_id, client.identity.user)
+        client.note_refusal(Denial.RULES, packet.topic_name)
+        if client.version != V5 and self._core.settings.acl_denied_closes:
+            client.end(ReasonCode.NOT_AUTHORIZED)
+        else:
+            self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
+
+    def _refuse_unmatched(self, packet: PublishPacket) -> None:
+        """Refuse a message that no log stores."""
+        client, topic_name = self._client, packet.topic_name
+        note_denied(self._core, Denial.UNMATCHED, topic_name, client.client_id)
+        client.note_refusal(Denial.UNMATCHED, topic_name)
+        if packet.qos and client.version != V5 and not is_brokers_own(topic_name):
+            # The message is not stored, so it must not be acknowledged. MQTT 3.1.1 can only refuse it by closing the
+            # connection. 3.1.1 [MQTT-3.3.5-2]
+            client.end_because("no topic entry matches", ReasonCode.NOT_AUTHORIZED, topic_name)
+        else:
+            self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
+
+    def _refuse_unstored(self, packet: PublishPacket, error: StorageError) -> None:
+        """Refuse a message that can't be stored. MQTT 3.1.1 clients are disconnected, because PUBACK can't say that.
+
+        3.1.1 [MQTT-4.8.0-2]
+        """
+        client = self._client
+        if client.version != V5 or not packet.qos:
+            self.end_unstored(error)
+            return
+        self._dispatcher.log_refused("publish refused", client.client_id, error)
+        client.note_refusal(f"publish refused: {error}")
+        is_final = isinstance(error, UnknownSequenceError)  # the broker would refuse another attempt too
+        self._refuse(packet, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR if is_final else ReasonCode.QUOTA_EXCEEDED)
+
+    def _refuse(self, packet: PublishPacket, reason_code: int) -> None:
+        """Answer a message that isn't accepted. In MQTT 3.1.1, the answer has no reason code, and so looks like success."""
+        if packet.qos == 2:  # a device that lost its state may have used the packet id before
+            self._recipient.session.forget_received(packet.packet_id)
+        self._answer_publish(packet, reason_code)
+
+    # 3. Bundles.
+
+    async def _take_bundle(self, packet: PublishPacket) -> None:
+        """Store the messages of a bundle, in parts if one turn or the rates don't allow all, and acknowledge it."""
+        rest: _BundleRest | None = _BundleRest(0, {})
+        go_on_after: Callable[[Callable[[], None]], object]
+        while rest is not None and self._client.publisher is self:
+            await self._wait_for_storage()
+            await self._client.inbox.wait_for_rates(is_message=True)
+            if self._core.storage.is_behind:
+                continue
+            try:
+                rest = self._take_bundle_part(packet, rest)
+                go_on_after = self._core.scheduler.call_soon
+            except Undecided as undecided:
+                go_on_after = undecided.ask
+            if rest is not None:
+                await wait_for(go_on_after)
+
+    def _take_bundle_part(self, packet: PublishPacket, rest: _BundleRest) -> _BundleRest | None:
+        """Add the next messages of a bundle to the batch; return what is left, or None. Raises Undecided.
+
+        The bundle is decoded for each part, so that it takes no more memory than its packet while it waits.
+        """
+        topics_before = self._router.new_topics
+        try:
+            whole = decode_bundle(packet.payload)
+            requests = requests_of(packet.properties).by(self._recipient.session.owner)
+            if not requests.producer:
+                raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
+            part = self._next_part(whole, rest.start)
+            stored, _, refused = self._dispatcher.publish_bundle(part, self._recipient, requests)
+        except ProtocolError as error:
+            self._refuse_bundle(packet, error)
+            return None
+        except StorageError as error:
+            self.end_unstored(error)  # a later bundle must not be stored before this one
+            return None
+        finally:
+            self._count_new_topics(topics_before)
+
+        end = rest.start + len(part.payloads)
+        is_last = end == len(whole.payloads)
+        self._count_received(len(part.payloads), sum(map(len, part.payloads)))
+        if self._core.settings.is_metered:
+            # Repeated messages don't count, or a bundle that is resent after a time-out would never get further.
+            taken = max(is_last, stored + len(refused))
+            taken_bytes = part.size * taken // len(part.payloads)
+            charged_bytes = 0 if rest.start else len(packet.payload)  # by the inbox
+            self._rates.charge(self._client.rate_key, taken, max(0, taken_bytes - charged_bytes))
+        if refused:
+            note_refused_in_bundle(part, refused, self._recipient)
+        if is_last:
+            self._answer_bundle(packet, whole, stored, rest.refused | refused)
+            return None
+        self._buffer.end_unless_stored(self, stored)
+        return _BundleRest(end, rest.refused | refused)
+
+    def _next_part(self, whole: Bundle, start: int) -> Bundle:
+        """Return the messages from the index `start` on that the rates and one turn allow; at least one."""
+        allowed, _ = self._rates.allowance(self._client.rate_key)
+        topic_names = whole.topic_names[start : start + max(1, allowed)]
+        count = self._router.count_with_few_new(topic_names, _TURN_NEW_TOPICS)
+        return whole if count == len(whole.payloads) else whole.select(range(start, start + count))
+
+    def _refuse_bundle(self, packet: PublishPacket, error: ProtocolError) -> None:
+        client = self._client
+        logger.warning("publish refused: %s", error.detail, extra=about(client=client.client_id, topic=BUNDLE_TOPIC))
+        self._core.counters.limited["max_packet"] += isinstance(error, BundleTooLargeError)
+        client.note_refusal(f"publish refused: {error.detail}", BUNDLE_TOPIC)
+        self._rates.charge(client.rate_key, 1, 0)
+        self._answer_publish(packet, error.reason_code)
+
+    def _answer_bundle(self, packet: PublishPacket, bundle: Bundle, stored: int, refused: dict[int, int]) -> None:
+        """Acknowledge a bundle when its last `stored` messages are synced, and name those that are refused."""
+        # One code stands for all. Those after which the bridge tries them again come first.
+        correctable = {ReasonCode.NOT_AUTHORIZED, ReasonCode.QUOTA_EXCEEDED}.intersection(refused.values())
+        code = min(correctable, default=next(iter(refused.values()), 0))
+        answer = PubackPacket([packet.packet_id], code)
+        if refused:
+            sequence, reason_code = next(iter(refused.items()))
+            reason = ReasonCode(reason_code).name.lower().replace("_", " ")
+            topic_name = bundle.topic_names[bundle.sequences.index(sequence)]
+            self._client.note_refusal(f"publish refused: {reason}", topic_name)
+            answer.properties.add_user_property("refused", ",".join(map(str, refused)))
+        self._queue_ack(answer, stored, SAFE)  # also for repetitions, which may not be synced yet
+
+    # 4. Limits and counts, for all three ways.
+
+    def _why_no_room(self, qos_1_count: int, qos_2_ids: Collection[int]) -> ProtocolError | None:
+        """Count messages as in flight. Return why the connection must end if they are too many, and else None."""
+        if qos_2_ids and not self._recipient.session.may_receive(qos_2_ids):
+            return ProtocolError(why_refused("more QoS 2 messages without PUBREL"), ReasonCode.QUOTA_EXCEEDED)
+        if self._window is not None and not self._window.take(qos_1_count, qos_2_ids):
+            self._core.counters.limited["receive_maximum"] += 1
+            return ProtocolError("the client exceeded the receive maximum", ReasonCode.RECEIVE_MAXIMUM_EXCEEDED)
+        return None
+
+    def _take_room(self, qos_1_count: int, qos_2_ids: Collection[int] = ()) -> bool:
+        """Count messages as in flight. If they are too many, close the connection and return False."""
+        refusal = self._why_no_room(qos_1_count, qos_2_ids)
+        if refusal is not None:
+            self._client.end_because(refusal.detail, refusal.reason_code)
+        return refusal is None
+
+    def _count_received(self, count: int, payload_bytes: int) -> None:
+        self._has_published = True
+        counters = self._core.counters
+        counters.publish_received += count
+        counters.publish_bytes_received += payload_bytes
+
+    def _count_new_topics(self, before: int) -> None:
+        """Charge the rate `new_topics` for the topics that came into use since `Router.new_topics` was `before`."""
+        if not self._client.identity.is_internal:
+            self._rates.charge_topics(self._client.rate_key, self._router.new_topics - before)
+
+    async def _wait_for_storage(self) -> None:
+        """Wait while storage is behind, before a packet that may expand to many times its size.
+
+        Other packets don't wait: their clients are paused after the read, by `pause_until_storage_catches_up`.
+        """
+        while self._core.storage.is_behind:
+            await wait_for(self._core.storage.when_caught_up)
+
+    def pause_until_storage_catches_up(self) -> None:
+        """Stop reading from the client while storage is behind, if it has published since the last call."""
+        if self._has_published:
+            self._has_published = False
+            self._client.link.pause_reading()
+            self._core.storage.when_caught_up(partial(serve, self, self._resume_reading))
+
+    def _resume_reading(self) -> None:
+        if self._client.publisher is self:
+            self._client.link.resume_reading()
+
+    # 5. Acknowledgements. They wait in the buffer, and are sent in the order of the client's packets.
+
+    def _acknowledge(
+        self,
+        begin: int,
+        packet_ids: list[bytes],
+        qos_2_ids: dict[int, int],
+        durability: Durability = FAST,
+        answer: bytes = b"",
+    ) -> None:
+        """Queue the acknowledgements of the messages from index `begin` of the batch on.
+
+        `packet_ids` are those of all messages with QoS 1 and 2, and `qos_2_ids` has those with QoS 2 by index.
+        `durability` counts if it is higher than that of their logs. `answer` replaces the acknowledgement of a single
+        message.
+
+        The acknowledgement has the packet id of the message (3.1.1 [MQTT-2.3.1-6], 5.0 [MQTT-2.2.1-5]). It is sent even
+        if the message has expired by then (5.0 [MQTT-4.3.3-13]). At QoS 1 every PUBLISH is a new message, with or without
+        DUP: 3.1.1 [MQTT-4.3.2-2], 5.0 [MQTT-4.3.2-5].
+        """
+        self._core.counters.control_sent += len(packet_ids)
+        if packet_ids and not answer:
+            answer = self._encode_acks(begin, packet_ids, qos_2_ids)
+        if qos_2_ids:
+            durability = max(durability, self._receive_exactly_once(qos_2_ids))
+        count = len(self._buffer.batch.payloads) - begin
+        if not count:  # all were repetitions, which get no offset
+            answer = ack_bytes(packet_ids, PUBREC)
+        self._buffer.answer(self, answer, count, durability, pubacks=len(packet_ids) - len(qos_2_ids))
+
+    def _encode_acks(self, begin: int, packet_ids: list[bytes], qos_2_ids: dict[int, int]) -> bytes:
+        """Return the PUBACKs and PUBRECs for `_acknowledge`. In MQTT 5, a PUBACK says whether the topic has subscribers."""
+        if len(qos_2_ids) == len(packet_ids):
+            return ack_bytes(packet_ids, PUBREC)
+        batch = self._buffer.batch
+        # The set is empty in MQTT 3.1.1, and if the router has no time left in this turn. Then the reason code is 0.
+        has_subscribers: set[bool] = set()
+        if self._client.version == V5:
+            all_matching = self._router.all_matching_filters(batch.routes[begin:])
+            has_subscribers = {matching.has_subscribers for matching in all_matching or ()}
+        if len(has_subscribers) < 2 and not qos_2_ids:  # all get the same reason code
+            reason_code = ReasonCode.NO_MATCHING_SUBSCRIBERS if has_subscribers == {False} else 0
+            return ack_bytes(packet_ids, reason_code=reason_code)
+
+        acks = []
+        numbered = [index for index in range(begin, len(batch.flags)) if batch.flags[index] & FLAG_QOS_MASK]
+        for index, packet_id in zip(numbered, packet_ids, strict=True):
+            if index in qos_2_ids:
+                acks.append(ack_bytes([packet_id], PUBREC))
+            else:
+                reason_code = self._puback_code(batch.routes[index]) if has_subscribers else 0
+                acks.append(ack_bytes([packet_id], reason_code=reason_code))
+        return b"".join(acks)
+
+    def _puback_code(self, route: Route) -> int:
+        return 0 if self._router.matching_filters(route).has_subscribers else ReasonCode.NO_MATCHING_SUBSCRIBERS
+
+    def _receive_exactly_once(self, qos_2_ids: dict[int, int]) -> Durability:
+        """Record the packet ids of QoS 2 messages, and remove repeated messages from the batch.
+
+        Returns the durability that the first copies of those must reach before they are acknowledged again.
+        """
+        session, batch = self._recipient.session, self._buffer.batch
+        repeated, durability = set(), FAST
+        for index, packet_id in qos_2_ids.items():
+            route = batch.routes[index]
+            if session.receive(packet_id, route.topic_name, batch.payloads[index]):
+                if session.persistent:
+                    self._buffer.put_packet_id(route.feed, session.received_put(packet_id))
+                continue
+            if route.feed is None or route.feed.log.fault is None:  # otherwise the log refuses it: see `check_writable`
+                repeated.add(index)
+            durability = max(durability, _durability_of(route))
+        if repeated:
+            self._buffer.keep_only([index for index in range(len(batch.payloads)) if index not in repeated])
+        return durability
+
+    def _answer_publish(self, packet: PublishPacket, reason_code: int = 0, durability: Durability = FAST) -> None:
+        """Answer a PUBLISH that has added nothing to the batch. One with QoS 0 gets no answer."""
+        if packet.qos:
+            self._queue_ack(_ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id], reason_code), 0, durability)
+
+    def _queue_ack(self, ack: AckPacket, stored: int, durability: Durability) -> None:
+        """Send PUBACK or PUBREC when the last `stored` messages of the batch are durable."""
+        if ack.reason_code >= ReasonCode.UNSPECIFIED_ERROR and self._window is not None:
+            self._window.released(ack.packet_ids)  # no PUBREL follows
+        self._core.counters.control_sent += 1
+        pubacks = int(isinstance(ack, PubackPacket))
+        self._buffer.answer(self, ack.encode(self._client.version), stored, durability, pubacks)
+
+    def answer(self, data: bytes, durability: Durability = FAST, count: int = 1) -> None:
+        """Send `count` packets after all earlier answers, when everything stored so far has reached `durability`."""
+        self._core.counters.control_sent += count
+        self._buffer.answer(self, data, durability=durability)
+
+    def send_answer(self, data: bytes, pubacks: int) -> None:
+        """Send an answer that the buffer has released, and that acknowledges `pubacks` QoS 1 messages."""
+        self._client.link.write(data)
+        if pubacks and self._window is not None:
+            self._window.written(pubacks)
+
+    def end_unstored(self, error: StorageError) -> None:
+        """Close the connection, because a message could not be stored and so must not be acknowledged."""
+        client = self._client
+        if client.publisher is self:
+            self._dispatcher.log_refused("publish refused, connection closed", client.client_id, error)
+            client.note_refusal(f"publish refused: {error}")
+            client.end(ReasonCode.QUOTA_EXCEEDED)
+
+    def failed(self, error: Exception) -> None:
+        """Disconnect the client after an internal error."""
+        self._client.failed(error)
+
+    # 6. PUBREL ends the exchange of a QoS 2 message.
+
+    def on_pubrel(self, packet: PubrelPacket) -> None:
+        """Forget the packet ids of QoS 2 messages, and answer with PUBCOMP.
+
+        3.1.1 [MQTT-4.3.3-2]; 5.0 [MQTT-4.3.3-11], [MQTT-4.3.3-12]
+        """
+        session, packet_ids = self._recipient.session, packet.packet_ids
+        if self._window is not None:
+            self._window.released(packet_ids)
+        known = session.release(packet_ids)
+        durability = FAST
+        if session.persistent:
+            # PUBCOMP must wait until the removal of the id is durable. If a power failure lost the removal, the broker
+            # would take a new message with this id for a repetition, and acknowledge it without storing it. This also
+            # holds if an earlier PUBREL removed the id, because that removal may not be durable yet.
+            durability = SAFE
+            self._buffer.delete_packet_ids([session.received_put(packet_id) for packet_id in known])
+        # Unknown ids are answered too. Otherwise a client that lost its state could not complete the exchange.
+        self.answer(PubcompPacket(packet_ids).encode(self._client.version), durability, count=len(packet_ids))
+
+
+def _durability_of(route: Route) -> Durability:
+    """Return the durability that the acknowledgement of a repeated message must wait for."""
+    return FAST if route.feed is None else route.feed.log.settings.durability
+
+
+class _BundleRest(NamedTuple):
+    """The messages of a bundle from the index `start` on."""
+
+    start: int
+    refused: dict[int, int]  # the reason codes of earlier ones, by sequence
+
+
+class ReceiveWindow:
+    """The Receive Maximum that the broker grants to an MQTT 5 client. 5.0 [MQTT-3.3.4-7]
+
+    A QoS 1 message is in flight until its PUBACK is written, a QoS 2 message until its PUBREL arrives. Each connection
+    starts with the full quota (section 4.9).
+    """
+
+    __slots__ = ("_limit", "_qos_2_ids", "_unacknowledged")
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._qos_2_ids: set[int] = set()  # packet ids of the QoS 2 messages in flight
+        self._unacknowledged = 0  # QoS 1 messages whose PUBACK is not written
+
+    def take(self, count: int, qos_2_ids: Iterable[int]) -> bool:
+        """Count `count` QoS 1 messages, and QoS 2 messages with these packet ids; return False above the limit."""
+        self._unacknowledged += count
+        self._qos_2_ids.update(qos_2_ids)
+        return self._unacknowledged + len(self._qos_2_ids) <= self._limit
+
+    def released(self, packet_ids: Iterable[int]) -> None:
+        """Remove QoS 2 messages that were released or refused."""
+        self._qos_2_ids.difference_update(packet_ids)
+
+    def written(self, count: int) -> None:
+        """Remove `count` QoS 1 messages whose PUBACK was written."""
+        self._unacknowledged -= count
