@@ -312,7 +312,7 @@ topics:
 @pytest.mark.parametrize(
     ("entry", "expected"),
     [
-        # Field report 61: YAML reads some plain words as a boolean, an octal number, seconds, or nothing.
+        # YAML reads some plain words as a boolean, an octal number, seconds, or nothing.
         ("topic: #", "the value is missing, because '#' starts a comment in YAML"),
         ("topic: %u/#", "a value can't begin with '%' in YAML; put it in quotes: \"%u/#\""),
         ("topic: *x", "a value can't begin with '*' in YAML; put it in quotes: \"*x\""),

@@ -27,7 +27,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
         yield running
 
 
-def test_report_65_each_filter_gets_its_own_reason_code(broker: BrokerProcess) -> None:
+def test_each_filter_gets_its_own_reason_code(broker: BrokerProcess) -> None:
     with broker.client("c") as client:
         assert client.subscribe(("weather/x/me", 1), ("#", 1), ("weather/#", 1), ("+/+/me", 1)) == [1, 0x80, 0x80, 0x80]
         with broker.client("ops") as ops:
@@ -38,7 +38,7 @@ def test_report_65_each_filter_gets_its_own_reason_code(broker: BrokerProcess) -
         assert client.waiting_messages() == []
 
 
-def test_report_65_a_denied_publish_is_not_stored(broker: BrokerProcess) -> None:
+def test_a_denied_publish_is_not_stored(broker: BrokerProcess) -> None:
     with broker.client("ops") as ops:
         ops.publish("mine", b"before")
         assert ops.subscribe(("$range/mine", 0)) == [0]
@@ -54,7 +54,7 @@ def test_report_65_a_denied_publish_is_not_stored(broker: BrokerProcess) -> None
 
 
 @pytest.mark.parametrize("name", ["#", "+", "a/../b", "a/b", "%u"])
-def test_report_63_names_are_not_patterns(broker: BrokerProcess, name: str) -> None:
+def test_names_are_not_patterns(broker: BrokerProcess, name: str) -> None:
     with RawClient(broker.port) as client, broker.client("ops") as ops:
         ops.subscribe(("dev/#", 0))
         client.send(packets.connect(name, username=name))

@@ -64,7 +64,7 @@ def test_retained_messages_sessions_and_wills_survive_a_kill(own_broker: BrokerP
 
 
 def test_repeated_kills_add_no_files(own_broker: BrokerProcess) -> None:
-    """Field report 47: repeated crashes must not fill the disk."""
+    """Repeated crashes must not fill the disk."""
     own_broker.start()
     publish_all(own_broker.port, "safe/x", [b"%d" % number for number in range(100)])
     own_broker.restart()

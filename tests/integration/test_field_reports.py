@@ -1,7 +1,6 @@
 """Problems that users reported for other brokers must not occur in Highway.
 
-Each name contains the number of the report. The tests send the same bytes as the reported devices. Other tests cover
-reports about MQTT 5, access rules and disk errors.
+The tests send the same bytes as the reported devices. Other tests cover reports about MQTT 5, access rules and disk errors.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from tests.harness.timing import PATIENCE_S
 THOROUGH = os.environ.get("HIGHWAY_TEST_THOROUGH") == "1"
 
 
-def test_report_1a_an_empty_client_id_with_a_persistent_session_is_refused(broker: BrokerProcess) -> None:
+def test_an_empty_client_id_with_a_persistent_session_is_refused(broker: BrokerProcess) -> None:
     with RawClient(broker.port) as client:
         client.send("100c00044d5154540400003c0000")
         client.expect_bytes("20020002")  # [MQTT-3.1.3-8]
         assert client.expect_closed() == []
 
 
-def test_report_1b_two_clients_with_empty_client_ids_can_be_connected(broker: BrokerProcess) -> None:
+def test_two_clients_with_empty_client_ids_can_be_connected(broker: BrokerProcess) -> None:
     with RawClient(broker.port) as one, RawClient(broker.port) as two:
         for client in (one, two):
             client.send("100c00044d5154540402003c0000")
@@ -41,7 +40,7 @@ def test_report_1b_two_clients_with_empty_client_ids_can_be_connected(broker: Br
             client.expect_bytes("d000")
 
 
-def test_report_3_keep_alive_zero_huge_and_the_half_second(broker: BrokerProcess) -> None:
+def test_keep_alive_may_be_zero_or_huge_and_its_timeout_is_not_rounded(broker: BrokerProcess) -> None:
     never = RawClient(broker.port)
     never.send("100d00044d51545404020000000161")
     never.expect_bytes("20020000")
@@ -64,7 +63,7 @@ def test_report_3_keep_alive_zero_huge_and_the_half_second(broker: BrokerProcess
     never.expect_bytes("d000")
 
 
-def test_report_5_packets_may_arrive_byte_by_byte_and_in_pieces(broker: BrokerProcess) -> None:
+def test_packets_may_arrive_byte_by_byte_and_in_pieces(broker: BrokerProcess) -> None:
     with broker.client("watch-bytes") as watcher, RawClient(broker.port) as client:
         watcher.subscribe(("b/t", 0), ("big/t", 1))
         for byte in bytes.fromhex("101000044d5154540402003c000462797465820800010003622f740030070003622f746869"):
@@ -98,9 +97,7 @@ BAD_NAMES = {
 
 
 @pytest.mark.parametrize("case", BAD_NAMES)
-def test_report_7_invalid_topic_names_close_the_connection_and_nothing_is_stored(
-    broker: BrokerProcess, case: str
-) -> None:
+def test_invalid_topic_names_close_the_connection_and_nothing_is_stored(broker: BrokerProcess, case: str) -> None:
     before = log_range(broker.port, "bad/x")["high_watermark"]
     with broker.client("bad-names") as client:
         client.send(BAD_NAMES[case])
@@ -126,14 +123,14 @@ def test_report_7_invalid_topic_names_close_the_connection_and_nothing_is_stored
         "broken UTF-8 in the client id",
     ],
 )
-def test_report_7_invalid_text_in_connect_closes_the_connection(broker: BrokerProcess, connect: bytes) -> None:
+def test_invalid_text_in_connect_closes_the_connection(broker: BrokerProcess, connect: bytes) -> None:
     with RawClient(broker.port) as client:
         client.send(connect)
         seen = client.expect_closed()
         assert not [body for _, body in seen if body[1:2] == b"\0"], "the login was accepted"
 
 
-def test_report_7_a_byte_order_mark_is_a_character_and_payloads_may_contain_any_bytes(broker: BrokerProcess) -> None:
+def test_a_byte_order_mark_is_a_character_and_payloads_may_contain_any_bytes(broker: BrokerProcess) -> None:
     with RawClient(broker.port) as with_bom, broker.client("x") as without:
         with_bom.send("101000044d5154540402003c0004efbbbf78")
         with_bom.expect_bytes("20020000")
@@ -147,7 +144,7 @@ def test_report_7_a_byte_order_mark_is_a_character_and_payloads_may_contain_any_
 @pytest.mark.parametrize(
     "data", ["8206000000016100", "3206000161000078", "a2050000000161"], ids=["SUBSCRIBE", "PUBLISH", "UNSUBSCRIBE"]
 )
-def test_report_9_packet_id_0_closes_the_connection_and_is_logged(broker: BrokerProcess, data: str) -> None:
+def test_packet_id_0_closes_the_connection_and_is_logged(broker: BrokerProcess, data: str) -> None:
     before, mark = log_range(broker.port, "a")["high_watermark"], len(broker.stderr)
     client_id = f"zero-id-{data[:2]}"  # a repeated error of one client is logged only once a minute
     with broker.client(client_id) as client:
@@ -158,12 +155,12 @@ def test_report_9_packet_id_0_closes_the_connection_and_is_logged(broker: Broker
     assert log_range(broker.port, "a")["high_watermark"] == before
 
 
-def test_report_11_leading_wildcards_do_not_match_dollar_topics(broker: BrokerProcess) -> None:
+def test_leading_wildcards_do_not_match_dollar_topics(broker: BrokerProcess) -> None:
     with broker.client("dollar") as client, broker.client("dollar-pub") as publisher:
         client.subscribe(("#", 0), ("+/#", 0), ("+/broker/uptime", 0))
         publisher.publish("$x/y", b"hidden", qos=0)
         publisher.ping()
-        publisher.publish("report/11", b"seen")
+        publisher.publish("report/dollar", b"seen")
         while (message := client.message()).payload != b"seen":
             assert not message.topic.startswith("$")
         assert [m for m in client.waiting_messages() if m.topic.startswith("$")] == []
@@ -171,7 +168,7 @@ def test_report_11_leading_wildcards_do_not_match_dollar_topics(broker: BrokerPr
         assert client.message().topic.startswith("$SYS/")
 
 
-def test_report_11_sys_topics_are_not_stored_and_clients_can_not_publish_to_them(broker: BrokerProcess) -> None:
+def test_sys_topics_are_not_stored_and_clients_can_not_publish_to_them(broker: BrokerProcess) -> None:
     with broker.client("sys-reader") as client:
         client.subscribe(("$SYS/broker/uptime", 0), ("$SYS/broker/forged", 0))
         assert client.message().payload.endswith(b"seconds")
@@ -184,7 +181,7 @@ def test_report_11_sys_topics_are_not_stored_and_clients_can_not_publish_to_them
     assert [record for record in read_log(broker.port, "#") if record.topic.startswith("$")] == []
 
 
-def test_report_11_two_hashes_are_not_a_valid_filter(broker: BrokerProcess) -> None:
+def test_two_hashes_are_not_a_valid_filter(broker: BrokerProcess) -> None:
     with broker.client("hashes") as client:
         client.send(packets.subscribe(1, ("##", 0)))
         refused_or_closed(client, 1)
@@ -198,7 +195,7 @@ def refused_or_closed(client: RawClient, codes: int) -> None:
         assert found[1][2:] == b"\x80" * codes
 
 
-def test_report_13_a_qos_2_publish_repeated_before_pubrel_is_delivered_once(broker: BrokerProcess) -> None:
+def test_a_qos_2_publish_repeated_before_pubrel_is_delivered_once(broker: BrokerProcess) -> None:
     with broker.client("q2-sub") as subscriber, broker.client("q2-pub") as client:
         subscriber.subscribe(("q2", 2))
         before = log_range(broker.port, "q2")["high_watermark"]
@@ -217,7 +214,7 @@ def test_report_13_a_qos_2_publish_repeated_before_pubrel_is_delivered_once(brok
         assert subscriber.message().payload == b"y"
 
 
-def test_report_15_acknowledgements_of_unknown_packet_ids_are_answered_and_have_no_effect(
+def test_acknowledgements_of_unknown_packet_ids_are_answered_and_have_no_effect(
     broker: BrokerProcess,
 ) -> None:
     with broker.client("unknown-ids") as client:
@@ -225,7 +222,7 @@ def test_report_15_acknowledgements_of_unknown_packet_ids_are_answered_and_have_
         client.expect_in_any_order("62020009", "70020009", "d000")
 
 
-def test_report_17_the_will_of_a_client_that_is_taken_over_comes_before_its_new_messages(broker: BrokerProcess) -> None:
+def test_the_will_of_a_client_that_is_taken_over_comes_before_its_new_messages(broker: BrokerProcess) -> None:
     connect = bytes.fromhex("101700044d5154540426003c0002746b0002737400036f6666")
     online = bytes.fromhex("3106000273746f6e")
     rounds = 200 if THOROUGH else 60
@@ -252,7 +249,7 @@ def test_report_17_the_will_of_a_client_that_is_taken_over_comes_before_its_new_
         assert watcher.waiting_messages() == []
 
 
-def test_report_19_a_session_can_be_taken_over_from_a_connection_that_does_not_read(broker: BrokerProcess) -> None:
+def test_a_session_can_be_taken_over_from_a_connection_that_does_not_read(broker: BrokerProcess) -> None:
     stuck = RawClient(broker.port, receive_buffer=4096)
     stuck.login("w", clean=False)
     stuck.subscribe(("wedge/#", 1))
@@ -271,7 +268,7 @@ def test_report_19_a_session_can_be_taken_over_from_a_connection_that_does_not_r
     third.disconnect()
 
 
-def test_report_21_a_clean_session_leaves_no_state(broker: BrokerProcess) -> None:
+def test_a_clean_session_leaves_no_state(broker: BrokerProcess) -> None:
     first = broker.client("c", clean=False)
     first.auto_ack = False
     first.subscribe(("clean/t", 1))
@@ -302,7 +299,7 @@ def test_report_21_a_clean_session_leaves_no_state(broker: BrokerProcess) -> Non
         again.disconnect()
 
 
-def test_report_25_overlapping_filters_deliver_one_copy_live_retained_and_replayed(broker: BrokerProcess) -> None:
+def test_overlapping_filters_deliver_one_copy_live_retained_and_replayed(broker: BrokerProcess) -> None:
     with broker.client("o25", clean=False) as client, broker.client("o25-pub") as publisher:
         client.subscribe(("t25/#", 0), ("t25/1", 1))
         publisher.publish("t25/1", b"live", retain=True)
@@ -319,14 +316,14 @@ def test_report_25_overlapping_filters_deliver_one_copy_live_retained_and_replay
 
 
 @pytest.mark.parametrize("rounds", [200 if THOROUGH else 40])
-def test_report_31_a_retained_message_never_follows_a_newer_live_one(broker: BrokerProcess, rounds: int) -> None:
+def test_a_retained_message_never_follows_a_newer_live_one(broker: BrokerProcess, rounds: int) -> None:
     stop = threading.Event()
     last_acked = [0]
 
     def count_up() -> None:
-        with broker.client("r31-pub") as publisher:
+        with broker.client("newest-pub") as publisher:
             while not stop.is_set():
-                publisher.publish("r31", b"%d" % (last_acked[0] + 1), retain=True)
+                publisher.publish("newest", b"%d" % (last_acked[0] + 1), retain=True)
                 last_acked[0] += 1
 
     thread = threading.Thread(target=count_up)
@@ -334,8 +331,8 @@ def test_report_31_a_retained_message_never_follows_a_newer_live_one(broker: Bro
     try:
         wait_until(lambda: last_acked[0] > 0)
         for _ in range(rounds):
-            with broker.client("r31-sub") as client:
-                client.subscribe(("r31", 0))
+            with broker.client("newest-sub") as client:
+                client.subscribe(("newest", 0))
                 got = client.messages(20)
             values = [int(message.payload) for message in got]
             assert values == sorted(values)
@@ -344,22 +341,22 @@ def test_report_31_a_retained_message_never_follows_a_newer_live_one(broker: Bro
     finally:
         stop.set()
         thread.join()
-    with broker.client("r31-end") as client:
-        client.subscribe(("r31", 0))
+    with broker.client("newest-end") as client:
+        client.subscribe(("newest", 0))
         assert int(client.message().payload) == last_acked[0]
 
 
 @pytest.mark.parametrize("qos", [0, 1])
-def test_report_33_a_subscriber_that_stops_reading_does_not_delay_others(own_broker: BrokerProcess, qos: int) -> None:
+def test_a_subscriber_that_stops_reading_does_not_delay_others(own_broker: BrokerProcess, qos: int) -> None:
     own_broker.write_config({"memory_budget": "16MiB", "storage": {"cache_bytes": "1MiB"}})
     own_broker.start()
     count = 200_000 if THOROUGH else 30_000
     payload = bytes(1000)
     stuck = RawClient(own_broker.port, receive_buffer=4096)
     stuck.login("stuck", clean=qos == 0)
-    stuck.subscribe(("r33/#", qos))
+    stuck.subscribe(("slow/#", qos))
     reader = own_broker.client("reads")
-    reader.subscribe(("r33/#", 0))
+    reader.subscribe(("slow/#", 0))
     received = [0]
 
     def read() -> None:
@@ -368,9 +365,9 @@ def test_report_33_a_subscriber_that_stops_reading_does_not_delay_others(own_bro
 
     thread = threading.Thread(target=read, daemon=True)
     thread.start()
-    publish_all(own_broker.port, "r33/x", [payload] * 1000)
+    publish_all(own_broker.port, "slow/x", [payload] * 1000)
     before = own_broker.rss_bytes()
-    publish_all(own_broker.port, "r33/x", [payload] * (count - 1000))
+    publish_all(own_broker.port, "slow/x", [payload] * (count - 1000))
     thread.join(PATIENCE_S)
     assert received[0] == count
     # The storage keeps a limited amount of data in memory. A queue for the slow subscriber would add the size of all
@@ -384,27 +381,27 @@ def test_report_33_a_subscriber_that_stops_reading_does_not_delay_others(own_bro
             assert len(back.messages(count)) == count
 
 
-def test_report_35_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.TempPathFactory) -> None:
-    topics = [{"topic": "r35/#", "log": "r35", "retention_bytes": "256KiB", "segment_bytes": "64KiB"}]
+def test_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.TempPathFactory) -> None:
+    topics = [{"topic": "trimmed/#", "log": "trimmed", "retention_bytes": "256KiB", "segment_bytes": "64KiB"}]
     with BrokerProcess(
-        tmp_path_factory.mktemp("r35"),
+        tmp_path_factory.mktemp("trimmed"),
         topics=topics,
         limits={"max_inflight": 10},
         storage={"checkpoint_interval": "500ms", "reaper_interval": "500ms"},
     ) as broker:
         holds, behind = broker.client("holds", clean=False), broker.client("behind", clean=False)
-        behind.subscribe(("r35/#", 1))
+        behind.subscribe(("trimmed/#", 1))
         behind.disconnect()
         holds.auto_ack = False
-        holds.subscribe(("r35/#", 1))
+        holds.subscribe(("trimmed/#", 1))
         number = 0
 
         def publish_more() -> int:
             nonlocal number
             batch = [(b"%d " % n) + os.urandom(1000) for n in range(number, number + 200)]
             number += 200
-            publish_all(broker.port, "r35/x", batch)
-            return int(log_range(broker.port, "r35/x")["log_start_offset"])
+            publish_all(broker.port, "trimmed/x", batch)
+            return int(log_range(broker.port, "trimmed/x")["log_start_offset"])
 
         publish_more()
         held = holds.messages(10)
@@ -412,7 +409,7 @@ def test_report_35_retention_releases_unacknowledged_messages(tmp_path_factory: 
         for message in held:
             holds.send(packets.ack(0x40, message.packet_id))  # too late: the messages are deleted
         holds.auto_ack = True
-        publish_all(broker.port, "r35/x", [b"-1 end"])
+        publish_all(broker.port, "trimmed/x", [b"-1 end"])
         check_order_to_the_end(holds, 10)
         behind = broker.client("behind", clean=False)
         assert behind.session_present
@@ -431,7 +428,7 @@ def check_order_to_the_end(client: RawClient, at_least: int) -> int:
     return body[0]
 
 
-def test_report_37_500_filters_get_500_reason_codes_in_order(broker: BrokerProcess) -> None:
+def test_500_filters_get_500_reason_codes_in_order(broker: BrokerProcess) -> None:
     with broker.client("many") as client:
         good = [(f"many/{number}", number % 3) for number in range(500)]
         assert client.subscribe(*good) == [qos for _, qos in good]
@@ -453,7 +450,7 @@ def test_report_37_500_filters_get_500_reason_codes_in_order(broker: BrokerProce
     ],
     ids=["SUBSCRIBE slashes", "SUBSCRIBE pluses", "PUBLISH", "UNSUBSCRIBE"],
 )
-def test_report_71_topic_names_of_65535_levels_are_refused_at_once(broker: BrokerProcess, data: bytes) -> None:
+def test_topic_names_of_65535_levels_are_refused_at_once(broker: BrokerProcess, data: bytes) -> None:
     mark = len(broker.stderr)
     with broker.client("deep") as client, broker.client("bystander") as bystander:
         client.send(data)
@@ -466,7 +463,7 @@ def test_report_71_topic_names_of_65535_levels_are_refused_at_once(broker: Broke
     assert not broker.lines("RecursionError|Traceback", since=mark)
 
 
-def test_report_73_silent_connections_do_not_keep_clients_out(own_broker: BrokerProcess) -> None:
+def test_silent_connections_do_not_keep_clients_out(own_broker: BrokerProcess) -> None:
     own_broker.start()
     silent = [RawClient(own_broker.port) for _ in range(300)]
     clients = [own_broker.client(f"good-{number}") for number in range(20)]
@@ -479,7 +476,7 @@ def test_report_73_silent_connections_do_not_keep_clients_out(own_broker: Broker
         client.ping()
 
 
-def test_report_69_a_subscribe_does_not_search_all_retained_messages(own_broker: BrokerProcess) -> None:
+def test_a_subscribe_does_not_search_all_retained_messages(own_broker: BrokerProcess) -> None:
     own_broker.start()
     count = 100_000 if THOROUGH else 20_000
     with own_broker.client("retains") as client:
@@ -494,20 +491,20 @@ def test_report_69_a_subscribe_does_not_search_all_retained_messages(own_broker:
             client.unsubscribe(topic_filter)
 
 
-def test_report_75_an_offline_session_needs_little_memory(own_broker: BrokerProcess) -> None:
+def test_an_offline_session_needs_little_memory(own_broker: BrokerProcess) -> None:
     own_broker.start()
     count = 10_000 if THOROUGH else 1000
     before = own_broker.rss_bytes()
     for number in range(count):
         with RawClient(own_broker.port) as client:
-            client.send(packets.connect(f"random-{number}", clean=False) + packets.subscribe(1, ("r75/#", 1)))
+            client.send(packets.connect(f"random-{number}", clean=False) + packets.subscribe(1, ("offline/#", 1)))
             client.expect_bytes("200200009003000101")
-    publish_all(own_broker.port, "r75/x", [bytes(100)] * 5000)
+    publish_all(own_broker.port, "offline/x", [bytes(100)] * 5000)
     per_session = (own_broker.rss_bytes() - before) / count
     assert per_session < 25_000, f"{per_session:.0f} bytes per offline session"
 
 
-def test_report_5_connect_and_publish_may_arrive_together(broker: BrokerProcess) -> None:
+def test_connect_and_publish_may_arrive_together(broker: BrokerProcess) -> None:
     with RawClient(broker.port) as client:
         client.send(
             packets.connect("one-segment")

@@ -1,7 +1,4 @@
-"""Reports about operations: failed reloads, replaced files, and misspelled security settings.
-
-Other tests cover reports 61 (`tests/config`), 63 and 65 (`test_access`).
-"""
+"""Reports about operations: failed reloads, replaced files, and misspelled security settings."""
 
 from __future__ import annotations
 
@@ -57,7 +54,7 @@ def text_with(broker: BrokerProcess, **changed: Any) -> str:
     return json.dumps(json.loads(broker.config.read_text("utf-8")) | changed)
 
 
-# Report 57.
+# Failed reloads.
 
 
 def become_a_folder(path: Path) -> None:
@@ -78,7 +75,7 @@ def become_a_folder(path: Path) -> None:
     ],
     ids=["unreadable", "deleted", "syntax", "filter", "key", "empty"],
 )
-def test_report_57_a_failed_reload_changes_no_access_rights(
+def test_a_failed_reload_changes_no_access_rights(
     broker: BrokerProcess, spoil: Callable[[Path], object], says: str
 ) -> None:
     with broker.client("c") as client:
@@ -96,7 +93,7 @@ def test_report_57_a_failed_reload_changes_no_access_rights(
     assert says in checked.err
 
 
-# Report 59. Highway reads its files on `highway reload` or SIGHUP, however they were replaced.
+# Replaced files. Highway reads its files on `highway reload` or SIGHUP, however they were replaced.
 
 
 def write_in_place(path: Path, text: str) -> None:
@@ -139,7 +136,7 @@ def write_with_old_time(path: Path, text: str) -> None:
 @pytest.mark.parametrize(
     "change", [write_in_place, replace_by_rename, replace_by_link, delete_and_write, write_with_old_time]
 )
-def test_report_59_a_reload_reads_the_current_file_however_it_was_replaced(
+def test_a_reload_reads_the_current_file_however_it_was_replaced(
     broker: BrokerProcess, change: Callable[[Path, str], None]
 ) -> None:
     text = json.dumps(json.loads(broker.config.read_text("utf-8")))
@@ -152,7 +149,7 @@ def test_report_59_a_reload_reads_the_current_file_however_it_was_replaced(
     assert (code, "->" in said) == (0, False)
 
 
-def test_report_59_an_incomplete_file_is_refused_and_the_complete_one_accepted(broker: BrokerProcess) -> None:
+def test_an_incomplete_file_is_refused_and_the_complete_one_accepted(broker: BrokerProcess) -> None:
     text = text_with(broker, topics=topics("31d"))
     broker.config.write_text(text[: len(text) // 2], "utf-8")
     assert reload(broker)[0] == 2
@@ -162,7 +159,7 @@ def test_report_59_an_incomplete_file_is_refused_and_the_complete_one_accepted(b
     assert "30d -> 31d" in said
 
 
-# Report 67.
+# Misspelled security settings.
 
 
 @pytest.mark.parametrize(
@@ -175,9 +172,7 @@ def test_report_59_an_incomplete_file_is_refused_and_the_complete_one_accepted(b
         ({"password-file": "passwd"}, "did you mean 'password_file'"),
     ],
 )
-def test_report_67_a_misspelled_security_section_prevents_the_start(
-    tmp_path: Path, auth: dict[str, Any], says: str
-) -> None:
+def test_a_misspelled_security_section_prevents_the_start(tmp_path: Path, auth: dict[str, Any], says: str) -> None:
     broker = BrokerProcess(tmp_path, auth=auth)
     broker.spawn()
     assert broker.wait() == 2
@@ -185,7 +180,7 @@ def test_report_67_a_misspelled_security_section_prevents_the_start(
     assert any("auth" in line and "highway.yaml:" in line for line in broker.stderr), broker.stderr
 
 
-def test_report_67_an_empty_security_section_never_opens_the_broker(tmp_path: Path) -> None:
+def test_an_empty_security_section_never_opens_the_broker(tmp_path: Path) -> None:
     empty = BrokerProcess(tmp_path, auth={})
     empty.spawn()
     assert empty.wait() == 2
@@ -201,5 +196,5 @@ def test_report_67_an_empty_security_section_never_opens_the_broker(tmp_path: Pa
         assert broker.lines("^highway: .*password") != []
 
 
-def test_report_67_the_broker_logs_at_its_start_who_may_connect(broker: BrokerProcess) -> None:
+def test_the_broker_logs_at_its_start_who_may_connect(broker: BrokerProcess) -> None:
     assert broker.lines("^highway: every client on this machine may connect") != []

@@ -155,7 +155,6 @@ def stalling(ports: dict[str, int], listener: str) -> Iterator[list[socket.socke
 def test_stalled_handshakes_do_not_block_clients_and_time_out(
     broker: BrokerProcess, ports: dict[str, int], dial: Callable[..., RawClient], listener: str
 ) -> None:
-    """Field report 73."""
     good = []
     with stalling(ports, listener) as stalled:
         for number in range(20):

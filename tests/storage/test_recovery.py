@@ -134,7 +134,7 @@ def test_segments_sealed_before_the_checkpoint_are_not_read_by_a_start():
     assert not {segment.path for segment in segments[:-1]} & set(read)
 
 
-# Torn and damaged files (field report 39).
+# Torn and damaged files.
 
 
 def quarantined(harness):
