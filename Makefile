@@ -15,13 +15,18 @@ BIN := $(VENV)/bin
 ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: run test speedups check lint types types-darwin dist generated bench crash fuzz fuzz-speedups model mutations clean
+.PHONY: run test quick speedups check lint types types-darwin dist generated bench crash fuzz fuzz-speedups model mutations clean
 
 run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
 
 test: $(VENV)/.installed-test speedups ## Install and run all tests; ARGS="..." goes to pytest
 	$(BIN)/python -m pytest -n 3 $(ARGS)
+
+# The other folders would take several minutes more, or most of their tests need a process.
+QUICK := $(addprefix tests/,broker conformance forwarding metrics mqtt test_tidy.py)
+quick: $(VENV)/.installed-test speedups ## Run the tests of the core that need no other process, in about a minute; ARGS="..." goes to pytest
+	HIGHWAY_MODEL_RUNS=3 $(BIN)/python -m pytest -n 2 -p tests.quick $(QUICK) $(ARGS)
 
 # The module is optional, so the broker starts even if this step fails.
 speedups: | $(BIN)/pip ## Compile the C module if it is missing or outdated, and if there is a compiler
