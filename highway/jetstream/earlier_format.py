@@ -9,7 +9,7 @@ stream also has the changes that came too late: those whose version doesn't foll
 
 from contextlib import suppress
 
-from highway.storage.versions import COMPARED, content_of, version_of
+from highway.storage.upgrades import COMPARED, content_of, version_of
 
 from .client_keys import ClientKeys, is_client_key
 from .errors import MissingStreamError

@@ -1,4 +1,7 @@
-"""Values that begin with a version, as version 0.1.0 stored them in a cluster. `jetstream.earlier_format` reads them."""
+"""What only earlier releases need: values that begin with a version, as 0.1.0 stored them in a cluster.
+
+`highway.jetstream.upgrades` reads them.
+"""
 
 from .interface import KeyValues
 
