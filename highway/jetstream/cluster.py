@@ -14,11 +14,11 @@ from .bucket import Bucket
 from .calls import Calls
 from .clients import ABSENT_S, Clients
 from .errors import ConflictError, MissingStreamError, UnavailableError
-from .handover_steps import ReleasedSteps
 from .node import Node, run_all
 from .nodes import Nodes
 from .owners import Owners
 from .streams import Streams
+from .upgrades import ReleasedSteps
 
 COPY_S = 3.0
 _COLLECT_S = 10.0
@@ -46,8 +46,10 @@ class NatsCluster(ReleasedSteps):
         self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
         self.agreed_ends: Mapping[str, int] = {}
         self.claims = owners
-        self.nodes = Nodes(node, self._calls, owners, self._fence)
-        self.clients = Clients(node, streams, self.nodes, self._calls, lambda: zlib.crc32(self._known_settings or b""))
+        self.nodes: Nodes = Nodes(node, self._calls, owners, self._fence)
+        self.clients: Clients = Clients(
+            node, streams, self.nodes, self._calls, lambda: zlib.crc32(self._known_settings or b"")
+        )
         self.handlers = self._calls.handlers
         self.handlers["has_client"] = self._has_client
 

@@ -26,7 +26,6 @@ from .checkpoints import Checkpoints
 from .client_copy import nodes_with_copy, read_clients
 from .client_keys import client_of, is_client_key
 from .cluster import NatsCluster
-from .earlier_format import delete_client_bucket, earlier_clients, move_groups, read_groups
 from .errors import MissingStreamError, RefusedError, UnavailableError
 from .format import Position, Put
 from .link import Link
@@ -39,6 +38,7 @@ from .retention import Reaper
 from .servers import Servers
 from .streams import STATE, Streams
 from .times import WallTime
+from .upgrades import delete_client_bucket, earlier_clients, move_groups, read_groups
 from .versions import FORMAT, other_version
 
 _UNSEEN_APPENDS = 1 << 24  # more than another node can make before it sees an append of this one

@@ -18,10 +18,10 @@ from highway.errors import DiskFullError, StorageError
 
 from .bucket import Bucket
 from .calls import Calls
-from .earlier_format import earlier_nodes
 from .errors import MissingStreamError, RefusedError
 from .node import Node
 from .owners import Owners
+from .upgrades import earlier_nodes
 
 LEASES = "HW_leases"
 LEASE_S = 15.0  # the servers need up to 9 s to notice that a leader is gone and to elect another one

@@ -12,11 +12,11 @@ from highway.errors import StorageError
 
 from .client_copy import ClientCopy, delete_copy, nodes_with_copy, read_clients
 from .clients import Clients
-from .earlier_format import earlier_clients
 from .format import in_chunks
 from .node import Node
 from .nodes import Nodes
 from .streams import Streams
+from .upgrades import earlier_clients
 
 _AT_ONCE = 500  # clients that are stored in one turn of the event loop
 

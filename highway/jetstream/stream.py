@@ -19,7 +19,6 @@ from highway.errors import DiskFullError, NodeExpelledError, RecordTooLargeError
 from highway.storage import PLACED, RecordBatch
 
 from .client_keys import split
-from .earlier_format import came_too_late
 from .errors import NO_SPACE, ConflictError, MissingStreamError, RefusedError, UnavailableError
 from .follower import REPUBLISHED_S, FollowedStream
 from .format import (
@@ -39,6 +38,7 @@ from .format import (
 )
 from .node import Node
 from .retained import RetainedChanges
+from .upgrades import came_too_late
 
 NS_PER_MS = 1_000_000
 _MAX_JOINED_BYTES = 256 * 1024  # appends become one message up to this size
