@@ -7,9 +7,6 @@ configuration file (null: built-in), and the settings that delete messages:
 
 `descriptions` says what the payloads of each log contain, for commands that read the directory, and for logs whose entry
 is gone. Earlier releases have only the `time_field` of each log, in `time_fields`.
-
-Earlier releases wrote only last-good.yaml, which has the settings but not the name of their file. A backup of
-such a directory has a LAST_RUN with their `outline`.
 """
 
 import json
@@ -24,10 +21,7 @@ from highway.broker.descriptions import Description
 from highway.config.settings import Settings
 from highway.config.sources import Source, find_data_dir, named_data_dir
 from highway.config.text_files import TextFileError, read_text
-from highway.config.topic_entries import OTHER_LOG
-from highway.config.units import UNLIMITED, parse_duration, parse_size
-from highway.config.yaml_loader import load_yaml
-from highway.config.yaml_output import to_tree
+from highway.config.upgrades import convert_last_good, has_outline
 from highway.errors import ConfigError
 from highway.storage import DISK, replace_file
 
@@ -57,7 +51,7 @@ class LastRun:
     logs: dict[str, Kept]
     max_bytes: int | None = None
     file: Path | None = None  # None: built-in, or unknown if there is an outline
-    outline: dict[str, Any] | None = None  # of a run of an earlier release
+    outline: dict[str, Any] | None = None  # of a run of an earlier release: see `upgrades.py`
 
 
 def record_run(settings: Settings, source: Source) -> None:
@@ -95,16 +89,17 @@ def copy_last_run(source: Path, target: Path) -> None:
 def read_last_run(data_dir: Path) -> LastRun | None:
     """Return the last run on a data directory, or None if it isn't known."""
     with suppress(*_UNREADABLE):
-        content = json.loads(read_text(data_dir / LAST_RUN, _MAX_BYTES))
-        logs = {name: Kept(*values) for name, values in content["logs"].items()}
-        file = None if content["file"] is None else Path(content["file"])
-        return LastRun(logs, content["max_bytes"], file, content.get("outline"))
+        return _decode(json.loads(read_text(data_dir / LAST_RUN, _MAX_BYTES)))
     with suppress(*_UNREADABLE):
-        # It isn't validated, because the files that it names may be gone.
-        tree = load_yaml(read_text(data_dir / LAST_GOOD, _MAX_BYTES), LAST_GOOD).plain()
-        logs = {entry["log"]: _kept_by(entry) for entry in tree["topics"]}
-        return LastRun(logs, _size(tree["storage"]["max_bytes"]), outline=_outline(tree))
+        text = read_text(data_dir / LAST_GOOD, _MAX_BYTES)
+        return _decode(convert_last_good(text, LAST_GOOD))
     return None
+
+
+def _decode(content: dict[str, Any]) -> LastRun:
+    logs = {name: Kept(*values) for name, values in content["logs"].items()}
+    file = None if content["file"] is None else Path(content["file"])
+    return LastRun(logs, content["max_bytes"], file, content.get("outline"))
 
 
 def descriptions_of(data_dir: Path) -> dict[str, Description]:
@@ -121,34 +116,6 @@ def descriptions_after(earlier: dict[str, Description], settings: Settings) -> d
     configured = {log.name for log in settings.logs}
     without_entry = {log: description for log, description in earlier.items() if log not in configured}
     return without_entry | settings.broker.descriptions
-
-
-def _kept_by(entry: dict[str, Any]) -> Kept:
-    retention_ms = None if entry["retention"] == UNLIMITED else parse_duration(entry["retention"])
-    return Kept(retention_ms, _size(entry["retention_bytes"]), entry["cleanup"])
-
-
-def _size(text: str) -> int | None:
-    return None if text == UNLIMITED else parse_size(text)
-
-
-def _outline(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return what tells configurations apart, of the settings that all releases write in the same way."""
-    keys = ("topic", "durability", "retention", "retention_bytes", "cleanup", "per_topic")
-    return {
-        "topics": {entry["log"]: [entry[key] for key in keys] for entry in tree["topics"]},
-        "access": [bool(tree["auth"].get(key)) for key in ("anonymous", "password_file", "plugins", "acl")],
-        "forwarding": [*tree.get("bridges", ()), *tree.get("sinks", ())],
-        "storage": [tree["storage"].get("engine", "embedded"), tree["storage"]["max_bytes"]],
-    }
-
-
-def _has_outline(settings: Settings, earlier: dict[str, Any]) -> bool:
-    outline = _outline(to_tree(settings))
-    other = earlier["topics"].get(OTHER_LOG)
-    if other == ["#", "BALANCED", "1d", "256MiB", "delete", False]:
-        outline["topics"][OTHER_LOG] = other  # that release didn't apply `defaults` to this log
-    return outline == earlier
 
 
 def data_dir_in_use(source: Source) -> Path:
@@ -207,7 +174,7 @@ def choose_source(source: Source, data_dir: Path) -> Source:
         for candidate in (source, local):
             with suppress(ConfigError):
                 settings = candidate.load()
-                if settings.data_dir.resolve() == data_dir.resolve() and _has_outline(settings, last.outline):
+                if settings.data_dir.resolve() == data_dir.resolve() and has_outline(settings, last.outline):
                     return candidate
         file, remedy = "a configuration file", "name that file with -c"
         if (data_dir / LAST_GOOD).exists():

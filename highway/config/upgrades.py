@@ -1,0 +1,50 @@
+"""What only earlier releases need: their last run on a data directory.
+
+They wrote no LAST_RUN, only last-good.yaml, which has the settings but not the name of their file. So an `outline` of
+the settings identifies the configuration. A backup of such a directory has a LAST_RUN with this outline.
+"""
+
+from typing import Any
+
+from highway.config.settings import Settings
+from highway.config.topic_entries import OTHER_LOG
+from highway.config.units import UNLIMITED, parse_duration, parse_size
+from highway.config.yaml_loader import load_yaml
+from highway.config.yaml_output import to_tree
+
+
+def convert_last_good(text: str, file_name: str) -> dict[str, Any]:
+    """Return the content of LAST_RUN for the text of last-good.yaml."""
+    # It isn't validated, because the files that it names may be gone.
+    tree = load_yaml(text, file_name).plain()
+    logs = {entry["log"]: _kept_by(entry) for entry in tree["topics"]}
+    return {"file": None, "max_bytes": _size(tree["storage"]["max_bytes"]), "logs": logs, "outline": _outline(tree)}
+
+
+def _kept_by(entry: dict[str, Any]) -> tuple[int | None, int | None, str]:
+    retention_ms = None if entry["retention"] == UNLIMITED else parse_duration(entry["retention"])
+    return retention_ms, _size(entry["retention_bytes"]), entry["cleanup"]
+
+
+def _size(text: str) -> int | None:
+    return None if text == UNLIMITED else parse_size(text)
+
+
+def _outline(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return what tells configurations apart, of the settings that all releases write in the same way."""
+    keys = ("topic", "durability", "retention", "retention_bytes", "cleanup", "per_topic")
+    return {
+        "topics": {entry["log"]: [entry[key] for key in keys] for entry in tree["topics"]},
+        "access": [bool(tree["auth"].get(key)) for key in ("anonymous", "password_file", "plugins", "acl")],
+        "forwarding": [*tree.get("bridges", ()), *tree.get("sinks", ())],
+        "storage": [tree["storage"].get("engine", "embedded"), tree["storage"]["max_bytes"]],
+    }
+
+
+def has_outline(settings: Settings, earlier: dict[str, Any]) -> bool:
+    """Return whether these may be the settings with which an earlier release last ran."""
+    outline = _outline(to_tree(settings))
+    other = earlier["topics"].get(OTHER_LOG)
+    if other == ["#", "BALANCED", "1d", "256MiB", "delete", False]:
+        outline["topics"][OTHER_LOG] = other  # that release didn't apply `defaults` to this log
+    return outline == earlier
