@@ -6,7 +6,6 @@ import json
 import logging
 import secrets
 from asyncio import AbstractEventLoop
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +18,7 @@ from highway.log_lines import hide_credentials
 from highway.storage import Engine, Storage
 
 from .cluster.shared_topics import SharedTopics
+from .upgrades import earlier_generation
 
 if TYPE_CHECKING:
     from highway.jetstream import JetStream
@@ -129,8 +129,7 @@ def jetstream_engine() -> type[JetStream]:
 
 def _first_generation(storage: Engine, data_dir: Path) -> str:
     """Return the name of the first generation."""
-    first_name = secrets.token_hex(6)
-    # An earlier release had one generation in this file. Other brokers and databases know its messages by that name.
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        first_name = str(json.loads((data_dir / "GENERATION").read_text())["generation"])
+    first_name = earlier_generation(data_dir)
+    if first_name is None:
+        first_name = secrets.token_hex(6)
     return Generations(storage, first_name).names[0]
