@@ -44,12 +44,13 @@ from .inbound import Inbound
 from .local_client import client_prefix
 from .messages import Encoder, Identities
 from .outbound import STATE_PACKET_ID, Outbound
-from .queues import LeftOver, OwnValues, RetainedQueue
+from .queues import OwnValues, RetainedQueue
 from .remote_values import RemoteValues
 from .send_rate import Pace
 from .set_aside import SetAside
 from .subscriptions import Subscriptions
 from .suspect_messages import Trial
+from .upgrades import LeftOver, UnrecordedValues
 
 logger = logging.getLogger("highway.bridge")
 
@@ -93,6 +94,7 @@ class Bridge(Forwarder):
         queues = [self._left_over.source, self._own_values.source]
         self._values = RemoteValues(self.positions, name, self._outbound_rules)
         self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues, self._values)
+        self._unrecorded = UnrecordedValues(self._outbound_rules, self.positions, self._retained, self._values)
         self.positions.before_storing = self._values.store
         self._identities = Identities(broker.core.generations, self.client_id, self.positions)
         state = broker.core.retained.get(self._local_state_topic)
@@ -135,7 +137,7 @@ class Bridge(Forwarder):
         await super().tick()
         with contextlib.suppress(StorageError):  # the next connect reports it
             await self.positions.look_for_logs()
-            await self._retained.adopt(self.section.addresses)
+            await self._unrecorded.adopt(self.section.addresses)
 
     def _trim_queues(self) -> None:
         self._left_over.trim()
@@ -262,7 +264,7 @@ class Bridge(Forwarder):
         self._subscriptions.begin(connection, peer, is_known=self.address in positions.memory.peers)
         self._check_ages(peer)
         await positions.look_for_logs()
-        await self._retained.adopt(self.section.addresses)
+        await self._unrecorded.adopt(self.section.addresses)
         if self.section.start == "latest":
             positions.skip_to_latest()
         self._own_values.queue_missed()

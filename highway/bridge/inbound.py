@@ -26,9 +26,7 @@ from highway.broker.extensions.bridge_properties import (
     number_in,
     split_trail,
 )
-from highway.broker.logs.feed import Feed
 from highway.broker.logs.losses import counts_as_lost
-from highway.broker.publishing.requests import NO_REQUESTS
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
 from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import Counters
@@ -43,6 +41,7 @@ from .connection import Connection, words
 from .handshake import Peer
 from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
 from .set_aside import SetAside
+from .upgrades import was_stored_before_upgrade
 
 logger = logging.getLogger("highway.bridge")
 
@@ -240,7 +239,14 @@ class Inbound:
     def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:
         """Return the properties by which this broker stores a message once; None if it is known to have it."""
         if origin is not None:
-            if self._was_stored_before_upgrade(topic_name, _digest(packet.topic_name), origin):
+            if was_stored_before_upgrade(
+                self._broker,
+                self._remote.highway,
+                topic_name,
+                _digest(packet.topic_name),
+                generation=origin.generation,
+                sequence=origin.sequence,
+            ):
                 return None
             if packet.retain:
                 self._note_retained(topic_name, packet.payload)
@@ -265,17 +271,6 @@ class Inbound:
         After a lost SUBACK, the session brings the same message too. This broker compares only with visible ones.
         """
         return self._is_overtaken(topic_name) or self._last_retained.get(topic_name) == _digest(payload)
-
-    def _was_stored_before_upgrade(self, topic_name: bytes, topic: str, origin: Origin) -> bool:
-        """Return whether version 1 has stored a message, which took the first generation for that of all."""
-        feed = self._broker.logs.find(topic_name)
-        if not isinstance(feed, Feed):
-            return False
-        earlier = NO_REQUESTS._replace(producer=f"{self._remote.highway}/{topic}")
-        is_stored = self._broker.dispatcher.producers.stored(feed.log.name, earlier).has(origin.sequence)
-        if is_stored is None:  # it is older than the remembered ones, and one generation arrives in order
-            return origin.generation == self._remote.highway
-        return is_stored
 
     # Answers.
 

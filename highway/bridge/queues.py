@@ -4,13 +4,11 @@ Owner: the event loop.
 """
 
 import asyncio
-from collections.abc import Sequence
 from itertools import takewhile
-from struct import Struct
 
 from highway.broker import Broker
 from highway.broker.extensions.bridge_properties import RESTORING
-from highway.broker.message import FLAG_PUBLISHER, Message, expires, mark_publisher
+from highway.broker.message import FLAG_PUBLISHER, Message, mark_publisher
 from highway.broker.publishing import sparkplug_births
 from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
@@ -25,7 +23,6 @@ from .unsent_values import UnsentValues, is_unsent
 
 MAX_QUEUED = 10_000  # own values that the other broker hasn't taken; beyond this, the oldest ones are lost
 TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loop
-_HEAD = Struct(">BQHI")
 
 
 class OwnValues:
@@ -60,38 +57,8 @@ class OwnValues:
 
     def trim(self) -> None:
         """Remove the values that are done."""
-        for offset in _done(self.source, self._track):
+        for offset in done_offsets(self.source, self._track):
             del self.source.records[offset]
-
-
-class LeftOver:
-    """The messages on `$` topics that release 0.2.0 has stored for one bridge. They are sent before those of the logs.
-
-    They can't be moved to a log, because subscribers and other bridges have had them.
-
-    D/<bridge> NUL <number u64>     flags u8, commit time u64, topic length u16, properties length u32, topic,
-                                    properties, payload
-    """
-
-    def __init__(self, broker: Broker, name: str, positions: Positions) -> None:
-        self.source = QueueSource("$topics")
-        self._core = broker.core
-        self._track = positions.add_queue(self.source, goes_first=True)
-        self._keys: list[bytes] = []  # by offset in the queue
-        for key, value in sorted(broker.core.storage.meta.items(b"D/%b\0" % name.encode())):
-            flags, commit_ms, topic_length, properties_length = _HEAD.unpack_from(value)
-            topic_end = _HEAD.size + topic_length
-            payload_at = topic_end + properties_length
-            parts = value[_HEAD.size : topic_end], value[topic_end:payload_at], value[payload_at:]
-            self.source.append(flags, commit_ms, *parts)
-            self._keys.append(key)
-
-    def trim(self) -> None:
-        """Delete the messages that are done."""
-        done = _done(self.source, self._track)
-        for offset in done:
-            del self.source.records[offset]
-        self._core.store([(self._keys[offset], None) for offset in done])
 
 
 class RetainedQueue:
@@ -118,31 +85,11 @@ class RetainedQueue:
         self._values = values
         self._source = QueueSource(RESTORING)
         self._track = positions.add_queue(self._source)
-        self._unsent = UnsentValues(positions)
+        self.unsent = UnsentValues(positions)
         self._address = ""  # of the connection, if that carries retained messages
         self._offsets: dict[bytes, int] = {}  # in the queue, by topic
         self._queued_debts = -1  # the value of `Positions.debts` that the queue makes up for
         self._backlog: tuple[int, dict[Track, int]] | None = None  # a later value, and the ends of the logs then
-        if not positions.memory.peers and not positions.memory.upgraded_ms:
-            values.is_kept = True  # nothing was sent so far
-
-    async def adopt(self, addresses: Sequence[str]) -> None:
-        """Record the values that an earlier release has sent, once. The logs must be open."""
-        values, memory = self._values, self._positions.memory
-        if values.is_kept:
-            return
-        messages = [self._current(name) for name in self._matching() if rule_for(self._rules, name) is not None]
-        unsent = await self._unsent.among(messages)
-        if self._values.is_kept:  # by another call, in the meantime
-            return
-        for values.address in memory.peers or addresses:
-            has_all = not self._positions.debts and values.address not in memory.owes_retained
-            for message in messages:
-                if has_all and message.topic_name not in unsent:
-                    values.note(message.topic_name, message.payload, expires=expires(message.properties))
-                else:
-                    values.doubt(message.topic_name)
-        values.is_kept, values.address, memory.owes_retained = True, "", []
 
     async def fill(self, address: str, highway: str, *, has_lost_state: bool) -> None:
         """Begin a connection, and queue the retained messages if that broker has none. Nothing may be on its way.
@@ -153,7 +100,7 @@ class RetainedQueue:
         first = next((other for other, name in peers.items() if name and name == highway), address)
         if first == self._values.address and not has_lost_state:
             return  # continue where the last connection has ended
-        self._values.address = first
+        self._values.select(first)
         self._track.ranges[0].skip_to(self._source.end)
         self._track.refusals.remove_range(0, self._source.end)
         self._offsets, self._queued_debts, self._backlog = {}, -1, None
@@ -180,26 +127,26 @@ class RetainedQueue:
             record[TOPIC] for other in self._others for record in other.records.values() if record[FLAGS] & FLAG_RETAIN
         }
         lacking = []
-        for number, topic_name in enumerate(dict.fromkeys([*self._matching(), *self._values]), 1):
+        for number, topic_name in enumerate(dict.fromkeys([*self.matching(), *self._values]), 1):
             if number % TURN_MESSAGES == 0:
                 await asyncio.sleep(0)
-            message = self._current(topic_name)
+            message = self.current(topic_name)
             if rule_for(self._rules, topic_name) is None:
                 if not message.payload:
                     self._values.note(topic_name, b"")
             elif topic_name not in queued and self._lacks(message):
                 lacking.append(message)
-        unsent = await self._unsent.among(lacking)
+        unsent = await self.unsent.among(lacking)
         for number, message in enumerate(lacking, 1):
             if number % TURN_MESSAGES == 0:
                 await asyncio.sleep(0)
             topic_name = message.topic_name
             # It may have been replaced or delivered in the meantime.
-            if topic_name not in unsent and message == self._current(topic_name) and self._lacks(message):
+            if topic_name not in unsent and message == self.current(topic_name) and self._lacks(message):
                 self._offsets[topic_name] = _append(self._source, message, self._broker.core.time.now_ms())[0]
         self._queued_debts = debts
 
-    def _current(self, topic_name: bytes) -> Message:
+    def current(self, topic_name: bytes) -> Message:
         """Return the retained message of a topic, or one that deletes it."""
         return retained_now(self._broker.core, topic_name) or Message(topic_name, b"", 1, True, b"")
 
@@ -217,14 +164,14 @@ class RetainedQueue:
         feed = self._broker.logs.feeds.get(message.log)
         return feed in self._positions.logs and self._positions.logs[feed].is_pending(message.offset)
 
-    def _matching(self) -> list[bytes]:
+    def matching(self) -> list[bytes]:
         """Return the topics with a retained message that a filter matches, also those that a rule excludes."""
         retained = self._broker.core.retained
         return [name for rule in self._rules for name in retained.find(rule.topic_filter)]
 
     def trim(self) -> None:
         """Remove the messages that are done."""
-        for offset in _done(self._source, self._track):
+        for offset in done_offsets(self._source, self._track):
             topic_name = self._source.records.pop(offset)[3]
             if self._offsets.get(topic_name) == offset:
                 del self._offsets[topic_name]
@@ -239,7 +186,8 @@ def _append(queue: QueueSource, message: Message, now_ms: int) -> Record:
     return queue.append(flags, commit_ms, message.topic_name, properties, message.payload)
 
 
-def _done(queue: QueueSource, track: Track) -> list[int]:
+def done_offsets(queue: QueueSource, track: Track) -> list[int]:
+    """Return the offsets of the messages that a queue no longer needs."""
     position, refusals = track.ranges[0].position, track.refusals
     answered = takewhile(lambda offset: offset < position, queue.records)
     return [offset for offset in answered if offset not in refusals.waiting and offset not in refusals.aside]

@@ -54,6 +54,14 @@ class RemoteValues:
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._records[self.address])
 
+    def select(self, address: str) -> None:
+        """Make the following calls refer to the broker at `address`; to none if it is empty."""
+        self.address = address
+
+    def start_keeping(self) -> None:
+        """Record that the values are known from now on."""
+        self.is_kept = True
+
     def _digest(self, topic_name: bytes, payload: bytes) -> bytes:
         rule = rule_for(self._rules, topic_name)
         remote_name = b"" if rule is None else rule.rename(topic_name)
