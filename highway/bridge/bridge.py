@@ -49,7 +49,7 @@ from .remote_values import RemoteValues
 from .send_rate import Pace
 from .set_aside import SetAside
 from .subscriptions import Subscriptions
-from .suspect_messages import Trial
+from .suspect_messages import RefusalDetector
 from .upgrades import LeftOver, UnrecordedValues
 
 logger = logging.getLogger("highway.bridge")
@@ -81,7 +81,7 @@ class Bridge(Forwarder):
         self._takeovers = 0
         self._has_packet_limit = False  # whether the last CONNACK has named one
         self._handshake = Handshake(section)
-        self._trial = Trial(section.connect_timeout / 2000)
+        self._refusal_detector = RefusalDetector(section.connect_timeout / 2000)
         self._watchdog = Watchdog(section.ack_timeout / 1000)
         self._pace = Pace(section.max_inflight, section.ack_timeout / 1000)
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
@@ -298,7 +298,7 @@ class Bridge(Forwarder):
         return bool(peer.highway) or not peer.has_session
 
     async def _send(self, connection: Connection, outbound: Outbound) -> None:
-        suspect = await self._trial.check(connection)
+        suspect = await self._refusal_detector.check(connection)
         await outbound.run(first=suspect)
 
     async def _receive(self, connection: Connection, outbound: Outbound, inbound: Inbound | None) -> None:
@@ -359,7 +359,7 @@ class Bridge(Forwarder):
         if error.by_peer:
             self._subscriptions.closed()
         outbound.slow_down(error)
-        self._is_reachable = self._trial.judge(error, outbound, gives_reasons=bool(peer.highway))
+        self._is_reachable = self._refusal_detector.judge(error, outbound, gives_reasons=bool(peer.highway))
         if outbound.stopped is not None:
             raise StoppedError(outbound.stopped)
         if outbound.has_refusals:

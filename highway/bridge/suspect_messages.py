@@ -23,8 +23,8 @@ MAX_PING_BYTES = 1024 * 1024  # a link that carries this much counts as healthy
 PINGS_AT_ONCE = 4096
 
 
-class Trial:
-    """The suspect of one bridge, over several connections."""
+class RefusalDetector:
+    """Watches the suspect message of one bridge over several connections."""
 
     def __init__(self, prompt_s: float) -> None:
         """A broker that refuses a message closes within `prompt_s`; one that is busy may be cut off later."""
