@@ -134,6 +134,10 @@ class CommitTime(Calendar):
         own, run = self._own_shift, self.runs[-1]
         heard = self._heard_shift = wall_ms - self.now_ms()
         is_believed = (_agree(own, run.shift_ms) and not run.doubted_until_ms) or not self._judge(own)
+        # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
+        is_first_run = len(self.runs) == 1
+        least_lag_ms = _FIRMWARE_MS if is_first_run else 0
+        is_behind = not self._is_set and heard - own > least_lag_ms
         if not FIRST_MS <= wall_ms < _LAST_MS:
             self._heard_shift = None
         elif _agree(heard, own):
@@ -141,8 +145,7 @@ class CommitTime(Calendar):
             self._adopt(own, 0)
         elif _agree(heard, run.shift_ms):
             pass  # the delay of the link must not move the dates at each connection
-        elif not is_believed or (not self._is_set and heard - own > (0 if len(self.runs) > 1 else _FIRMWARE_MS)):
-            # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
+        elif not is_believed or is_behind:
             self._adopt(heard, self._judge(heard))
         else:
             self._adopt(own, 0)
