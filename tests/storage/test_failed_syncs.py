@@ -9,7 +9,7 @@ import pytest
 
 from highway.errors import DataDirectoryError, DiskFailedError, StorageError
 from highway.storage import Durability, LogSettings
-from highway.storage.recovery.failed_syncs import watch_syncs
+from highway.storage.recovery.failed_syncs import SyncWatch
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure, SimulatedFileSystem
 
@@ -107,7 +107,7 @@ def test_every_kind_of_failed_sync_leaves_the_poison_file(kinds):
 def test_a_second_sync_fails_too():
     """It would succeed without writing anything."""
     filesystem = SimulatedFileSystem(DIRECTORY)
-    watched = watch_syncs(filesystem, POISON)
+    watched = SyncWatch(filesystem, POISON).filesystem
     fd = watched.open(DIRECTORY / "file", create=True)
     filesystem.fail(1, Failure.EIO, {"fdatasync"})
     for sync in (watched.fdatasync, watched.fdatasync, watched.fsync):

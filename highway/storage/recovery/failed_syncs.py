@@ -37,11 +37,6 @@ class SyncError(OSError):
         self.is_shared = is_shared  # False: only the files of one log are affected
 
 
-def watch_syncs(filesystem: FileSystem, poison: Path) -> FileSystem:
-    """Return a file system that creates `poison` when a sync fails, and then refuses further syncs."""
-    return SyncWatch(filesystem, poison).filesystem
-
-
 class SyncWatch:
     """Creates `poison` when a sync fails, and then refuses further syncs. Other calls go to the file system below."""
 
