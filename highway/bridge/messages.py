@@ -27,6 +27,7 @@ from highway.forwarding.sources import LogSource
 from highway.mqtt import FIXED_HEADERS, V5, encode_publish, property_block, publish_first_byte
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.mqtt.wire import encode_binary
+from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import FLAG_RETAIN, Record
 
 from .handshake import Peer
@@ -75,8 +76,8 @@ class Identities:
             earlier = f"{family}/{reader.start}"
             if len(earlier.encode()) <= MAX_PRODUCER_BYTES:
                 producer, end_ms = Producer(earlier, is_exact=False), min(end_ms, self._upgraded_ms)
-        in_block = bisect_left(records, (block + 1) * WINDOW, key=itemgetter(0))
-        return producer, bisect_left(records, end_ms, lo=1, hi=in_block, key=itemgetter(2))
+        in_block = bisect_left(records, (block + 1) * WINDOW, key=itemgetter(OFFSET))
+        return producer, bisect_left(records, end_ms, lo=1, hi=in_block, key=itemgetter(COMMIT_MS))
 
 
 class Route:

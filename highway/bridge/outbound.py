@@ -27,6 +27,7 @@ from highway.forwarding.positions import Positions
 from highway.forwarding.readers import NO_END, Reader
 from highway.forwarding.sources import LogSource
 from highway.mqtt import PubackPacket, ReasonCode
+from highway.record_fields import OFFSET
 from highway.storage import FLAG_RETAIN, Engine, Record
 
 from .connection import Connection, ConnectionFailedError, words
@@ -180,14 +181,14 @@ class Outbound:
 
     def _send(self, reader: Reader, records: Sequence[Record]) -> None:
         """Send the first of some records, as many as may be sent now. The reader continues behind them."""
-        reader.hold(self, records[0][0])  # so that an unexpected error skips no message
+        reader.hold(self, records[0][OFFSET])  # so that an unexpected error skips no message
         if not self.inflight:
             self.progress_at = self._now()
         producer, count = self._identities.first_of(reader, records)
         count = min(count, bisect_left(records, (reader.position + MAX_SPAN,)))
         packets, done = self._encode(reader, records[:count], producer)
         if done < len(records):
-            reader.unread(records[done][0])
+            reader.unread(records[done][OFFSET])
         reader.highest = max(reader.highest, reader.next_offset)
         reader.release(self)
         if not self.inflight:

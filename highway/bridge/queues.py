@@ -14,7 +14,7 @@ from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
 from highway.forwarding.sources import QueueSource
-from highway.record_fields import FLAGS, TOPIC
+from highway.record_fields import FLAGS, OFFSET, PAYLOAD, TOPIC
 from highway.storage import FLAG_RETAIN, Record
 
 from .messages import retained_now
@@ -143,7 +143,8 @@ class RetainedQueue:
             topic_name = message.topic_name
             # It may have been replaced or delivered in the meantime.
             if topic_name not in unsent and message == self.current(topic_name) and self._lacks(message):
-                self._offsets[topic_name] = _append(self._source, message, self._broker.core.time.now_ms())[0]
+                record = _append(self._source, message, self._broker.core.time.now_ms())
+                self._offsets[topic_name] = record[OFFSET]
         self._queued_debts = debts
 
     def current(self, topic_name: bytes) -> Message:
@@ -155,7 +156,7 @@ class RetainedQueue:
 
     def _is_queued(self, message: Message) -> bool:
         offset = self._offsets.get(message.topic_name, -1)
-        return is_unsent(self._track, offset) and self._source.records[offset][5] == message.payload
+        return is_unsent(self._track, offset) and self._source.records[offset][PAYLOAD] == message.payload
 
     def is_on_its_way(self, message: Message) -> bool:
         """Return whether a retained message is known to be unsent or unacknowledged, in this queue or in its log."""
@@ -172,7 +173,7 @@ class RetainedQueue:
     def trim(self) -> None:
         """Remove the messages that are done."""
         for offset in done_offsets(self._source, self._track):
-            topic_name = self._source.records.pop(offset)[3]
+            topic_name = self._source.records.pop(offset)[TOPIC]
             if self._offsets.get(topic_name) == offset:
                 del self._offsets[topic_name]
 

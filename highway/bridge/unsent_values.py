@@ -9,6 +9,7 @@ from highway.broker.message import Message
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SCAN_RECORDS, Track
+from highway.record_fields import COMMIT_MS
 from highway.storage import FLAG_RETAIN, Record
 
 MAX_APPEND_MS = 1000  # from the time of a retained value to the commit time of its message
@@ -70,7 +71,7 @@ async def _search(track: Track, wanted: dict[bytes, Message]) -> dict[Message, i
                 found.pop(message, None)
                 if payload == message.payload and commit_ms >= message.stored_ms:
                     found[message] = offset
-        if records and records[-1][2] > until_ms:
+        if records and records[-1][COMMIT_MS] > until_ms:
             break
     return found
 

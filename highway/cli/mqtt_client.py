@@ -25,7 +25,6 @@ from highway.cli.config_search import find_configuration, may_find_file
 from highway.cli.exits import CommandError, Exit
 from highway.cli.output import remark
 from highway.errors import ConfigError
-from highway.record_fields import OFFSET
 
 if TYPE_CHECKING:
     from highway.config import Source
@@ -258,7 +257,8 @@ class Client:
         codes, properties = self._answer()
         refused = [(name, code) for name, code in zip(topic_filters, codes, strict=True) if code.is_failure]
         if refused:
-            names, code = ", ".join(name for name, _ in refused), refused[OFFSET][1]
+            names = ", ".join(name for name, _ in refused)
+            _, code = refused[0]
             exit_code = invalid if code == "Topic filter invalid" else Exit.REFUSED
             raise CommandError(f"the broker refused {names}: {getattr(properties, 'ReasonString', code)}", exit_code)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from highway.errors import HighwayError
-from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES, TOPIC
+from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES
 from highway.storage import DISK, replace_file
 from highway.storage.segment.records import Record
 
@@ -146,12 +146,13 @@ def _chunks(records: Iterable[Record], until_offset: int) -> Iterator[tuple[list
     chunk: list[Record] = []
     size = 0
     for record in records:
+        offset, _, _, topic_name, properties, payload = record
         # The readings of a message share its offset, so an export can't continue between them.
-        if (len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES) and record[OFFSET] != chunk[-1][OFFSET]:
+        if (len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES) and offset != chunk[-1][OFFSET]:
             yield chunk, chunk[-1][OFFSET] + 1
             chunk, size = [], 0
         chunk.append(record)
-        size += len(record[TOPIC]) + len(record[PROPERTIES]) + len(record[PAYLOAD])
+        size += len(topic_name) + len(properties) + len(payload)
     yield chunk, until_offset
 
 

@@ -189,7 +189,7 @@ class RangeReader(Reader):
             if track.refusals and not self.returns_waiting:
                 records, following = self._without_waiting(records, following, most)
             # Retention may have deleted the records since they were read, but they aren't lost.
-            self.advance(records[0][0] if records else following)
+            self.advance(records[0][OFFSET] if records else following)
             self.next_offset = following
             if records:
                 return records

@@ -38,7 +38,7 @@ from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError
 
 from highway.errors import StorageError
 from highway.matching import FilterSet, has_wildcard, join_names, split_names
-from highway.record_fields import OFFSET
+from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Columns, Log, Record, RecordBatch
 from highway.storage.segment.byte_order import from_big_endian, to_big_endian
 from highway.storage.segment.records import SparseBatch
@@ -352,7 +352,7 @@ class _FoundBatch(SparseBatch):
     __slots__ = ()
 
     def __init__(self, start: int, end: int, records: Sequence[Record]) -> None:
-        super().__init__(start, end, len(records), records[0][2], records[-1][2], b"")
+        super().__init__(start, end, len(records), records[0][COMMIT_MS], records[-1][COMMIT_MS], b"")
         self._columns = Columns._make(zip(*records, strict=True))
 
 

@@ -128,7 +128,7 @@ class DatabaseSink(Sink):
                 # After a rewind, the other reader returns these again.
                 track.refusals.waiting.remove_range(track.ranges[0].position, NO_END)
             if records := await self.positions.read(reader, most - weight):
-                reader.hold(self, records[0][0])
+                reader.hold(self, records[0][OFFSET])
                 self.positions.notify(reader)  # the other logs come first
                 batch[reader] += records
                 count += len(records)

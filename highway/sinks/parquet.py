@@ -40,7 +40,7 @@ from highway.config.sinks import SinkSection
 from highway.extras import install_command
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import RangeReader
-from highway.record_fields import COMMIT_MS, PAYLOAD
+from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD
 from highway.storage import DISK, Record
 
 from .rows import Row, by_message
@@ -217,7 +217,7 @@ class ParquetSink(Sink):
             chunk += records[:end]
             size += sum(len(record[PAYLOAD]) for record in records)
             if end < len(records):
-                reader.unread(records[end][0])
+                reader.unread(records[end][OFFSET])
                 break
         return chunk
 
@@ -229,8 +229,8 @@ class ParquetSink(Sink):
             for covered in self._covered.get((prefix, generation), ()):
                 del records[bisect_left(records, (covered.start,)) : bisect_left(records, (covered.stop,))]
             if records:
-                first, _ = offsets.get(generation, (records[0][0], 0))
-                offsets[generation] = [first, records[-1][0]]
+                first, _ = offsets.get(generation, (records[0][OFFSET], 0))
+                offsets[generation] = [first, records[-1][OFFSET]]
                 uncovered += records
         return uncovered
 

@@ -155,7 +155,7 @@ class Progress:
         ]
         if not passed:
             return set()
-        keys = {record[OFFSET]: self._key_of(log, record[OFFSET], record[COMMIT_MS]) for record in passed}
+        keys = {offset: self._key_of(log, offset, commit_ms) for offset, _, commit_ms, *_ in passed}
         marks = await self._target.marks({sink for sink, _ in keys.values()}, [name for _, name in keys.values()])
         unmarked = _REFUSED if were_refused else _WRITTEN
         written = {offset for offset, key in keys.items() if marks.get(key, unmarked) == _WRITTEN}
@@ -180,7 +180,8 @@ class Progress:
 
     async def finish(self, records: Mapping[str, Sequence[Record]]) -> None:
         """Move the positions behind the records of a batch, also behind those without a row."""
-        await self._commit([], self._behind((log, part[-1][0], part[-1][2]) for log, part in records.items() if part))
+        ends = ((log, part[-1][OFFSET], part[-1][COMMIT_MS]) for log, part in records.items() if part)
+        await self._commit([], self._behind(ends))
         self._repeated.clear()
         self._aside.clear()
 

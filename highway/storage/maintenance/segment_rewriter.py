@@ -156,7 +156,7 @@ class _Copy:
             self.flush()
             self._append(batch, header.epoch)
             return
-        size = sum(len(part) for record in records for part in record[3:])
+        size = sum(len(topic) + len(properties) + len(payload) for _, _, _, topic, properties, payload in records)
         if not self._fits(header, records, size):
             self.flush()
         if self._start < 0:
@@ -173,9 +173,10 @@ class _Copy:
             return False
         if not self._records or not records:
             return True  # epoch and times matter only between records
+        base_ms = self._records[0][COMMIT_MS]
         return (
             header.epoch == self._epoch
-            and 0 <= records[0][2] - self._records[0][2] <= header.max_ms - self._records[0][2] <= MAX_DELTA_MS
+            and 0 <= records[0][COMMIT_MS] - base_ms <= header.max_ms - base_ms <= MAX_DELTA_MS
             and len(self._records) + len(records) <= FRAME_RECORDS
             and self._bytes + size <= _MAX_BYTES
         )

@@ -13,6 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from highway.errors import CorruptionError
+from highway.record_fields import TOPIC
 from highway.storage.checkpoint.checkpoint import NO_SEGMENT, LogState
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import log_name
@@ -253,5 +254,5 @@ def _read_topic(directory: Path, bases: list[int], filesystem: FileSystem) -> by
         with contextlib.suppress(CorruptionError):
             batch = Segment.open_sealed(segment_path(directory, base), filesystem).read_at(base)
             if batch is not None and batch.count:
-                return batch.records()[0][3]
+                return batch.records()[0][TOPIC]
     return None
