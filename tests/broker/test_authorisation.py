@@ -62,7 +62,7 @@ def topics(peer: FakeClient) -> list[str]:
     return [message.topic for message in peer.messages()]
 
 
-def test_report_65_each_filter_is_checked_and_wider_filters_are_refused(make: Make) -> None:
+def test_each_filter_is_checked_and_wider_filters_are_refused(make: Make) -> None:
     harness = make(rule("allow", "weather/+/me", "subscribe"))
     filters = ["weather/x/me", "#", "weather/#", "+/+/me", "weather/+/me", "weather/x/you", "$SYS/#"]
     old = harness.connect("c")
@@ -77,7 +77,7 @@ def test_report_65_each_filter_is_checked_and_wider_filters_are_refused(make: Ma
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_report_65_a_denied_publish_is_neither_stored_nor_delivered(make: Make, qos: int) -> None:
+def test_a_denied_publish_is_neither_stored_nor_delivered(make: Make, qos: int) -> None:
     harness = make(rule("allow", "mine/#", "publish"))
     watcher = ops(harness, packets.subscribe(1, ("#", 2)))
     watcher.take()
@@ -144,7 +144,7 @@ def test_a_denied_publish_closes_the_connection_if_configured(make: Make) -> Non
 
 @pytest.mark.parametrize("name", ["#", "+", "a/../b", ".*", "a/b", "", "%u", "%c", "$SYS", "a#", "x", "ä"])
 @pytest.mark.parametrize("version", [4, 5])
-def test_report_63_names_in_rules_stand_for_exactly_one_level(make: Make, name: str, version: int) -> None:
+def test_names_in_rules_stand_for_exactly_one_level(make: Make, name: str, version: int) -> None:
     harness = make(
         rule("allow", "dev/%c/#", "subscribe"),
         rule("allow", "dev/%u/+", "publish"),
@@ -181,7 +181,7 @@ def test_report_63_names_in_rules_stand_for_exactly_one_level(make: Make, name: 
     assert rights.may(Right.PUBLISH, b"public")
 
 
-def test_report_63_a_deny_rule_covers_all_names_if_the_client_s_own_name_is_not_one_level() -> None:
+def test_a_deny_rule_covers_all_names_if_the_client_s_own_name_is_not_one_level() -> None:
     rules = [rule("deny", "dev/%c/secret"), rule("allow", "dev/#")]
     for client_id, denied in (
         ("a", [b"dev/a/secret"]),

@@ -79,7 +79,7 @@ def test_a_full_window_does_not_delay_qos_0_messages_and_answers(harness: Broker
     assert peer.unsubscribe("u") == [0]
 
 
-def test_report_23_each_connection_starts_with_its_full_receive_maximum(harness: BrokerHarness) -> None:
+def test_each_connection_starts_with_its_full_receive_maximum(harness: BrokerHarness) -> None:
     peer = harness.connect5("s", **EXPIRY, receive_maximum=1)
     peer.subscribe(("t", 1))
     publish(harness, "t", b"m0")
@@ -96,7 +96,7 @@ def test_report_23_each_connection_starts_with_its_full_receive_maximum(harness:
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_report_23_a_receive_maximum_below_the_number_of_unacknowledged_messages_is_respected(
+def test_a_receive_maximum_below_the_number_of_unacknowledged_messages_is_respected(
     harness: BrokerHarness, qos: int
 ) -> None:
     peer = harness.connect5("s", **EXPIRY, receive_maximum=8)
@@ -204,7 +204,7 @@ def of_size(size: int, topic: str = "t") -> bytes:
     return payload
 
 
-def test_report_27_messages_above_the_maximum_packet_size_are_skipped(harness: BrokerHarness) -> None:
+def test_messages_above_the_maximum_packet_size_are_skipped(harness: BrokerHarness) -> None:
     subscribe_and_disconnect(harness, "t", maximum_packet_size=100)
     publish(harness, "t", b"first", bytes(5000), b"third")
     peer = reconnect(harness, maximum_packet_size=100)
@@ -215,9 +215,7 @@ def test_report_27_messages_above_the_maximum_packet_size_are_skipped(harness: B
 
 
 @pytest.mark.parametrize("live", [True, False], ids=["live", "missed"])
-def test_report_27_a_message_of_exactly_the_maximum_packet_size_is_delivered(
-    harness: BrokerHarness, *, live: bool
-) -> None:
+def test_a_message_of_exactly_the_maximum_packet_size_is_delivered(harness: BrokerHarness, *, live: bool) -> None:
     if not live:
         subscribe_and_disconnect(harness, "t", maximum_packet_size=100)
         publish(harness, "t", of_size(101), of_size(100), of_size(99))

@@ -41,7 +41,7 @@ def reconnect(harness: BrokerHarness, client_id: str = "s", **settings: int) -> 
 # Subscription identifiers.
 
 
-def test_report_25_one_copy_carries_the_identifiers_of_all_matching_subscriptions(harness: BrokerHarness) -> None:
+def test_one_copy_carries_the_identifiers_of_all_matching_subscriptions(harness: BrokerHarness) -> None:
     harness.connect5("other").subscribe(("t/1", 1), subscription_identifier=1)
     peer = harness.connect5("s", **EXPIRY)
     peer.subscribe(("t/#", 0), subscription_identifier=2)

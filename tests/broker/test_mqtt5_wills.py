@@ -219,7 +219,7 @@ def test_an_expired_session_has_published_its_will(harness: BrokerHarness, watch
         (10, None, True, [b"off"]),
     ],
 )
-def test_report_17_a_takeover_publishes_the_will_unless_it_has_a_delay(
+def test_a_takeover_publishes_the_will_unless_it_has_a_delay(
     harness: BrokerHarness,
     watcher: FakeClient5,
     delay: int,

@@ -106,5 +106,5 @@ def test_a_match_costs_the_same_among_100_000_filters() -> None:
             trie.set(b"device/%d/+" % number, None)
             trie.set(b"exact/%d/x" % number, None)
     few, many = (seconds_for_1000_matches(trie, b"device/none/x") for trie in (small, large))
-    # Field report 69 allows a factor of 3. The rest is a margin for a busy machine.
+    # A factor of 3 is allowed. The rest is a margin for a busy machine.
     assert many < 5 * few + 0.005
