@@ -164,12 +164,12 @@ def test_violations_of_the_layers_are_found(layer, imported):
 
 
 def import_graph(paths):
-    """The modules that each module imports. Those of one folder may name each other's types."""
+    """The modules that each module imports. Those of one folder may name each other's types, and `upgrades` any."""
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
     graph = {}
     for name, path in names.items():
         types = names.keys() & imported_modules(path, only_types=True)
-        neighbours = {other for other in types if names[other].parent == path.parent}
+        neighbours = {other for other in types if names[other].parent == path.parent or path.stem == "upgrades"}
         graph[name] = names.keys() & imported_modules(path) - neighbours - {name}
     return graph
 

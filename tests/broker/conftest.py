@@ -13,6 +13,7 @@ from highway.broker.logs.feed import Batch, Feed
 from highway.broker.sessions.inflight import NOTHING_IN_FLIGHT
 from highway.broker.sessions.log_order import NOT_BEHIND
 from highway.broker.sessions.notices import NO_NOTICES
+from highway.broker.sessions.positions import NO_OFFSETS
 from highway.config.schema import LimitsSection
 from highway.errors import DiskFullError
 from highway.storage import Durability
@@ -38,6 +39,7 @@ def _shared_parts_stay_empty() -> Iterator[None]:
     yield
     assert not any((NOTHING_IN_FLIGHT, NOTHING_IN_FLIGHT.next_id, NOTHING_IN_FLIGHT.limit, NOT_BEHIND))
     assert not any((NO_NOTICES.messages, NO_NOTICES.gaps, NO_NOTICES.unconfirmed, NO_NOTICES.has_changed))
+    assert not any(getattr(NO_OFFSETS, name) for name in NO_OFFSETS.__slots__)
 
 
 @pytest.fixture(autouse=True)

@@ -281,8 +281,8 @@ def test_a_paused_subscription_keeps_only_its_position_in_memory(harness: Broker
     change(harness, WRONG)
     publish(harness, *range(50))
     session = harness.broker.sessions["s"]
-    (subscription,) = session.subscriptions
-    assert (subscription.is_paused, subscription.paused_at) == (True, {"all": 0})
+    (subscription,) = session_detail(session)["filters"]
+    assert (subscription["paused"], subscription["paused_at"]) == (True, [{"log": "all", "next_offset": 0, "lag": 50}])
     assert not session.inflight
     assert harness.broker.core.reads._free == MAX_READS
     router = harness.broker.router

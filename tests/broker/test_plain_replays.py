@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
-from highway.broker.extensions.plain_replays import is_stored_plain
+from highway.broker.upgrades import is_stored_plain
 from highway.config import Source
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

@@ -81,7 +81,7 @@ def test_the_start_of_a_subscription_is_forgotten_once_it_was_passed(harness: Br
     peer = harness.connect("c").send(packets.subscribe(1, ("t/0", 0)))
     peer.send(packets.publish("t/1", b"before") + packets.subscribe(2, ("t/1", 0)))
     session = harness.broker.sessions["c"]
-    assert not any(reader.check_until for reader in session.subscriptions.readers)
+    assert all(reader.online.shares_packets() for reader in session.subscriptions.readers)
     assert all(cursor.live for cursor in session.subscriptions.cursors())
 
 

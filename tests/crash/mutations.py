@@ -46,6 +46,7 @@ JOURNAL = "tests/storage/test_journal.py"
 MANY_LOGS = "tests/storage/test_many_logs.py"
 REWRITING = "tests/storage/test_segment_rewriter.py::test_a_crash_at_any_operation_leaves_the_old_or_the_new_segment"
 MODEL = "tests/broker/model/test_model.py"
+POSITIONS = "tests/broker/test_positions.py"
 POISON = "tests/storage/test_failed_syncs.py"
 PROMISES = "tests/storage/test_promises.py"
 RETENTION = "tests/storage/test_retention.py"
@@ -409,7 +410,7 @@ DELIVERY_MUTANTS = (
         (MODEL,),
     ),
     Mutant(
-        "a new filter leaves the audiences of its topics as they are",
+        "a new filter leaves the matching filters of its topics as they are",
         "highway/broker/logs/topic_tree.py",
         "nearby += child",
         "pass",
@@ -444,8 +445,8 @@ DELIVERY_MUTANTS = (
     Mutant(
         "a new filter hides what older ones are owed",
         "highway/broker/sessions/positions.py",
-        "Mark(start, subscription.topic_filter, unless)",
-        "Mark(start, subscription.topic_filter)",
+        "DoneBelow(start, subscription.topic_filter, unless)",
+        "DoneBelow(start, subscription.topic_filter)",
         ("tests/broker/test_changing_filters.py::test_a_wider_filter_takes_over_what_the_narrow_one_has_missed",),
     ),
     Mutant(
@@ -454,6 +455,34 @@ DELIVERY_MUTANTS = (
         "for subscription in reader.reading(feed):",
         "for subscription in ():",
         ("tests/broker/test_changing_filters.py::test_a_resumed_filter_does_not_repeat_what_another_one_has_got",),
+    ),
+    Mutant(
+        "the topics of a paused subscription continue at the cursor",
+        "highway/broker/sessions/positions.py",
+        "if subscriptions and all(one.is_paused for one in subscriptions):",
+        "if False:",
+        (POSITIONS,),
+    ),
+    Mutant(
+        "postponed topics continue at the cursor",
+        "highway/broker/sessions/positions.py",
+        "min([start, *postponed])",
+        "start",
+        (POSITIONS,),
+    ),
+    Mutant(
+        "a topic continues below its marks",
+        "highway/broker/sessions/positions.py",
+        "for mark in marks if mark.covers(topic_name)]",
+        "for mark in ()]",
+        (POSITIONS,),
+    ),
+    Mutant(
+        "an ended subscription takes its marks with it",
+        "highway/broker/sessions/positions.py",
+        "if _inherit(reader, heir, subscription):",
+        "if False:",
+        ("tests/broker/test_changing_filters.py",),
     ),
     Mutant(
         "a moved topic holds up its whole log",

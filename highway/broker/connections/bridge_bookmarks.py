@@ -192,7 +192,7 @@ class Resumption:
         offsets = {}
         for feed in reader.logs.read_by(subscription):
             position = reader.position_of(subscription, feed)
-            if any(mark.offset > position for mark in subscription.marks.get(feed.log.name, ())):
+            if any(mark.offset > position for mark in reader.offsets.marks_of(subscription, feed)):
                 return None  # some of its topics begin later, and their older messages were never owed
             offsets[self._signer.alias(feed.log.name)] = position
         generations = session.core.generations.names[-NAMED_GENERATIONS:]

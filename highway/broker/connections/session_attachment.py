@@ -3,8 +3,9 @@
 from highway.broker.core import Puts
 from highway.broker.delivery.groups.group import Member
 from highway.broker.logs.next_messages import go_live_if_nothing_waits
+from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS
 from highway.broker.sessions.online_reader import OnlineReader
-from highway.broker.sessions.reader import MANY_SUBSCRIPTIONS, SessionReader
+from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.mqtt import V5
 
@@ -34,7 +35,7 @@ def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
         router.filters[subscription.topic_filter].set(reader, subscription, is_online=not subscription.is_paused)
     # Most sensors have missed nothing, and need no turn to find that out.
     is_small = len(reader.subscriptions) * len(reader.cursors) <= MANY_SUBSCRIPTIONS
-    needs_turn = not is_small or reader.source or reader.paused or reader.postponed or recipient.inflight.resend
+    needs_turn = not is_small or reader.source or reader.paused or reader.offsets.postponed or recipient.inflight.resend
     for feed, cursor in reader.cursors.items():
         if needs_turn or not go_live_if_nothing_waits(cursor, router):
             reader.place(feed, cursor.next_offset)

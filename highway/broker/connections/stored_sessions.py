@@ -1,38 +1,25 @@
-"""Load the stored sessions and groups when the broker starts. `stored_format` describes the format.
+"""Load stored sessions and groups, at the start or from another node. `stored_format` describes the format."""
 
-Data directories of an earlier format have the subscriptions of a session in its own key. They are stored again, each
-under its own key.
-"""
-
-import logging
-from collections.abc import Iterable
 from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any
 
-from highway.broker.core import Core, Puts
+from highway.broker.core import Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups
-from highway.broker.extensions.plain_replays import is_stored_plain
 from highway.broker.extensions.replay_requests import ReplayOptions
+from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
-from highway.broker.logs.topic_marks import load_marks
 from highway.broker.message import Message
+from highway.broker.sessions import positions
 from highway.broker.sessions.inflight import MAX_PACKET_ID, NO_CONTENT, RELEASED, SENT_1, Entry, decode_entry
-from highway.broker.sessions.positions import convert_starts, restore_postponed
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored_format import decode_offsets, parse_row
-from highway.broker.small_mappings import NO_ITEMS
-from highway.errors import StorageError
+from highway.broker.upgrades import SessionUpgrade, is_stored_plain
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import Durability
-
-logger = logging.getLogger("highway.broker")
-
-# The readers that may have to examine messages, each with the offsets that release 0.2.0 has stored in place of marks.
-Marked: TypeAlias = "dict[SessionReader, dict[Subscription, dict[str, int]]]"
 
 
 def load_sessions(groups: Groups) -> dict[str, Session]:
@@ -68,74 +55,58 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
 
     `prefix` is `<client id> NUL` to load a single session, and empty to load all, with their groups.
     """
-    meta, feeds = groups.core.storage.meta, groups.router.logs.feeds
+    core, meta = groups.core, groups.core.storage.meta
+    upgrade = SessionUpgrade(core)
     sessions: dict[str, Session] = {}
     rows_with_more: list[tuple[Session, dict[str, Any]]] = []
-    marked: Marked = {}
     for client_id, value in stored.items():
         row = parse_row(value)
-        sessions[client_id] = _load_session(groups, client_id, row, marked)
+        session = sessions[client_id] = Session(core, groups.router, client_id)
+        session.load(row, core.time.now_ms())
+        for subscription_row in upgrade.subscriptions_in(session, row):
+            _load_subscription(session, subscription_row, groups, upgrade)
         if "notices" in row or "held" in row:
-            rows_with_more.append((sessions[client_id], row))
+            rows_with_more.append((session, row))
+
     for key, value in meta.items(b"u/" + prefix):
         owner = sessions.get(key[2:].partition(b"\0")[0].decode())
         if owner is not None:
-            _load_subscription(owner, parse_row(value), groups, marked)
-    for key, value in meta.items(b"p/" + prefix):
-        client, log, source = key[2:].split(b"\0", 2)
-        found, feed = sessions.get(client.decode()), feeds.get(log.decode())
-        reader = found.subscriptions.reader_with(source) if found else None
-        if reader is not None and feed is not None:
-            (position,) = decode_offsets(value)
-            reader.place(feed, position).stored = position
+            _load_subscription(owner, parse_row(value), groups, upgrade)
+    _load_cursors(groups, sessions, prefix)
     if not prefix:
         _load_groups(groups)
     _load_packet_ids(groups, sessions, prefix)
     for session, row in rows_with_more:
-        _load_notices_and_postponed(session, row)
-    converted = {sessions[name]: None for name, value in stored.items() if b'"subscriptions"' in value}
-    for reader, starts in marked.items():
-        _examine_marks(reader)
-        if starts and convert_starts(reader, starts):
-            converted[sessions[reader.session.client_id]] = None
-    _convert_subscriptions(groups.core, converted)
+        _load_notices_and_postponed(session, row, groups.router)
+    for session in sessions.values():
+        for reader in session.subscriptions.readers:
+            positions.restore_checks(reader)
+    upgrade.finish()
     return sessions
 
 
-def _load_notices_and_postponed(session: Session, row: dict[str, Any]) -> None:
+def _load_cursors(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:
+    for key, value in groups.core.storage.meta.items(b"p/" + prefix):
+        client_id, log, source = key[2:].split(b"\0", 2)
+        session = sessions.get(client_id.decode())
+        reader = session.subscriptions.reader_with(source) if session else None
+        feed = groups.router.logs.feeds.get(log.decode())
+        if reader is not None and feed is not None:
+            (position,) = decode_offsets(value)
+            reader.place(feed, position).note_stored(position)
+
+
+def _load_notices_and_postponed(session: Session, row: dict[str, Any], router: Router) -> None:
     if "notices" in row:
         session.own_notices().load(row, session.inflight)
     for source, log, topic_filter, offset in row.get("held", ()):
-        reader, feed = (
-            session.subscriptions.reader_with(source.encode()),
-            session.subscriptions.router.logs.feeds.get(log),
-        )
+        reader = session.subscriptions.reader_with(source.encode())
+        feed = router.logs.feeds.get(log)
         if reader is not None and feed is not None:
-            restore_postponed(reader, feed, topic_filter.encode(), offset)
+            positions.restore_postponed(reader, feed, topic_filter.encode(), offset)
 
 
-def _examine_marks(reader: SessionReader) -> None:
-    """Let a reader compare messages with the marks that it has not passed, and with the time of `history_ms`."""
-    for subscription in reader.subscriptions.values():
-        for read in reader.logs_of(subscription) if subscription.history_ms else ():
-            reader.examine_until(read, read.log.log_end_offset)
-        for log, marks in subscription.marks.items():
-            feed, offset = reader.logs.feeds.get(log), max(mark.offset for mark in marks)
-            if feed is not None and offset > reader.position_in(feed):
-                reader.examine_until(feed, offset)
-
-
-def _load_session(groups: Groups, client_id: str, stored: dict[str, Any], marked: Marked) -> Session:
-    session = Session(groups.core, groups.router, client_id)
-    session.load(stored, groups.core.time.now_ms())
-    owed = stored.get("snapshots", ())
-    for row in stored.get("subscriptions", ()):
-        row.setdefault("retained_owed", row["name"] in owed)
-        _load_subscription(session, row, groups, marked)
-    return session
-
-
-def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, marked: Marked) -> None:
+def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, upgrade: SessionUpgrade) -> None:
     source, begun_ms = row["source"].encode(), row.get("begun_ms", 0)
     subscription = Subscription(
         row["name"].encode(),
@@ -146,21 +117,15 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, ma
         row["identifier"],
         begun_ms if begun_ms <= groups.core.time.now_ms() else 0,  # a clock was wrong, so any layout may be newer
         is_plain=is_stored_plain(row),
-        history_ms=row.get("history_ms", 0),
+        is_paused=row.get("paused_at") is not None,
         with_offset=(row.get("replay") or row).get("with_offset", False),
     )
     if source.startswith(SHARE_PREFIX):
         _load_options(groups.join(session, source, subscription).members[session], row)
         return
-    subscription.is_paused = row.get("paused_at") is not None
-    subscription.paused_at = row.get("paused_at") or NO_ITEMS
     reader = session.reader(source)
-    if "marks" in row:
-        subscription.marks = load_marks(row["marks"]) or NO_ITEMS
-    elif starts := subscription.paused_at or row["since"]:
-        marked.setdefault(reader, {})[subscription] = starts
-    if subscription.marks or subscription.history_ms:
-        marked.setdefault(reader, {})
+    positions.restore(reader, subscription, row)
+    upgrade.note_subscription(reader, subscription, row)
     reader.add(subscription)
     _load_options(reader, row)
     if row["retained_owed"]:
@@ -261,15 +226,3 @@ def _offset_order(row: tuple[int, Entry]) -> tuple[bytes, int, str]:
     if cursor is None or not isinstance(where, int):
         return b"", packet_id, ""
     return cursor.reader.source, where, cursor.feed.log.name
-
-
-def _convert_subscriptions(core: Core, sessions: Iterable[Session]) -> None:
-    """Store the subscriptions of these sessions in today's format."""
-    for session in sessions:
-        names = [subscription.name for subscription in session.subscriptions]
-        try:
-            core.storage.put(session.change_puts(names), Durability.BALANCED)
-        except StorageError as error:  # nothing can be stored until the next start
-            what = "subscriptions could not be converted to the new format, the next start will retry: %s"
-            logger.warning(what, error)
-            return

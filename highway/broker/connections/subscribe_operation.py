@@ -288,11 +288,7 @@ class SubscribeOperation:
     def _take_over(self, replay: SessionReader, subscription: Subscription, starts: dict[Feed, int]) -> None:
         """Let an ordinary subscription continue a replay with the same name: 5.0 [MQTT-3.8.4-4]."""
         session, reader = self._session, self._session.subscriptions.ordinary
-        before = replay.subscriptions[subscription.name]
-        subscription.history_ms = subscription.begun_ms or self._core.time.now_ms()
-        self._note_changed(positions.take_over(reader, subscription, starts, replay, before))
-        for feed in starts:
-            reader.examine_until(feed, feed.subscription_start)  # for `history_ms`
+        self._note_changed(positions.take_over(reader, subscription, starts, replay, self._core.time.now_ms()))
         session.notices.move(replay.source, ORDINARY)
         self._puts += session.subscriptions.end(replay)
         self._has_moved = True

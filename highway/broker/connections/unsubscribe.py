@@ -2,9 +2,9 @@
 
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.registry import Groups
-from highway.broker.logs.subscription import Subscription
+from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS, Subscription
 from highway.broker.sessions import positions
-from highway.broker.sessions.reader import MANY_SUBSCRIPTIONS, SessionReader
+from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.errors import StorageError
 from highway.mqtt import ReasonCode, UnsubackPacket, UnsubscribePacket, encode_within

@@ -132,8 +132,8 @@ class _Delivery:
             outlet = Outlet(recipient)
             reached = outlet.add_slice(cursor, shared, batch.base_offset, end)
         outlet.flush()
-        if online.reader.check_until and reached == end:
-            online.reader.pass_marks(cursor)
+        if online.reader.offsets.check_until and reached == end:
+            online.reader.end_checks(cursor)
         return reached
 
     def _send_each(self, outlet: Outlet, online: OnlineReader, cursor: Cursor, indexes: Sequence[int]) -> int:

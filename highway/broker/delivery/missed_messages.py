@@ -94,7 +94,7 @@ class Turn:
         reader, feed = self._reader, cursor.feed
         if feed in self._recipient.stopped_logs:
             return _OTHER_LOG
-        if feed in reader.postponed:
+        if cursor.postponed:
             self._release(cursor)
         start = cursor.next_offset
         end = min(feed.visible_end, reader.end_in(feed))
@@ -120,7 +120,7 @@ class Turn:
 
     def _at_end(self, cursor: Cursor) -> None:
         reader, feed = self._reader, cursor.feed
-        if feed in reader.postponed:
+        if cursor.postponed:
             feed.waiting.add(cursor)  # a LIVE cursor would not pass over the postponed topics
         elif cursor.next_offset >= reader.end_in(feed):
             end_replay(self._recipient.session, reader, feed)
@@ -139,7 +139,7 @@ class Turn:
         if order > last:
             self._online.behind.add(cursor, order)
             return _OTHER_LOG
-        may_wait = feed.former_logs or feed in self._reader.postponed
+        may_wait = feed.former_logs or cursor.postponed
         moved = MovedTopics(cursor, self._recipient.stopped_logs) if may_wait else None
         if isinstance(found, NextMessages):
             return self._send_each(cursor, found.entries, min(end, found.end), last, moved)

@@ -11,9 +11,6 @@ Plain topic names don't match the filter of their subscription, against [MQTT-3.
 filter drop them. So a replay is plain only if `replay_topics` or the filter says so. It keeps its form until it ends.
 """
 
-from collections.abc import Mapping
-from typing import Any
-
 from highway.mqtt import V5
 
 _OFFSET_LEVEL = b"+/"
@@ -29,17 +26,6 @@ def split_log_filter(rest: bytes, *, is_plain: bool) -> tuple[bytes, bool]:
 def plain_prefix(written: bytes) -> bytes:
     """Return the prefix of delivered topic names for the prefix of a filter; + stands for the offset."""
     return b"$log/" + _OFFSET_LEVEL if written.startswith(b"$log/") else b""
-
-
-def is_stored_plain(row: Mapping[str, Any]) -> bool:
-    """Return whether a stored subscription is a plain replay."""
-    if "plain" in row:
-        return bool(row["plain"])
-    prefix = row["name"].removesuffix(row["filter"])
-    if prefix.startswith("$log/"):
-        return not prefix.endswith("/+/")
-    is_replay = "$replay/" in prefix or row["source"].startswith("$replay/")
-    return is_replay and "begun_ms" not in row  # only the first release stored no time
 
 
 def gets_gap_messages(version: int, *, is_plain: bool) -> bool:

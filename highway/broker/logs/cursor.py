@@ -123,17 +123,13 @@ class Reader(ABC):
 
     def position_of(self, subscription: Subscription, feed: Feed) -> int:
         """Return the lowest offset of a log at which a message may be owed for a subscription."""
-        log = feed.log.name
-        if subscription.is_paused:
-            position = subscription.paused_at.get(log)
-        else:
-            cursor = self.cursors.get(feed)
-            position = None if cursor is None else cursor.first_unread_of(subscription)
-        if position is None:
-            position = self.logs.start_in(feed, subscription)
-        if position is None:
-            return feed.subscription_start
-        return max(position, subscription.marked_in(log)) if subscription.marks else position
+        cursor = self.cursors.get(feed)
+        return self.beginning_of(subscription, feed) if cursor is None else cursor.next_offset
+
+    def beginning_of(self, subscription: Subscription, feed: Feed) -> int:
+        """Return where a subscription begins in a log in which it has no position yet."""
+        start = self.logs.start_in(feed, subscription)
+        return feed.subscription_start if start is None else start
 
     def position_in(self, feed: Feed) -> int:
         """Return the offset from which the reader reads a log."""
@@ -199,10 +195,6 @@ class Cursor:
     @property
     def first_unread(self) -> int:
         """Return the first offset that the reader still has to read, or to read again for topics that wait."""
-        return self.next_offset
-
-    def first_unread_of(self, _subscription: Subscription) -> int:
-        """Return `first_unread` for the topics of one subscription."""
         return self.next_offset
 
     @property

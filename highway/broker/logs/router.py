@@ -340,10 +340,7 @@ class Router:
             self.filters.set(topic_filter, found)
             self.filters.backlogs.add_filter(topic_filter, self.logs.holding([topic_filter]))
             self._forget(topic_filter)
-        # A fleet needs only one copy of each filter.
-        subscription.topic_filter = found.topic_filter
-        if subscription.name == topic_filter:
-            subscription.name = found.topic_filter
+        subscription.share_filter(found.topic_filter)
         self.subscriptions += reader not in found.online and reader not in found.offline
         found.set(reader, subscription, is_online=reader.is_online and not subscription.is_paused)
 

@@ -5,17 +5,17 @@ A reader gets one copy of each message for all of its subscriptions that match t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from highway.broker.extensions.plain_replays import plain_prefix
-from highway.broker.small_mappings import NO_ITEMS
 from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.mqtt.wire import encode_varint
 
-from .topic_marks import DoneBelow
+# Subscriptions of one reader that are compared one by one with each new topic (half a microsecond each).
+MANY_SUBSCRIPTIONS = 16
 
 _SUBSCRIPTION_IDENTIFIER = bytes((PropertyId.SUBSCRIPTION_IDENTIFIER,))
 
@@ -34,11 +34,7 @@ class Subscription:
     retain_as_published: bool = False
     identifier: int = 0  # 0: none
     begun_ms: int = 0  # commit time; 0 if an earlier version stored the subscription without it
-    marks: dict[str, Sequence[DoneBelow]] = field(default_factory=lambda: NO_ITEMS)  # by log
-    paused_at: dict[str, int] = field(default_factory=lambda: NO_ITEMS)  # where it continues, by log
     is_paused: bool = False  # until the client has the right to it again
-    # If it has replaced a replay: the commit time before which its messages still need the right to replay.
-    history_ms: int = field(default=0, kw_only=True)
     with_offset: bool = field(default=False, kw_only=True)  # see `replay_requests`
     options: DeliveryOptions = field(init=False)  # for topics that no other subscription of its reader matches
 
@@ -48,11 +44,21 @@ class Subscription:
         is_usual = not (self.identifier or self.no_local or self.retain_as_published or self.with_offset)
         self.options = _BY_QOS[self.qos] if is_usual else combine_options([self])
 
-    def marked_in(self, log: str) -> int:
-        """Return an offset below which all topics of the filter are done in a log."""
-        marks = self.marks.get(log, ())
-        whole = [mark.offset for mark in marks if mark.topic_filter == self.topic_filter and not mark.unless]
-        return max(whole, default=0)
+    def pause(self) -> None:
+        self.is_paused = True
+
+    def resume(self) -> None:
+        self.is_paused = False
+
+    def share_filter(self, topic_filter: bytes) -> None:
+        """Use an equal object for the filter, so that a fleet has only one copy of it in memory."""
+        self.topic_filter = topic_filter
+        if self.name == topic_filter:
+            self.name = topic_filter
+
+    def begin_by(self, commit_ms: int) -> None:
+        """Let the subscription have begun at a time, unless it began earlier."""
+        self.begun_ms = min(self.begun_ms, commit_ms)
 
     @property
     def topic_prefix(self) -> bytes:

@@ -21,6 +21,7 @@ from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_
 from highway.broker.core import Core, Puts
 from highway.broker.settings import TopicEntry
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
+from highway.broker.upgrades import passed_on_topics
 from highway.errors import DiskFullError
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_levels
@@ -41,7 +42,6 @@ logger = logging.getLogger("highway.broker")
 LAST_ENTRIES = b"e/"  # the key of the topic entries of the last run
 _FLOOR = b"n/"  # the key of `Logs._floor`, u64
 _ORIGIN = b"a/"  # the prefix of the key of `Feed.origin`, u64, for the log of a single topic
-_PASSED_ON = b"F/"  # the prefix of keys of release 0.2.0: a log, NUL, and a topic that was passed on to it
 _OFFSET_BYTES = 8
 _BUILT_IN = (*RESERVED, BRIDGE_STATES, DOLLAR_TOPICS)  # their levels decide about logs, like those of the entries
 
@@ -113,8 +113,7 @@ class Logs:
         rules = [] if current is None else [one for one in current.entries if one.kind or one.log in self.feeds]
         if current is not None and [(rule.topic_filter, rule.log) for rule in rules] == known:
             return
-        passed_on = [key for key, _ in meta.items(_PASSED_ON)]
-        earlier = [(key.partition(b"\0")[2], key[2:].partition(b"\0")[0].decode()) for key in passed_on]
+        earlier, deletions = passed_on_topics(meta)
         earlier += [
             (topic_filter, feed.log.name)
             for feed in self.copies.feeds
@@ -125,7 +124,7 @@ class Logs:
         since_ms = 0 if current is None else self._core.time.now_ms()
         earlier += [(one.topic_filter, one.feed.log.name) for one in self._former_logs if not one.feed.topic_name]
         puts = self._epochs.add(without_history(since_ms, rules, earlier), self._former_logs)
-        self._core.store([*puts, *((key, None) for key in passed_on)], Durability.FAST)
+        self._core.store([*puts, *deletions], Durability.FAST)
 
     def _rules(self, passing: Collection[str]) -> list[RoutingRule]:
         """Return the entries as rules; those with the logs `passing` pass topics on if they are full."""

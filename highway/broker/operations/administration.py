@@ -263,7 +263,8 @@ def _unacked(group: Group) -> dict[Cursor, dict[str, list[int]]]:
 def _filter(session: Session, subscription: Subscription) -> dict[str, Any]:
     """Return the state of one subscription; if it is paused, with its position in each log."""
     feeds = session.subscriptions.router.logs.feeds
-    paused_at = subscription.paused_at
+    reader = session.subscriptions.reader_of(subscription.name)
+    paused_at = {} if reader is None else reader.offsets.paused_at(subscription)
     return {
         "filter": subscription.name.decode(),
         "begun_ms": session.core.storage.time.wall_ms(subscription.begun_ms) if subscription.begun_ms else None,

@@ -17,7 +17,6 @@ from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.next_messages import filters_in, merged, tails_of
 from highway.broker.logs.router import Router
 from highway.broker.message import FLAG_PUBLISHER, expires, remaining, split_publisher
-from highway.broker.sessions.positions import is_owed
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.record_fields import OFFSET, TOPIC
@@ -117,10 +116,8 @@ def _count(reader: Reader, feed: Feed, records: Sequence[Record | None]) -> Lag:
     """Return how many of the messages that match its filters a reader is going to get, under today's rules."""
     if not records:
         return Lag(0, is_upper_bound=False)
-    if isinstance(reader, SessionReader) and (feed in reader.check_until or feed in reader.postponed):
-        records = [
-            record for record in records if record is None or is_owed(reader, feed, record[TOPIC], record[OFFSET])
-        ]
+    if isinstance(reader, SessionReader) and reader.offsets.differ_in(feed):
+        records = [one for one in records if one is None or one[OFFSET] >= reader.next_offset(feed, one[TOPIC])]
     taker = reader
     if isinstance(reader, Group) and len(reader.members) == 1:
         (taker,) = reader.members.values()

@@ -20,24 +20,24 @@ after a crash of the gateway or the broker. Keys in the log's key-value store:
 
     i/<log> NUL <producer>    highest sequence u64; count u8 of the following u64, plus 128; start of the remembered range,
                               then the starts and ends of gaps in turn; a bit for each missing one of the last 2048
-                              sequences. Without the 128, there are bits only for the last 1024
-    P/<log> NUL <producer>    an earlier format: highest sequence u64, and the bits
+                              sequences. `upgrades` reads the values without the 128
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Sequence
 from hashlib import sha256
 from struct import pack, unpack_from
 from typing import NamedTuple
 
-from highway.broker.core import Puts
+from highway.broker import upgrades
+from highway.broker.core import Core, Puts
 from highway.broker.topic_tables import TopicCache
 from highway.errors import ProtocolError, UnknownSequenceError
 from highway.mqtt import ReasonCode, publish_properties
-from highway.storage import Durability, KeyValues
+from highway.storage import Durability
 
 # Producers that are remembered. After as many others have published, a producer is forgotten, and messages that it
 # resends are stored again. 100,000 producers take about 20 MB, or 100 MB if all of them have many gaps.
@@ -45,7 +45,6 @@ MAX_PRODUCERS = 100_000
 MAX_PRODUCER_BYTES = 256
 # Sequences below the highest one that are remembered individually. They take up to 256 bytes, and none without gaps.
 WINDOW = 2048
-_EARLIER_WINDOW = 1024
 _IS_WHOLE_WINDOW = 0x80
 MAX_GAPS = 8  # remembered gaps below these sequences, 16 bytes each
 # The blocks of a bridge that may have unacknowledged messages. Its older ones matter only after a restore or a seek.
@@ -197,21 +196,10 @@ class StoredSequences(NamedTuple):
         count = value[8] & ~_IS_WHOLE_WINDOW
         floor, *borders = unpack_from(f">{count}Q", value, 9) or (0,)
         missing = int.from_bytes(value[9 + 8 * count :], "big")
-        stored = cls(int.from_bytes(value[:8], "big"), missing, floor, tuple(borders))
-        return stored if value[8] & _IS_WHOLE_WINDOW else stored._with_whole_window()
-
-    @classmethod
-    def decode_earlier(cls, value: bytes) -> StoredSequences:
-        """Return the state from the earlier format, which had no gaps below the window."""
         highest = int.from_bytes(value[:8], "big")
-        return cls(highest, int.from_bytes(value[8:], "big"), max(0, highest - _EARLIER_WINDOW))
-
-    def _with_whole_window(self) -> StoredSequences:
-        """Return the state with a bit also for the sequences that only `borders` describes in the earlier format."""
-        start, missing = self.highest - WINDOW, self.missing
-        for back in range(_EARLIER_WINDOW, WINDOW):
-            missing |= bisect_right(self.borders, self.highest - 1 - back) % 2 << back
-        return StoredSequences(self.highest, missing, self.floor, self.borders[: bisect_left(self.borders, start)])
+        if not value[8] & _IS_WHOLE_WINDOW:
+            missing, borders = upgrades.widen_window(highest, missing, borders, WINDOW)
+        return cls(highest, missing, floor, tuple(borders))
 
 
 def _limited(floor: int, borders: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
@@ -227,23 +215,15 @@ _ALL_MISSING = (1 << WINDOW) - 1
 _NOTHING = StoredSequences(-1, 0)
 
 
-def earlier_producer_puts(meta: KeyValues) -> Puts:
-    """Return the changes that convert the stored state from the earlier format."""
-    puts: Puts = []
-    for key, value in meta.items(b"P/"):
-        puts += [(key, None), (b"i/" + key[2:], StoredSequences.decode_earlier(value).encode())]
-    return puts
-
-
 class Producers:
     """The stored sequences of all producers, by log."""
 
-    def __init__(self, meta: KeyValues) -> None:
-        self._meta = meta
-        self._last: OrderedDict[bytes, StoredSequences] = OrderedDict(
-            (b"i/" + key[2:], StoredSequences.decode_earlier(value)) for key, value in meta.items(b"P/")
-        )
-        self._last.update((key, StoredSequences.decode(value)) for key, value in meta.items(b"i/"))
+    def __init__(self, core: Core) -> None:
+        """Load the stored sequences."""
+        meta = self._meta = core.storage.meta
+        self._last: OrderedDict[bytes, StoredSequences] = OrderedDict()
+        for key, value in [*upgrades.convert_producers(core), *meta.items(b"i/")]:
+            self._last[key] = StoredSequences.decode(value)
         self._recent_blocks: dict[bytes, list[bytes]] = {}  # keys by family, the last used one last
         self._old_blocks: OrderedDict[bytes, None] = OrderedDict()
         for key in self._last:

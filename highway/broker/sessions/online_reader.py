@@ -12,6 +12,7 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.subscription import (
     DENIED,
+    MANY_SUBSCRIPTIONS,
     NOTHING,
     POSTPONED,
     UNDECIDED,
@@ -25,7 +26,7 @@ from highway.mqtt.topics import has_wildcard
 from highway.storage import Record
 
 from .log_order import NOT_BEHIND, CursorQueue
-from .reader import MANY_SUBSCRIPTIONS, SessionReader
+from .reader import SessionReader
 from .recipient import Recipient
 
 logger = logging.getLogger("highway.broker")
@@ -75,7 +76,7 @@ class OnlineReader:
         self.options_by_topic: dict[bytes, DeliveryOptions] = {}  # by topic name
         self.filters: frozenset[bytes] | None = None  # see `Reader.filters`
         self.is_examined = False  # each message needs a packet of its own for this reader
-        if reader.source or reader.check_until or recipient.topic_aliases is not None or recipient.bridge:
+        if reader.source or reader.offsets.check_until or recipient.topic_aliases is not None or recipient.bridge:
             self.changed()
 
     def changed(self) -> None:
@@ -89,7 +90,9 @@ class OnlineReader:
         elif self.pace is None or self.pace.rate.amount != rate:
             self.pace = TokenBucket(Rate(rate, 1), self._now(), max(MIN_BURST, rate * BURST_S), left=1)
         has_offsets = reader.is_addressed or recipient.bridge.is_highway
-        self.is_examined = bool(has_offsets or rate or reader.check_until or recipient.topic_aliases is not None)
+        self.is_examined = bool(
+            has_offsets or rate or reader.offsets.check_until or recipient.topic_aliases is not None
+        )
 
     # Cursors that are behind.
 
@@ -229,17 +232,21 @@ class OnlineReader:
         return stands_for_more or (bool(paused) and self._is_all_denied(topic))
 
     def options_at(self, options: DeliveryOptions, feed: Feed, record: Record) -> DeliveryOptions:
-        """Return the options for a record that may be older than the subscriptions; `options` are those of its topic.
+        """Return the options for a record that may be done already; `options` are those of its topic.
 
-        Call this only if the log is in the reader's `check_until`.
+        Call this only if the log is in `TopicOffsets.check_until`.
         """
+        reader, offsets = self.reader, self.reader.offsets
         offset, _, commit_ms, topic_name, _, _ = record
-        if options is NOTHING or self.reader.is_done(feed, topic_name, offset):
+        if options is NOTHING or offset < offsets.next_offset(reader, feed, topic_name, cursor_offset=offset):
             return NOTHING
-        selecting = self.reader.selecting(topic_name)
-        if options.qos < 0 or not any(one.history_ms for one in selecting):
+        selecting = reader.selecting(topic_name)
+        if options.qos < 0 or not any(map(offsets.history_ms, selecting)):
             return options
-        if any((one.history_ms or one.begun_ms) <= commit_ms + feed.delay_ms for one in selecting):
+
+        # A subscription has replaced a replay. A message that is older than all subscriptions needs the right to replay.
+        since_ms = min(offsets.history_ms(one) or one.begun_ms for one in selecting)
+        if since_ms <= commit_ms + feed.delay_ms:
             return options
         allowed = self.recipient.may(Right.REPLAY, topic_name)
         if allowed is None:

@@ -1,40 +1,281 @@
-"""Keep the position of each topic while the subscriptions of a reader change, and while some topics have to wait.
+"""Where each topic of a reader continues, while its subscriptions change and some topics have to wait.
 
-A message is owed as long as some filter of the reader matches it, paused or not. It is sent once, as soon as one that is
-not paused does. The cursor passes over the topics that wait, and steps back for them later; `logs.topic_marks` keeps the others
-from being sent again.
+A message is owed as long as some filter of the reader matches it, paused or not. It is sent once, as soon as a filter
+matches that is not paused. A reader has one cursor in each log, and mostly all its topics continue there. `TopicOffsets`
+has the three exceptions:
 
-The functions return the names of the subscriptions that they have changed. These must be stored together with the
-positions and the messages in flight: a mark says that a message was sent, and not that it was acknowledged.
+    paused      a subscription has lost its right. Its topics wait at `paused_at`, while the cursor goes on
+    postponed   the cursor passes over some topics from an offset on: they wait for a former log, or for a right
+    marks       some topics are further than the cursor: see `DoneBelow`
+
+One rule, `TopicOffsets.next_offset`, combines them for a topic:
+
+    start = the cursor; if only paused subscriptions match, the lowest of their `paused_at`
+    next  = max(min(start, offsets at which the topic was postponed), offsets of the marks that cover it)
+
+When a wait ends, the cursor steps back to the waiting topics. Before that, all other topics get a mark at the cursor, so
+that they aren't sent again. The cursor can't be part of the marks: a crash moves it back, while a mark stays true.
+
+The functions below the class change the subscriptions of a reader, and keep each topic at its offset. They return the names
+of the subscriptions that they have changed. The caller must store these together with the positions and the messages in
+flight, because a mark says that a message was sent, and not that it was acknowledged.
 """
+
+from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.subscription import Subscription
-from highway.broker.logs.topic_marks import DoneBelow, marks_up_to, topic_set
-from highway.broker.small_mappings import NO_ITEMS
+from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS, Subscription
+from highway.broker.topic_tables import TopicMap
 from highway.errors import ProtocolError
 from highway.mqtt import ReasonCode
-from highway.mqtt.topics import levels_cover, matches, split_levels
+from highway.mqtt.topics import intersection, levels_cover, matches, split_levels
 from highway.storage import Durability
 
-from .reader import MANY_SUBSCRIPTIONS, SessionReader
+if TYPE_CHECKING:
+    from .reader import SessionReader
 
+# Of one subscription in one log. Without the lowest ones, a client may get messages again.
+MAX_MARKS = 1000
 # Pairs of overlapping filters: in all marks of a reader, and to compare for one UNSUBSCRIBE. A client can make thousands
 # of filters that all overlap.
 MAX_OVERLAPS = 50_000
 
+NO_TOPICS: TopicMap[None] = TopicMap()  # nothing may be added
 
-def is_owed(reader: SessionReader, feed: Feed, topic_name: bytes, offset: int) -> bool:
-    """Return whether a message that matches a subscription, and is not below `position_in`, has yet to be sent."""
-    cursor = reader.cursors.get(feed)
-    if cursor is not None and offset < cursor.next_offset:
-        postponed = reader.postponed.get(feed, NO_ITEMS)
-        if not any(start <= offset and matches(name, topic_name) for name, start in postponed.items()):
+
+class DoneBelow(NamedTuple):
+    """A mark: below `offset` of one log, the messages of `topic_filter` are done, unless a filter in `unless` matches.
+
+    Done means that they were sent, or were never owed. That stays true, so marks are only added, and the highest one
+    for a topic counts. A mark is made
+
+        for a new subscription while the reader is behind: its topics begin at the end of the log
+        for a subscription that is paused: its topics are done up to the cursor
+        for all other subscriptions when the cursor steps back: likewise
+    """
+
+    offset: int
+    topic_filter: bytes
+    unless: TopicMap[None] = NO_TOPICS
+
+    def covers(self, topic_name: bytes) -> bool:
+        return matches(self.topic_filter, topic_name) and not (self.unless and self.unless.find(topic_name))
+
+    def implies(self, other: DoneBelow, topic_filter: bytes) -> bool:
+        """Return whether another mark adds nothing to this one for the topics of a filter."""
+        is_as_wide = self.topic_filter in (other.topic_filter, topic_filter)
+        return is_as_wide and self.offset >= other.offset and self.unless.keys() <= other.unless.keys()
+
+
+def topic_set(topic_filters: Iterable[bytes]) -> TopicMap[None]:
+    """Return the value for `DoneBelow.unless`, which marks may share."""
+    found: TopicMap[None] = TopicMap()
+    for topic_filter in topic_filters:
+        found.set(topic_filter, None)
+    return found or NO_TOPICS
+
+
+class TopicOffsets:
+    """The topics of one reader that don't continue at its cursors. Most readers share `NO_OFFSETS`."""
+
+    __slots__ = ("_history_ms", "_marks", "_paused_at", "check_until", "postponed")
+
+    def __init__(self) -> None:
+        # These three are by name of the subscription, and the first two then by name of the log.
+        self._marks: dict[bytes, dict[str, Sequence[DoneBelow]]] = {}
+        self._paused_at: dict[bytes, dict[str, int]] = {}
+        self._history_ms: dict[bytes, int] = {}  # see `history_ms`
+        self.postponed: dict[Feed, dict[bytes, int]] = {}  # by filter, the first offset that the cursor has passed over
+        # Delivery asks `next_offset` about each message below these offsets. Above them, no mark can exclude one.
+        self.check_until: dict[Feed, int] = {}
+
+    # The rule, and what follows from it.
+
+    def next_offset(self, reader: SessionReader, feed: Feed, topic_name: bytes, cursor_offset: int) -> int:
+        """Return the offset from which a topic's messages in a log are owed, if the cursor is at `cursor_offset`."""
+        subscriptions = reader.selecting(topic_name)
+        start = cursor_offset
+        if subscriptions and all(one.is_paused for one in subscriptions):
+            start = min(self._paused_start(reader, one, feed) for one in subscriptions)
+        postponed = [offset for name, offset in self.postponed_in(feed).items() if matches(name, topic_name)]
+        marks = [mark for one in subscriptions for mark in self.marks_of(one, feed)]
+        done = [mark.offset for mark in marks if mark.covers(topic_name)]
+        return max([min([start, *postponed]), *done])
+
+    def position_of(self, reader: SessionReader, subscription: Subscription, feed: Feed) -> int:
+        """Return a lower bound of `next_offset` for all topics that a subscription is owed."""
+        cursor = reader.cursors.get(feed)
+        if subscription.is_paused:
+            start = self._paused_start(reader, subscription, feed)
+        elif cursor is None:
+            start = reader.beginning_of(subscription, feed)
+        else:
+            start = min([cursor.next_offset, *self._postponed_starts(reader, subscription, feed)])
+        marks = self.marks_of(subscription, feed)
+        done = [mark.offset for mark in marks if mark.topic_filter == subscription.topic_filter and not mark.unless]
+        return max([start, *done])
+
+    def _paused_start(self, reader: SessionReader, subscription: Subscription, feed: Feed) -> int:
+        offset = self.paused_at(subscription).get(feed.log.name)
+        return reader.beginning_of(subscription, feed) if offset is None else offset
+
+    def _postponed_starts(self, reader: SessionReader, subscription: Subscription, feed: Feed) -> list[int]:
+        """Return where topics of a subscription were postponed, except those that a paused one waits for itself."""
+        postponed = self.postponed_for(subscription, feed)
+        paused = [split_levels(one.topic_filter) for one in reader.paused] if postponed else []
+        return [
+            offset
+            for name, offset in postponed.items()
+            if not any(levels_cover(levels, split_levels(name)) for levels in paused)
+        ]
+
+    def differ_in(self, feed: Feed) -> bool:
+        """Return False if all topics continue at the cursor in a log, apart from those of paused subscriptions."""
+        return feed in self.check_until or feed in self.postponed
+
+    def paused_at(self, subscription: Subscription) -> Mapping[str, int]:
+        """Return where a paused subscription continues, by log."""
+        return self._paused_at.get(subscription.name, {})
+
+    def postponed_in(self, feed: Feed) -> Mapping[bytes, int]:
+        return self.postponed.get(feed, {})
+
+    def postponed_for(self, subscription: Subscription, feed: Feed) -> dict[bytes, int]:
+        """Return the part of `postponed_in` that has a topic in common with a subscription."""
+        postponed = self.postponed_in(feed).items()
+        return {name: offset for name, offset in postponed if intersection(name, subscription.topic_filter)}
+
+    def marks_of(self, subscription: Subscription, feed: Feed) -> Sequence[DoneBelow]:
+        return self.all_marks_of(subscription).get(feed.log.name, ())
+
+    def all_marks_of(self, subscription: Subscription) -> Mapping[str, Sequence[DoneBelow]]:
+        """Return the marks of a subscription by log."""
+        return self._marks.get(subscription.name, {})
+
+    def history_ms(self, subscription: Subscription) -> int:
+        """Return the commit time at which a subscription replaced a replay, or 0. Older messages need the right to replay."""
+        return self._history_ms.get(subscription.name, 0)
+
+    @property
+    def has_history(self) -> bool:
+        return bool(self._history_ms)
+
+    # Changes. Only this module calls them, on the result of `SessionReader.own_offsets`.
+
+    def add_mark(self, subscription: Subscription, feed: Feed, new: DoneBelow) -> bool:
+        """Add a mark to a subscription; return False if it says nothing new."""
+        topic_filter, marks = subscription.topic_filter, self.marks_of(subscription, feed)
+        if topic_filter in new.unless or any(mark.implies(new, topic_filter) for mark in marks):
             return False
-    return not reader.is_done(feed, topic_name, offset)
+        marks = (*(mark for mark in marks if not new.implies(mark, topic_filter)), new)
+        if len(marks) > MAX_MARKS:
+            marks = sorted(marks, key=lambda mark: (mark.topic_filter == topic_filter, mark.offset))[1:]
+        self._marks.setdefault(subscription.name, {})[feed.log.name] = marks
+        return True
+
+    def prune_marks(self, reader: SessionReader, subscription: Subscription) -> None:
+        """Remove the marks of a subscription to which not even a crash can bring the cursors back."""
+        if subscription.is_paused or subscription.name not in self._marks:
+            return
+        for log, marks in self._marks.pop(subscription.name).items():
+            feed = reader.logs.feeds.get(log)
+            if feed is None or feed not in reader.cursors:
+                continue
+            cursor = reader.cursors[feed]
+            position = min(cursor.first_unread, cursor.stored) if reader.session.persistent else cursor.first_unread
+            if ahead := tuple(mark for mark in marks if mark.offset > position):
+                self._marks.setdefault(subscription.name, {})[log] = ahead
+
+    def count_overlaps(self) -> int:
+        """Return the number of filters in the `unless` of all marks."""
+        return sum(len(mark.unless) for by_log in self._marks.values() for marks in by_log.values() for mark in marks)
+
+    def set_paused_at(self, subscription: Subscription, offsets: dict[str, int]) -> None:
+        self._paused_at[subscription.name] = offsets
+
+    def forget_paused_at(self, subscription: Subscription) -> None:
+        self._paused_at.pop(subscription.name, None)
+
+    def set_history_ms(self, subscription: Subscription, commit_ms: int) -> None:
+        self._history_ms[subscription.name] = commit_ms
+
+    def add_postponed(self, feed: Feed, topic_filter: bytes, offset: int) -> None:
+        # A new dict, because delivery may be iterating over the old one.
+        self.postponed[feed] = {**self.postponed_in(feed), topic_filter: offset}
+
+    def remove_postponed(self, feed: Feed, topic_filters: Collection[bytes]) -> None:
+        left = {name: offset for name, offset in self.postponed.pop(feed).items() if name not in topic_filters}
+        if left:
+            self.postponed[feed] = left
+
+    def check(self, feed: Feed, end: int) -> None:
+        """Have each message of a log checked until the cursor has passed `end`."""
+        self.check_until[feed] = max(end, self.check_until.get(feed, 0))
+
+    def forget_subscription(self, subscription: Subscription) -> None:
+        self._marks.pop(subscription.name, None)
+        self._history_ms.pop(subscription.name, None)
+        self.forget_paused_at(subscription)
+
+    # The reader calls these three, also on `NO_OFFSETS`.
+
+    def passed(self, feed: Feed, offset: int) -> bool:
+        """Note that all topics of a log are at `offset` or above; return True if this ends the last check."""
+        if feed not in self.check_until or offset < self.check_until[feed]:
+            return False
+        del self.check_until[feed]
+        return not self.check_until
+
+    def forget_cursor(self, feed: Feed) -> None:
+        """Forget what belongs to the cursor in a log, which no subscription needs any more."""
+        self.postponed.pop(feed, None)
+        self.check_until.pop(feed, None)
+
+    def forget_log(self, feed: Feed, subscriptions: Iterable[Subscription]) -> None:
+        """Forget the offsets of some subscriptions in a log that is removed."""
+        for subscription in subscriptions:
+            self._paused_at.get(subscription.name, {}).pop(feed.log.name, None)
+            self._marks.get(subscription.name, {}).pop(feed.log.name, None)
+
+    # The stored state: `stored_format` describes its format.
+
+    def to_store(self, reader: SessionReader, subscription: Subscription) -> dict[str, Any]:
+        """Return the fields that are stored with a subscription; none for most."""
+        self.prune_marks(reader, subscription)
+        row: dict[str, Any] = {}
+        by_log = self.all_marks_of(subscription)
+        if by_log or subscription.is_paused:
+            row["marks"] = [
+                (log, mark.offset, mark.topic_filter.decode(), [name.decode() for name in mark.unless])
+                for log, marks in by_log.items()
+                for mark in marks
+            ]
+        if subscription.is_paused:
+            row["paused_at"] = self.paused_at(subscription)
+        if history_ms := self.history_ms(subscription):
+            row["history_ms"] = history_ms
+        return row
+
+    def load(self, subscription: Subscription, row: Mapping[str, Any]) -> None:
+        """Take the fields that `to_store` has returned."""
+        for log, offset, topic_filter, unless in row.get("marks", ()):
+            mark = DoneBelow(offset, topic_filter.encode(), topic_set(map(str.encode, unless)))
+            by_log = self._marks.setdefault(subscription.name, {})
+            by_log[log] = (*by_log.get(log, ()), mark)
+        if subscription.is_paused:
+            self.set_paused_at(subscription, row["paused_at"])
+        if row.get("history_ms"):
+            self.set_history_ms(subscription, row["history_ms"])
+
+
+NO_OFFSETS = TopicOffsets()  # shared by the readers whose topics all continue at their cursors; nothing may be added
+
+
+# Subscriptions begin and end.
 
 
 def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
@@ -42,97 +283,120 @@ def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Fee
 
     Raises ProtocolError, before anything has changed, if it overlaps too many others.
     """
-    ahead = {feed: start for feed, start in starts.items() if start > reader.position_in(feed)}
-    older = reader.overlapping(subscription.topic_filter) if ahead or reader.paused else ()
+    is_behind = any(start > reader.position_in(feed) for feed, start in starts.items())
+    older = reader.overlapping(subscription.topic_filter) if is_behind or reader.paused else ()
     if len(older) > MANY_SUBSCRIPTIONS:
         _check_overlaps(reader, len(older))
+
+    # The new filter also gets what overlapping paused ones wait for.
     owed = dict(starts)
     for other in older:
         reader.router.hand_over(other.topic_filter, subscription.topic_filter)
-        for feed in starts if other.is_paused else ():
-            owed[feed] = min(owed[feed], reader.position_of(other, feed))
+        if other.is_paused:
+            owed = {feed: min(offset, reader.position_of(other, feed)) for feed, offset in owed.items()}
     changed = _step_back(reader, owed)
     reader.add(subscription)
+
+    # Its topics begin at `starts`, except those of the older filters.
     levels = split_levels(subscription.topic_filter)
     if not any(levels_cover(split_levels(other.topic_filter), levels) for other in older):
         unless = topic_set(other.topic_filter for other in older)
         for feed, start in starts.items():
             if start > reader.position_in(feed):
-                reader.mark(subscription, feed, DoneBelow(start, subscription.topic_filter, unless))
+                mark(reader, subscription, feed, DoneBelow(start, subscription.topic_filter, unless))
     return [*changed, subscription.name]
-
-
-def take_over(
-    reader: SessionReader,
-    subscription: Subscription,
-    starts: Mapping[Feed, int],
-    other_reader: SessionReader,
-    other: Subscription,
-) -> list[bytes]:
-    """Add a subscription that continues one of another reader; `starts` are for the logs that this one doesn't read."""
-    feeds = other_reader.logs_of(other)
-    own = {feed: other_reader.position_of(other, feed) for feed in feeds}
-    changed = begin(reader, subscription, {**starts, **own})
-    _mark_done(other_reader, other, feeds)
-    older = [one.topic_filter for one in reader.overlapping(subscription.topic_filter)]
-    for feed in feeds:
-        for mark in other.marks.get(feed.log.name, ()):
-            if mark.offset > own[feed]:
-                reader.mark(subscription, feed, mark._replace(unless=topic_set([*mark.unless, *older])))
-    return changed
 
 
 def _check_overlaps(reader: SessionReader, count: int) -> None:
     for subscription in reader.subscriptions.values():
-        if subscription.marks:
-            reader.prune_marks(subscription)
-    marks = (mark for one in reader.subscriptions.values() for of_log in one.marks.values() for mark in of_log)
-    if count + sum(len(mark.unless) for mark in marks) > MAX_OVERLAPS:
+        reader.offsets.prune_marks(reader, subscription)
+    if count + reader.offsets.count_overlaps() > MAX_OVERLAPS:
         why = "the session has too many overlapping filters that began while it was behind: use fewer"
         raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
 
 
+def take_over(
+    reader: SessionReader, subscription: Subscription, starts: Mapping[Feed, int], replay: SessionReader, now_ms: int
+) -> list[bytes]:
+    """Add a subscription that continues the replay with its name; `starts` are for the logs that the replay doesn't read."""
+    replaced = replay.subscriptions[subscription.name]
+    feeds = replay.logs_of(replaced)
+    reached = {feed: replay.position_of(replaced, feed) for feed in feeds}
+    changed = begin(reader, subscription, {**starts, **reached})
+
+    # Some topics of the replay may be further than that.
+    _mark_passed(replay, replaced, feeds)
+    older = [one.topic_filter for one in reader.overlapping(subscription.topic_filter)]
+    for feed in feeds:
+        for done in replay.offsets.marks_of(replaced, feed):
+            if done.offset > reached[feed]:
+                mark(reader, subscription, feed, done._replace(unless=topic_set([*done.unless, *older])))
+
+    reader.own_offsets().set_history_ms(subscription, subscription.begun_ms or now_ms)
+    for feed in starts:
+        _check_until(reader, feed, feed.subscription_start)  # for `history_ms`
+    return changed
+
+
 def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
-    """Remove subscriptions. Their topics keep their positions as far as other filters match them."""
+    """Remove subscriptions. Their topics keep their offsets as far as other filters match them."""
     ended = list(ended)
     is_behind = reader.online is None or bool(reader.online.behind)
-    for subscription in ended if reader.paused else ():
-        _mark_done(reader, subscription, reader.logs_of(subscription))
+    if reader.paused:
+        for subscription in ended:
+            _mark_passed(reader, subscription, reader.logs_of(subscription))
     for subscription in ended:
         reader.remove(subscription.name)
+
     changed: dict[bytes, None] = {}
-    left = MAX_OVERLAPS if is_behind or reader.paused or reader.check_until else 0
+    comparisons_left = MAX_OVERLAPS if is_behind or reader.paused or reader.offsets.check_until else 0
     for subscription in ended:
-        if left <= 0:
+        if comparisons_left <= 0:
             break
         heirs = reader.overlapping(subscription.topic_filter)
-        left -= len(heirs)
+        comparisons_left -= len(heirs)
         for heir in heirs:
             reader.router.hand_over(subscription.topic_filter, heir.topic_filter)
             if _inherit(reader, heir, subscription):
                 changed[heir.name] = None
+
+    for subscription in ended:  # last, because the heirs need their marks
+        reader.offsets.forget_subscription(subscription)
     return list(changed)
 
 
 def _inherit(reader: SessionReader, heir: Subscription, ended: Subscription) -> bool:
-    """Give a subscription what may matter to it of an ended one; return whether there was anything."""
-    has_changed = not heir.history_ms and 0 < ended.history_ms <= heir.begun_ms
+    """Give a subscription the marks and the `history_ms` of an overlapping one that has ended; return whether any matters."""
+    offsets = reader.offsets
+    has_changed = not offsets.history_ms(heir) and 0 < offsets.history_ms(ended) <= heir.begun_ms
     if has_changed:
-        heir.history_ms = ended.history_ms
-    for log, marks in ended.marks.items():
-        feed = reader.router.logs.feeds.get(log)
-        for mark in marks:
-            if feed is not None and mark.offset > reader.position_of(heir, feed):
-                has_changed |= reader.mark(heir, feed, mark)
+        offsets.set_history_ms(heir, offsets.history_ms(ended))
+    for log, marks in offsets.all_marks_of(ended).items():
+        feed = reader.logs.feeds.get(log)
+        for done in marks:
+            if feed is not None and done.offset > reader.position_of(heir, feed):
+                has_changed |= mark(reader, heir, feed, done)
     return has_changed
+
+
+def start_over(reader: SessionReader) -> None:
+    """Let all topics begin at the cursors, after an operator or a client has moved them."""
+    reader.forget_offsets()
+    for subscription in reader.paused:
+        cursors = {feed.log.name: cursor.next_offset for feed, cursor in reader.cursors.items()}
+        reader.own_offsets().set_paused_at(subscription, cursors)
+
+
+# Topics wait, and go on.
 
 
 def pause(reader: SessionReader, subscription: Subscription) -> None:
     """Pause a subscription that the client has lost the right to."""
     feeds = reader.logs_of(subscription)
-    subscription.paused_at = {feed.log.name: reader.position_of(subscription, feed) for feed in feeds}
-    _mark_done(reader, subscription, feeds)
-    subscription.is_paused = True
+    paused_at = {feed.log.name: reader.position_of(subscription, feed) for feed in feeds}
+    reader.own_offsets().set_paused_at(subscription, paused_at)
+    _mark_passed(reader, subscription, feeds)
+    subscription.pause()
     reader.add(subscription)
     what = "subscription paused, the access rules deny it: %r"
     reader.session.note(logging.WARNING, what, subscription.name.decode())
@@ -147,7 +411,8 @@ def resume(reader: SessionReader, resumed: Collection[Subscription]) -> list[byt
             owed[feed] = min(position, owed.get(feed, position))
     changed = _step_back(reader, owed)
     for subscription in resumed:
-        subscription.is_paused, subscription.paused_at = False, NO_ITEMS
+        subscription.resume()
+        reader.offsets.forget_paused_at(subscription)
         reader.add(subscription)
         what = "subscription resumed, the access rules allow it again: %r"
         reader.session.note(logging.INFO, what, subscription.name.decode())
@@ -156,76 +421,105 @@ def resume(reader: SessionReader, resumed: Collection[Subscription]) -> list[byt
 
 def postpone(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
     """Let the cursor pass over the topics of a filter from an offset on. This is stored before any later position."""
-    if reader.postponed.get(feed, NO_ITEMS).get(topic_filter, offset + 1) > offset:
+    postponed_at = reader.offsets.postponed_in(feed).get(topic_filter)
+    if postponed_at is None or offset < postponed_at:
         restore_postponed(reader, feed, topic_filter, offset)
         if reader.session.persistent:
             feed.core.store([reader.session.put()], Durability.FAST)
 
 
-def restore_postponed(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
-    """Like `postpone`, for one that is stored."""
-    postponed = reader.postponed.get(feed, NO_ITEMS)
-    reader.postponed = {**reader.postponed, feed: {**postponed, topic_filter: offset}}
-    reader.session.has_postponed = True
-
-
 def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -> list[bytes]:
     """Step back for the messages that the cursor has passed over since `postpone`."""
-    postponed = reader.postponed[feed]
+    postponed = reader.offsets.postponed_in(feed)
     changed = _step_back(reader, {feed: min(postponed[topic_filter] for topic_filter in topic_filters)})
-    reader.postponed[feed] = {name: offset for name, offset in postponed.items() if name not in topic_filters}
-    reader.postponed = {one: left for one, left in reader.postponed.items() if left} or NO_ITEMS
+    reader.offsets.remove_postponed(feed, topic_filters)
     return changed
 
 
 def _step_back(reader: SessionReader, offsets: Mapping[Feed, int]) -> list[bytes]:
-    """Let the cursors be at some offsets or below. The topics of subscriptions that aren't paused keep their positions."""
+    """Move the cursors back to some offsets, or create them there. All topics keep their `next_offset`."""
     changed: dict[bytes, None] = {}
     for feed, offset in offsets.items():
         cursor = reader.cursors.get(feed)
         if cursor is not None and offset >= cursor.next_offset:
             continue
         if cursor is not None:
-            reader.examine_until(feed, cursor.next_offset)  # also for the marks that it has passed
+            _check_until(reader, feed, cursor.next_offset)  # also for the marks that it has passed
             for subscription in reader.reading(feed):
-                if _mark_done(reader, subscription, [feed]):
+                if _mark_passed(reader, subscription, [feed]):
                     changed[subscription.name] = None
         reader.place(feed, offset)
     return list(changed)
 
 
-def _mark_done(reader: SessionReader, subscription: Subscription, feeds: Iterable[Feed]) -> bool:
+# Marks.
+
+
+def mark(reader: SessionReader, subscription: Subscription, feed: Feed, done: DoneBelow) -> bool:
+    """Add a mark to a subscription; return False if it says nothing new."""
+    if feed.topic_name:  # the log has one topic, so a simpler mark says the same
+        if not done.covers(feed.topic_name):
+            return False
+        done = DoneBelow(done.offset, subscription.topic_filter)
+    if not reader.own_offsets().add_mark(subscription, feed, done):
+        return False
+    if done.offset > reader.position_in(feed):
+        _check_until(reader, feed, done.offset)
+    return True
+
+
+def _mark_passed(reader: SessionReader, subscription: Subscription, feeds: Iterable[Feed]) -> bool:
     """Mark what the cursors have passed for a subscription; return whether that has changed it."""
+    if subscription.is_paused:
+        return False  # the cursors have gone on without it
     has_changed = False
-    for feed in () if subscription.is_paused else feeds:
-        if (cursor := reader.cursors.get(feed)) is not None:
-            for mark in marks_up_to(cursor.next_offset, subscription.topic_filter, cursor.postponed_of(subscription)):
-                has_changed |= reader.mark(subscription, feed, mark)
+    for feed in feeds:
+        if feed in reader.cursors:
+            postponed = reader.offsets.postponed_for(subscription, feed)
+            for done in _marks_up_to(reader.cursors[feed].next_offset, subscription.topic_filter, postponed):
+                has_changed |= mark(reader, subscription, feed, done)
     return has_changed
 
 
-def start_over(reader: SessionReader) -> None:
-    """Let all topics begin at the cursors, after an operator or a client has moved them."""
-    offsets = {feed.log.name: cursor.next_offset for feed, cursor in reader.cursors.items()}
-    for subscription in reader.subscriptions.values():
-        subscription.paused_at = dict(offsets) if subscription.is_paused else NO_ITEMS
-        subscription.marks, subscription.history_ms = NO_ITEMS, 0
-    reader.check_until = reader.postponed = NO_ITEMS
+def _marks_up_to(cursor_offset: int, topic_filter: bytes, postponed: Mapping[bytes, int]) -> list[DoneBelow]:
+    """Return the marks of a filter: its postponed topics are done up to their offsets, and the others up to the cursor."""
+    passed = {name: offset for name, offset in postponed.items() if offset < cursor_offset}
+    marks = [DoneBelow(cursor_offset, topic_filter, topic_set(passed))]
+    for name, offset in passed.items():
+        earlier = topic_set(other for other in passed if passed[other] < offset and intersection(name, other))
+        marks.append(DoneBelow(offset, intersection(name, topic_filter) or name, earlier))
+    return marks
+
+
+def _check_until(reader: SessionReader, feed: Feed, end: int) -> None:
+    reader.own_offsets().check(feed, end)
     reader.changed()
 
 
-def convert_starts(reader: SessionReader, starts: Mapping[Subscription, Mapping[str, int]]) -> bool:
-    """Make marks of the offsets at which release 0.2.0 let subscriptions continue; return whether any still matters."""
-    feeds, matters = reader.router.logs.feeds, False
-    for subscription, offsets in starts.items():
-        for feed, offset in [(feeds[log], offset) for log, offset in offsets.items() if log in feeds]:
-            if subscription.is_paused or offset > reader.position_in(feed):
-                others = reader.overlapping(subscription.topic_filter)
-                lower = [one for one in others if starts.get(one, NO_ITEMS).get(feed.log.name, 0) < offset]
-                unless = topic_set(one.topic_filter for one in lower)
-                reader.mark(subscription, feed, DoneBelow(offset, subscription.topic_filter, unless))
-                if subscription.is_paused and others:
-                    # It has not stored which of these messages the others have got. So all are sent, as it would do.
-                    restore_postponed(reader, feed, subscription.topic_filter, offset)
-                matters = True
-    return matters
+# Loading.
+
+
+def restore(reader: SessionReader, subscription: Subscription, row: Mapping[str, Any]) -> None:
+    """Take the offsets that are stored with a subscription, if there are any."""
+    if subscription.is_paused or row.get("marks") or row.get("history_ms"):
+        reader.own_offsets().load(subscription, row)
+
+
+def restore_postponed(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
+    """Like `postpone`, for a filter that is stored already."""
+    reader.own_offsets().add_postponed(feed, topic_filter, offset)
+
+
+def restore_checks(reader: SessionReader) -> None:
+    """Set `check_until`, which isn't stored, when the subscriptions and cursors of a reader are loaded."""
+    if reader.offsets is NO_OFFSETS:
+        return
+    for subscription in reader.subscriptions.values():
+        if reader.offsets.history_ms(subscription):
+            for read in reader.logs_of(subscription):
+                _check_until(reader, read, read.log.log_end_offset)
+        for log, marks in reader.offsets.all_marks_of(subscription).items():
+            feed = reader.logs.feeds.get(log)
+            highest = max(done.offset for done in marks)
+            if feed is not None and highest > reader.position_in(feed):
+                _check_until(reader, feed, highest)

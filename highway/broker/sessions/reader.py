@@ -12,14 +12,14 @@ from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import Consumer
 from highway.broker.logs.router import Router
-from highway.broker.logs.subscription import Subscription
+from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS, Subscription
 from highway.broker.logs.topic_logs import Logs
-from highway.broker.logs.topic_marks import NO_TOPICS, DoneBelow, with_mark
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
-from highway.mqtt.topics import has_wildcard, intersection, levels_cover, matches, split_levels
+from highway.mqtt.topics import has_wildcard, intersection, matches
 from highway.storage import Gap
 
 from .notices import ANY_READER
+from .positions import NO_OFFSETS, TopicOffsets
 from .stored_format import position_key
 
 if TYPE_CHECKING:
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
-# Subscriptions of one reader that are compared one by one with each new topic (half a microsecond each).
-MANY_SUBSCRIPTIONS = 16
 
 _SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are slow
 
@@ -52,25 +50,15 @@ class SessionCursor(Cursor):
 
     @property
     def first_unread(self) -> int:
-        postponed = self.reader.postponed
+        postponed = self.reader.offsets.postponed
         return min(self.next_offset, *postponed[self.feed].values()) if self.feed in postponed else self.next_offset
-
-    def first_unread_of(self, subscription: Subscription) -> int:
-        if not self.reader.postponed:
-            return self.next_offset
-        # A paused subscription has its own position, which stands for the topics that are postponed for it.
-        paused = [split_levels(one.topic_filter) for one in self.reader.paused]
-        postponed = self.postponed_of(subscription).items()
-        own = [start for name, start in postponed if not any(levels_cover(one, split_levels(name)) for one in paused)]
-        return min([self.next_offset, *own])
-
-    def postponed_of(self, subscription: Subscription) -> dict[bytes, int]:
-        """Return the part of `postponed` that has a topic in common with a subscription."""
-        return {name: start for name, start in self.postponed.items() if intersection(name, subscription.topic_filter)}
 
     @property
     def postponed(self) -> Mapping[bytes, int]:
-        return self.reader.postponed.get(self.feed, {})
+        return self.reader.offsets.postponed_in(self.feed)
+
+    def note_stored(self, position: int) -> None:
+        self.stored = position
 
     def _is_behind(self) -> None:
         online = self.reader.online
@@ -93,20 +81,19 @@ class SessionCursor(Cursor):
         reader = self.reader
         assert reader.online is not None
         reader.online.caught_up(self)
-        if reader.check_until:
-            reader.pass_marks(self)
+        if reader.offsets.check_until:
+            reader.end_checks(self)
 
 
 class SessionReader(Reader):
     """A set of subscriptions of a session that share their positions, and get one copy of each message."""
 
     __slots__ = (
-        "check_until",
         "cursors",
         "is_plain",
+        "offsets",
         "online",
         "paused",
-        "postponed",
         "prefix",
         "replay_options",
         "router",
@@ -124,9 +111,7 @@ class SessionReader(Reader):
         self.online: OnlineReader | None = None  # while the client is connected
         self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
         self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
-        self.check_until: dict[Feed, int] = NO_ITEMS  # below these offsets, each message is compared with the marks
-        # The filters whose topics a cursor passes over, each with the first such offset: see `positions.postpone`.
-        self.postponed: dict[Feed, dict[bytes, int]] = NO_ITEMS
+        self.offsets = NO_OFFSETS  # of the topics that don't continue at the cursors
         self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.paused_subscriptions`
         # The rest is for replays.
         self.prefix = b""  # see `Subscription.topic_prefix`
@@ -195,15 +180,10 @@ class SessionReader(Reader):
         return filters
 
     def has_only_waited(self, _feed: Feed, _start: int) -> bool:
-        return self.source == ORDINARY and not any(one.history_ms for one in self.subscriptions.values())
+        return self.source == ORDINARY and not self.offsets.has_history
 
     def filters_of(self, topic_name: bytes) -> Collection[bytes]:
         return [subscription.topic_filter for subscription in self.matching(topic_name)]
-
-    def starts_in(self, feed: Feed) -> Mapping[bytes, int]:
-        if feed not in self.check_until and feed not in self.postponed:
-            return NO_ITEMS  # type: ignore[no-any-return]
-        return {one.topic_filter: self.position_of(one, feed) for one in self.reading(feed)}
 
     @property
     def topic_filters(self) -> list[bytes]:
@@ -213,7 +193,6 @@ class SessionReader(Reader):
         """Add a subscription, or replace the one with the same filter. [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4]"""
         before = self.subscriptions.get(subscription.name)
         if before is not None:
-            subscription.marks, subscription.history_ms = before.marks, before.history_ms
             self.paused.pop(before, None)
         else:
             self.session.subscriptions.count_added(subscription.name)
@@ -230,7 +209,7 @@ class SessionReader(Reader):
         self.changed()
 
     def remove(self, name: bytes) -> None:
-        """Remove a subscription. The caller removes cursors that are no longer needed."""
+        """Remove a subscription. The caller removes its `offsets`, and the cursors that are no longer needed."""
         subscription = self.subscriptions.get(name)
         if subscription is not None:
             self.subscriptions = without(self.subscriptions, name)
@@ -244,56 +223,38 @@ class SessionReader(Reader):
         if self.online is not None:
             self.online.changed()
 
-    # Marks: `positions` decides about them.
+    # Positions. The module `positions` has the rule for each topic.
 
-    def mark(self, subscription: Subscription, feed: Feed, mark: DoneBelow) -> bool:
-        """Add a mark to a subscription; return False if it says nothing new."""
-        if feed.topic_name:
-            if not mark.covers(feed.topic_name):
-                return False
-            mark = DoneBelow(mark.offset, subscription.topic_filter, NO_TOPICS)
-        before = subscription.marks.get(feed.log.name, ())
-        marks = with_mark(before, mark, subscription.topic_filter)
-        if marks is before:
-            return False
-        subscription.marks = subscription.marks or {}
-        subscription.marks[feed.log.name] = marks
-        if mark.offset > self.position_in(feed):
-            self.examine_until(feed, mark.offset)
-        return True
+    def own_offsets(self) -> TopicOffsets:
+        """Return `offsets` in a form that may be changed."""
+        if self.offsets is NO_OFFSETS:
+            self.offsets = TopicOffsets()
+        return self.offsets
 
-    def examine_until(self, feed: Feed, offset: int) -> None:
-        """Compare the messages of a log with the marks, until the cursor has passed an offset."""
-        self.check_until = self.check_until or {}
-        self.check_until[feed] = max(offset, self.check_until.get(feed, 0))
+    def forget_offsets(self) -> None:
+        self.offsets = NO_OFFSETS
         self.changed()
 
-    def pass_marks(self, cursor: Cursor) -> None:
-        """Stop comparing the messages of a log with the marks if the cursor has passed them all."""
-        if self.check_until.get(cursor.feed, NO_LIMIT) <= cursor.first_unread:
-            del self.check_until[cursor.feed]
-            self.check_until = self.check_until or NO_ITEMS
-            if not self.check_until:
-                self.changed()
+    def next_offset(self, feed: Feed, topic_name: bytes) -> int:
+        """Return the offset from which the messages of a topic in a log are owed to the reader."""
+        cursor = self.cursors.get(feed)
+        cursor_offset = self.position_in(feed) if cursor is None else cursor.next_offset
+        return self.offsets.next_offset(self, feed, topic_name, cursor_offset)
 
-    def is_done(self, feed: Feed, topic_name: bytes, offset: int) -> bool:
-        """Return whether a mark says that a message is not owed."""
-        marks = (mark for one in self.selecting(topic_name) for mark in one.marks.get(feed.log.name, ()))
-        return any(offset < mark.offset and mark.covers(topic_name) for mark in marks)
+    def position_of(self, subscription: Subscription, feed: Feed) -> int:
+        if self.offsets is NO_OFFSETS:
+            return Reader.position_of(self, subscription, feed)
+        return self.offsets.position_of(self, subscription, feed)
 
-    def prune_marks(self, subscription: Subscription) -> None:
-        """Remove the marks of a subscription to which not even a crash can bring the cursors back."""
-        if subscription.is_paused:
-            return
-        kept = {}
-        for log, marks in subscription.marks.items():
-            cursor = self.cursors.get(self.logs.feeds.get(log))  # type: ignore[arg-type]  # None is no key
-            if cursor is not None:
-                position = min(cursor.first_unread, cursor.stored) if self.session.persistent else cursor.first_unread
-                kept[log] = tuple(mark for mark in marks if mark.offset > position)
-        subscription.marks = {log: marks for log, marks in kept.items() if marks} or NO_ITEMS
+    def starts_in(self, feed: Feed) -> Mapping[bytes, int]:
+        if self.offsets is NO_OFFSETS or not self.offsets.differ_in(feed):
+            return {}
+        return {one.topic_filter: self.position_of(one, feed) for one in self.reading(feed)}
 
-    # Positions.
+    def end_checks(self, cursor: Cursor) -> None:
+        """Stop asking `next_offset` about each message of a log if its cursor has passed all marks."""
+        if self.offsets.passed(cursor.feed, cursor.first_unread):
+            self.changed()
 
     def logs_of(self, subscription: Subscription) -> set[Feed]:
         """Return those logs of the reader in which a subscription may have messages or a gap."""
@@ -319,8 +280,8 @@ class SessionReader(Reader):
         self.cursors = without(self.cursors, feed)
         cursor.suspend()
         feed.cursors.discard(cursor)
-        self.postponed.pop(feed, None)
-        if self.check_until.pop(feed, None) is not None:
+        if self.offsets.differ_in(feed):
+            self.offsets.forget_cursor(feed)
             self.changed()
         if self.online is not None:
             self.online.behind.discard(cursor)
@@ -338,9 +299,7 @@ class SessionReader(Reader):
         # The log has one topic, so what any subscription has got is done.
         position = max((self.position_of(one, feed) for one in reading), default=cursor.next_offset)
         cursor.report_gap(min([position, *cursor.postponed.values()]), feed.visible_end)
-        for subscription in reading:
-            subscription.paused_at.pop(feed.log.name, None)
-            subscription.marks.pop(feed.log.name, None)
+        self.offsets.forget_log(feed, reading)
         drop = self.drop(feed)
         self.session.wake()  # another log may have waited for this one
         if not self.session.persistent:

@@ -21,14 +21,14 @@
                                              message
     e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs` and `former_logs`
     e/layouts, e/delays                      see `routing_epochs` and `delays`
-    i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`; P/ in older versions
+    i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`
     a/<log>                                  u64: the offset at which the log of a single topic began
     k/<log> NUL <offset u64>                 a message that sessions wait for, beyond retention: see `logs.message_copies`
     K/<log>                                  deleted offsets in which subscriptions lost nothing: see `logs.harmless_gaps`
     x/<kind> NUL <name>                      a ban (JSON): see `bans`
     n/                                       u64: end of the logs that were removed; new logs begin above it
     N/                                       the last of these logs: see `logs.removed_logs`
-    b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.queues`
+    b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.upgrades`
     R/                                       retained topics of a bridge: see `highway.bridge.remote_values`
     C/                                       what bridges fetch: see `highway.bridge.bookmarks` and `bridge.set_aside`
     G/                                       see `generations`
@@ -39,7 +39,7 @@
                                              with QoS bit 7, client id length u16 and client id of the publisher;
                                              properties, payload
 
-Client ids, log names, filters and sources can't contain a NUL. Each subscription has its own key, so that the cost of a
+`upgrades` has the keys and fields that only earlier releases have stored. Client ids, log names, filters and sources can't contain a NUL. Each subscription has its own key, so that the cost of a
 SUBSCRIBE does not depend on the number of existing subscriptions.
 
 Methods and functions with names that end in `puts` return changes, and the caller decides what they are stored with.

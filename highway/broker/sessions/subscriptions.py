@@ -13,14 +13,13 @@ from highway.broker.core import Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, source_of
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
-from highway.broker.logs.subscription import Subscription
-from highway.broker.logs.topic_marks import marks_to_store
+from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS, Subscription
 from highway.broker.memory_budget import USUAL_BYTES
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import deep_bytes
 from highway.storage import KeyValues
 
-from .reader import MANY_SUBSCRIPTIONS, ORDINARY, SessionCursor, SessionReader
+from .reader import ORDINARY, SessionCursor, SessionReader
 from .retained_snapshot import RetainedSnapshot
 from .stored_format import as_json, subscription_key
 
@@ -225,7 +224,7 @@ class Subscriptions:
         rows = [
             (reader.source.decode(), feed.log.name, topic_filter.decode(), offset)
             for reader in self.readers
-            for feed, postponed in reader.postponed.items()
+            for feed, postponed in reader.offsets.postponed.items()
             for topic_filter, offset in postponed.items()
         ]
         return {"held": rows} if rows else {}
@@ -268,18 +267,11 @@ class Subscriptions:
             "retained_owed": name in self.snapshots,
         }
         # The engine keeps each row in memory, so those of a fleet leave out what no release requires.
-        if subscription.marks:
-            reader.prune_marks(subscription)
-        if subscription.marks or subscription.is_paused:
-            row["marks"] = marks_to_store(subscription.marks)
-        if subscription.is_paused:
-            row["paused_at"] = dict(subscription.paused_at)
+        row |= reader.offsets.to_store(reader, subscription)
         if reader.source:
             row["plain"] = subscription.is_plain
         if replay is not None:
             row["replay"] = replay
         if subscription.with_offset:
             row["with_offset"] = True
-        if subscription.history_ms:
-            row["history_ms"] = subscription.history_ms
         return as_json(row)

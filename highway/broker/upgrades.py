@@ -1,0 +1,135 @@
+"""Read what earlier releases have stored in other forms, and convert it. All other modules know only today's forms.
+
+    the subscriptions of a session, inside its own key `s/`              `SessionUpgrade`
+    `since` of a subscription, in place of marks                         `SessionUpgrade`
+    replays without the field `plain`                                    `is_stored_plain`
+    `F/<log> NUL <topic>`: a topic that a full entry has passed on       `passed_on_topics`
+    sequences of producers under `P/`, or with bits for only 1024        `convert_producers`, `widen_window`
+
+Sessions are converted whenever they are loaded, and not only at the start, because a cluster loads them at any time.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping, Sequence
+from struct import pack
+from typing import TYPE_CHECKING, Any
+
+from highway.errors import StorageError
+from highway.storage import Durability, KeyValues
+
+from .core import Core, Puts
+from .logs.subscription import Subscription
+from .sessions import positions
+
+if TYPE_CHECKING:
+    from .sessions.reader import SessionReader
+    from .sessions.session import Session
+
+logger = logging.getLogger("highway.broker")
+
+_EARLIER_WINDOW = 1024
+
+
+class SessionUpgrade:
+    """The sessions that are being loaded, as far as they have to be converted and stored again."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._sessions: dict[Session, None] = {}  # to store again
+        self._starts: dict[SessionReader, dict[Subscription, dict[str, int]]] = {}  # where they continue, by log
+
+    def subscriptions_in(self, session: Session, row: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Return the subscriptions that are stored inside the row of a session, each as a row of its own."""
+        if "subscriptions" not in row:
+            return []
+        self._sessions[session] = None
+        owed = row.get("snapshots", ())
+        return [{"retained_owed": one["name"] in owed, **one} for one in row["subscriptions"]]
+
+    def note_subscription(self, reader: SessionReader, subscription: Subscription, row: Mapping[str, Any]) -> None:
+        """Note the offsets that a subscription has in place of marks."""
+        if "marks" not in row and (starts := row.get("paused_at") or row["since"]):
+            self._starts.setdefault(reader, {})[subscription] = starts
+
+    def finish(self) -> None:
+        """Make the marks, now that the cursors are loaded, and store the changed sessions in today's form."""
+        for reader, starts in self._starts.items():
+            if _mark_starts(reader, starts):
+                self._sessions[reader.session] = None
+        for session in self._sessions:
+            names = [subscription.name for subscription in session.subscriptions]
+            try:
+                self._core.storage.put(session.change_puts(names), Durability.BALANCED)
+            except StorageError as error:  # nothing can be stored until the next start
+                what = "subscriptions could not be converted to the new format, the next start will retry: %s"
+                logger.warning(what, error)
+                return
+
+
+def _mark_starts(reader: SessionReader, starts: Mapping[Subscription, Mapping[str, int]]) -> bool:
+    """Make marks of the offsets at which subscriptions continue; return whether any still matters."""
+    matters = False
+    for subscription, offsets in starts.items():
+        for log, offset in offsets.items():
+            feed = reader.logs.feeds.get(log)
+            if feed is None or not (subscription.is_paused or offset > reader.position_in(feed)):
+                continue
+            others = reader.overlapping(subscription.topic_filter)
+            lower = [one.topic_filter for one in others if starts.get(one, {}).get(log, 0) < offset]
+            done = positions.DoneBelow(offset, subscription.topic_filter, positions.topic_set(lower))
+            positions.mark(reader, subscription, feed, done)
+            if subscription.is_paused and others:
+                # The release has not stored which of these messages the others have got. So all are sent, as it would do.
+                positions.restore_postponed(reader, feed, subscription.topic_filter, offset)
+            matters = True
+    return matters
+
+
+def is_stored_plain(row: Mapping[str, Any]) -> bool:
+    """Return whether a stored subscription is a plain replay."""
+    if "plain" in row:
+        return bool(row["plain"])
+    prefix = row["name"].removesuffix(row["filter"])
+    if prefix.startswith("$log/"):
+        return not prefix.endswith("/+/")
+    is_replay = "$replay/" in prefix or row["source"].startswith("$replay/")
+    return is_replay and "begun_ms" not in row  # only the first release stored no time
+
+
+def passed_on_topics(meta: KeyValues) -> tuple[list[tuple[bytes, str]], Puts]:
+    """Return (topic, log) for the topics that a full entry has passed on, and the changes that delete these notes."""
+    topics: list[tuple[bytes, str]] = []
+    deletions: Puts = []
+    for key, _ in meta.items(b"F/"):
+        log, _, topic_name = key[2:].partition(b"\0")
+        topics.append((topic_name, log.decode()))
+        deletions.append((key, None))
+    return topics, deletions
+
+
+def convert_producers(core: Core) -> list[tuple[bytes, bytes]]:
+    """Store the sequences in the keys `P/` under `i/`, and return the new keys and values, also if the disk is full.
+
+    A value of `P/` has the highest sequence as u64, and a bit for each missing one of the 1024 before it. Nothing is known
+    below these. The new value says so with its only number, and is one for `widen_window`.
+    """
+    converted: list[tuple[bytes, bytes]] = []
+    puts: Puts = []
+    for key, value in core.storage.meta.items(b"P/"):
+        highest = int.from_bytes(value[:8], "big")
+        floor = max(0, highest - _EARLIER_WINDOW)
+        converted.append((b"i/" + key[2:], pack(">QBQ", highest, 1, floor) + value[8:]))
+        puts += [(key, None), converted[-1]]
+    core.store(puts, Durability.FAST)
+    return converted
+
+
+def widen_window(highest: int, missing: int, borders: Sequence[int], window: int) -> tuple[int, list[int]]:
+    """Return `missing` and `borders` of `StoredSequences` with bits for `window` sequences, in place of 1024."""
+    for back in range(_EARLIER_WINDOW, window):
+        is_missing = bisect_right(borders, highest - 1 - back) % 2
+        missing |= is_missing << back
+    return missing, list(borders[: bisect_left(borders, highest - window)])

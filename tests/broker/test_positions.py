@@ -1,0 +1,175 @@
+"""One rule says where each topic of a session continues: `TopicOffsets.next_offset`.
+
+A seeded history mixes overlapping filters, changing rights, moved topics, slow clients, restarts and kills. Whenever the
+session is offline, the rule predicts from the logs which messages it is owed. On its return it must get exactly those.
+The test also keeps its own account, so that a wrong offset is found even where the rule and the delivery agree on it.
+"""
+
+import os
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from highway.broker.access.authorisation import AclRule, Right
+from highway.mqtt.topics import matches
+from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness
+from tests.harness import packets
+
+RUNS = int(os.environ.get("HIGHWAY_POSITION_RUNS", "60"))
+TOPICS = ("a/x", "a/y", "b/x", "b/y")
+FILTERS = (*TOPICS, "a/+", "b/+", "+/x", "+/y", "+/+")
+ENTRIES = (b"a/#", "slow", Durability.SAFE), (b"+/x", "x", Durability.SAFE), (b"#", "other", Durability.SAFE)
+DELAY_S = 100  # of the log `slow`: a topic that leaves it waits, and the session postpones it in its next log
+
+
+def rules(allowed):
+    """Return access rules with which the sensor may read only the filters `allowed`."""
+    publisher = AclRule(allow=True, rights=frozenset({Right.PUBLISH}), topic_filter=b"#")
+    own = [AclRule(allow=True, rights=frozenset({Right.SUBSCRIBE}), topic_filter=name.encode()) for name in allowed]
+    return publisher, *own
+
+
+class History:
+    """One sensor with QoS 2 subscriptions, which gets each message once even over a kill."""
+
+    def __init__(self, directory, seed):
+        self.random = random.Random(seed)
+        self.has_delay = seed % 2
+        self.harness = BrokerHarness(
+            directory, ENTRIES, acl=rules(["#"]), delays={"slow": self.has_delay * DELAY_S * 1000}
+        )
+        self.all_entries = self.harness.settings.entries
+        self.allowed = ["#"]
+        self.filters = set()
+        self.sensor = self.harness.connect("sensor", clean=False)
+        self.steps = []
+        self.topic_of = []  # by number of the message, which is its payload
+        self.owed = set()  # messages that some filter has matched from their publishing until now
+        self.possible = set()  # messages that some filter matched when they came, or while they were delayed
+        self.got = []
+
+    def step(self):
+        steps = [self.publish] * 4 + [self.change_filter] * 3 + [self.change_rights] * 2
+        steps += [self.move_topics, self.stall, self.read, self.wait, self.check_return]
+        step = self.random.choice(steps)
+        self.steps.append((step.__name__, step()))
+
+    def is_matched(self, topic):
+        return any(matches(name.encode(), topic.encode()) for name in self.filters)
+
+    def publish(self):
+        topics = self.random.choices(TOPICS, k=self.random.randint(1, 4))
+        for topic in topics:
+            number = len(self.topic_of)
+            self.topic_of.append(topic)
+            if self.is_matched(topic):
+                self.owed.add(number)
+            if self.is_matched(topic) or self.has_delay:
+                self.possible.add(number)
+            self.harness.connect("publisher").send(packets.publish(topic, b"%d" % number, qos=2, packet_id=1))
+        return topics
+
+    def change_filter(self):
+        name = self.random.choice(FILTERS)
+        if name in self.filters:
+            self.sensor.send(packets.unsubscribe(1, name))
+            self.filters.remove(name)
+            self.owed = {number for number in self.owed if self.is_matched(self.topic_of[number])}
+        elif self.may_subscribe(name):
+            self.sensor.send(packets.subscribe(1, (name, 2)))
+            self.filters.add(name)
+        return name, name in self.filters
+
+    def may_subscribe(self, name):
+        return any(
+            one in ("#", name) or ("+" not in name and matches(one.encode(), name.encode())) for one in self.allowed
+        )
+
+    def reconfigure(self, **changes):
+        self.harness.settings = replace(self.harness.settings, **changes)
+        self.harness.broker.reconfigure(self.harness.settings)
+        self.harness.settle()
+
+    def change_rights(self):
+        self.allowed = self.random.choice([["#"], self.random.sample(FILTERS[:-1], 3)])
+        self.reconfigure(acl=rules(self.allowed))
+        return self.allowed
+
+    def move_topics(self):
+        entries = (*(entry for entry in self.all_entries[:-1] if self.random.random() < 0.5), self.all_entries[-1])
+        self.reconfigure(entries=entries)
+        return [entry.log for entry in entries]
+
+    def stall(self):
+        self.sensor.link.congested = True
+
+    def read(self):
+        self.sensor.link.congested = False
+        self.harness.settle()
+        numbers = [int(message.payload) for message in self.sensor.drain()]
+        self.got += numbers
+        return numbers
+
+    def wait(self):
+        self.harness.advance(DELAY_S + 10)
+
+    def predict(self):
+        """Return the messages that the session is owed by the rule."""
+        session = self.harness.broker.sessions["sensor"]
+        session.subscriptions.enter_logs()
+        reader, owed = session.subscriptions.ordinary, []
+        for feed in reader.cursors:
+            for record in records_of(self.harness, feed.log):
+                is_matched = self.is_matched(record[TOPIC].decode())
+                if is_matched and record[OFFSET] >= reader.next_offset(feed, record[TOPIC]):
+                    owed.append(int(record[PAYLOAD]))
+        return owed
+
+    def check_return(self):
+        """Stop somehow, return with all rights when no message is delayed, and compare what comes with the rule."""
+        self.got += [int(message.payload) for message in self.sensor.drain()]  # a stalled client reads what it was sent
+        how = self.random.choice(["drop", "restart", "kill"])
+        (self.sensor.drop if how == "drop" else getattr(self.harness, how))()
+        self.publish()
+        self.wait()
+        predicted = self.predict()
+        self.allowed = ["#"]
+        self.reconfigure(acl=rules(self.allowed))
+        self.sensor = self.harness.connect("sensor", clean=False)
+        assert sorted(self.read()) == sorted(predicted), self.steps
+        self.check_account()
+        return how
+
+    def check_account(self):
+        assert [number for number, count in Counter(self.got).items() if count > 1] == [], ("repeated", self.steps)
+        assert self.owed - set(self.got) == set(), ("lost", self.steps)
+        assert set(self.got) - self.possible == set(), ("never owed", self.steps)
+        for topic in TOPICS:
+            numbers = [number for number in self.got if self.topic_of[number] == topic]
+            assert numbers == sorted(numbers), ("out of order", topic, self.steps)
+
+
+def records_of(harness, log):
+    offset, records = log.log_start_offset, []
+    while offset < log.log_end_offset:
+        results = []
+        log.load(offset, results.append)
+        harness.settle()
+        (batch,) = results
+        if isinstance(batch, Exception):  # only unused offsets follow
+            break
+        records += [record for record in batch.records() if record[OFFSET] >= offset]
+        offset = batch.end_offset
+    return records
+
+
+@pytest.mark.parametrize("seed", range(RUNS))
+def test_a_returning_session_gets_what_the_rule_predicts(tmp_path, seed):
+    history = History(tmp_path, seed)
+    for _ in range(60):
+        history.step()
+    history.check_return()
