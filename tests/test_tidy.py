@@ -1,4 +1,4 @@
-"""Rules for the source code: layers, function lengths, and documentation that matches the code."""
+"""Rules for the source code: layers, owners of fields, function lengths, and documentation that matches the code."""
 
 from __future__ import annotations
 
@@ -183,6 +183,112 @@ def test_relative_imports_are_resolved():
     assert "highway.server.daemon" in imported_modules(serve)
     for path in MODULES:
         assert all(not imported.startswith(".") for imported in imported_modules(path))
+
+
+# The objects whose fields only their own module may change, by module, with the names that variables have for them.
+GUARDED = {
+    "connections/client.py": {"Client": "client older"},
+    "connections/inbox.py": {"Inbox": "inbox"},
+    "connections/publish.py": {"Publisher": "publisher"},
+    "sessions/recipient.py": {"Recipient": "recipient"},
+    "sessions/session.py": {"Session": "session session_or_group"},
+    "sessions/subscriptions.py": {"Subscriptions": "subscriptions"},
+    "sessions/inflight.py": {"Inflight": "inflight"},
+    "sessions/notices.py": {"Notices": "notices"},
+    "sessions/reader.py": {"SessionReader": "reader ordinary replay member", "SessionCursor": "cursor"},
+    "sessions/online_reader.py": {"OnlineReader": "online"},
+    "sessions/positions.py": {"TopicOffsets": "offsets"},
+    "logs/cursor.py": {"Cursor": "cursor"},
+    "logs/subscription.py": {"Subscription": "subscription"},
+}
+VARIABLES = {name for classes in GUARDED.values() for names in classes.values() for name in names.split()}
+CHANGING_METHODS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "remove", "setdefault", "update"}
+ALLOWED_CHANGES = {
+    ("broker/publishing/append_buffer.py", "unsent_answers"),  # a call would cost each message time
+    ("broker/publishing/append_buffer.py", "answers_wait_for"),
+    ("server/access/plugins.py", "client_id"),  # of a session of amqtt
+}
+
+
+def fields_of(tree, class_names=None):
+    """Return the names of the fields of some or all classes in a module."""
+    fields = set()
+    for node in tree.body:
+        if isinstance(node, ast.ClassDef) and (class_names is None or node.name in class_names):
+            fields.update(one.target.id for one in node.body if isinstance(one, ast.AnnAssign))
+            stores = (
+                one for one in ast.walk(node) if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store)
+            )
+            fields.update(one.attr for one in stores if ast.unparse(one.value) == "self")
+    return fields
+
+
+@cache
+def guarded_fields(module):
+    return fields_of(ast.parse((PACKAGE / "broker" / module).read_text("utf-8")), GUARDED[module])
+
+
+def changed_fields(function):
+    """Yield each `x.field` that a function assigns to, or whose items it changes, also through a local name."""
+    local_names = {}
+    for node in ast.walk(function):
+        if isinstance(node, ast.Assign):
+            target, value = node.targets[0], node.value
+            are_tuples = isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple)
+            pairs = zip(target.elts, value.elts, strict=False) if are_tuples else [(target, value)]
+            local_names.update((name.id, field) for name, field in pairs if isinstance(name, ast.Name))
+    for node in ast.walk(function):
+        if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
+            yield node
+            continue
+        changes_item = isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load)
+        if changes_item or (isinstance(node, ast.Attribute) and node.attr in CHANGING_METHODS):
+            container = local_names.get(node.value.id) if isinstance(node.value, ast.Name) else node.value
+            # A method of another guarded object, such as `inflight.remove`, is in the module of that.
+            if isinstance(container, ast.Attribute) and (changes_item or container.attr not in VARIABLES):
+                yield container
+
+
+def foreign_changes(module, code):
+    """Return the changes in the code of a module to fields of guarded objects that other modules define."""
+    tree = ast.parse(code)
+    own = fields_of(tree)
+    foreign = {field for other in GUARDED if module != f"broker/{other}" for field in guarded_fields(other)}
+    own_variables = " ".join(GUARDED.get(module.removeprefix("broker/"), {}).values()).split()
+    faults = set()
+    for function in statements(tree):
+        for node in changed_fields(function) if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) else ():
+            variable = ast.unparse(node.value).rpartition(".")[2].lstrip("_")
+            if variable in ("self", "counters") or node.attr not in foreign or (module, node.attr) in ALLOWED_CHANGES:
+                continue
+            # Other classes may have a field with the same name. Then the name of the variable decides.
+            is_ambiguous = node.attr in own or not module.startswith("broker/")
+            if not is_ambiguous or (variable in VARIABLES and variable not in own_variables):
+                faults.add(f"{module}:{node.lineno} changes {ast.unparse(node)}")
+    return faults
+
+
+def test_the_fields_of_clients_sessions_and_readers_change_only_in_their_own_modules():
+    paths = [path for path in MODULES if layer_of(path) in ("broker", "server") or path.name == "local_client.py"]
+    changes = [foreign_changes(str(path.relative_to(PACKAGE)), path.read_text("utf-8")) for path in paths]
+    assert not set().union(*changes), "call a method of that object"
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "client.has_will = False",
+        "self._client.inbox.has_more |= True",
+        "other.since_ms = 0",
+        "session.dirty = True",
+        "del recipient.inflight.resend[1]",
+        "reader.offsets.postponed.clear()",
+        "due, _ = recipient.due, 1; due.pop(online)",
+    ],
+)
+def test_changes_of_foreign_fields_are_found(statement):
+    code = f"class Group:\n  def wake(self):\n    self.dirty = True\n    {statement}"
+    assert len(foreign_changes("broker/delivery/groups/group.py", code)) == 1
 
 
 def test_functions_stay_short():

@@ -143,6 +143,12 @@ class NeededCopies:
     def claim(self, offset: int, cost: int) -> None:
         self.costs[offset] = min(cost, self.costs.get(offset, cost))
 
+    def add_in_flight(self, offsets: Iterable[int]) -> None:
+        self.in_flight.update(offsets)
+
+    def add_position(self, topic_filter: bytes, position: int) -> None:
+        self.lowest[topic_filter] = min(position, self.lowest.get(topic_filter, position))
+
 
 class AwaitedMessages:
     """Makes the copies before retention deletes, and deletes them when no session waits for them."""
@@ -413,10 +419,10 @@ class AwaitedMessages:
                 # A crash moves a position back to the unacknowledged messages, which had bounds of their own.
                 claim(offsets, _Allowance(self._claims(subscribers, feed), now_ms, times=2))
                 positions = (at for _, at in subscribers.positions(feed))
-                needs.lowest[subscribers.topic_filter] = min(positions, default=NO_LIMIT)
+                needs.add_position(subscribers.topic_filter, min(positions, default=NO_LIMIT))
         for offsets, readers in self._unacknowledged(feed):
             if copied := sorted(kept.in_log(feed).keys() & offsets):
-                needs.in_flight.update(copied)
+                needs.add_in_flight(copied)
                 claim(copied, _Allowance(self._claims_in_flight(readers), now_ms, times=NO_LIMIT))
         return needs
 

@@ -4,10 +4,12 @@ It uses no sockets and no files itself.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import count
 
 from highway.clock import Clock
-from highway.coroutines import run
+from highway.coroutines import run, wait_for
 from highway.storage import Durability, Engine
 
 from .access.authentication import Authenticator, Identity
@@ -21,10 +23,10 @@ from .connections.packet_handlers import PacketHandlers
 from .connections.subscribe import SubscribeHandler
 from .connections.unsubscribe import UnsubscribeHandler
 from .core import Core, Puts, serve
+from .delivery.catch_up import deliver_pending
 from .delivery.groups.group import Group
 from .delivery.groups.registry import Groups
 from .delivery.live_messages import deliver_live
-from .delivery.pending_messages import deliver_pending
 from .logs.feed import FeedCallbacks, messages_between
 from .logs.removed_logs import RemovedLogs
 from .logs.router import Router
@@ -37,7 +39,7 @@ from .sessions.recipient import Recipient
 from .sessions.stored_format import cautious_puts, warning
 from .settings import BrokerSettings
 from .sys_topics import sys_messages
-from .turns import TURN_S, Scheduler
+from .turns import TURN_S, Scheduler, TimerHandle
 
 logger = logging.getLogger("highway.broker")
 
@@ -82,7 +84,6 @@ class Broker:
             route=lambda feed, batch: deliver_live(feed, batch, self.router),
         )
         self.logs = Logs(core, deliver, parts.feed_type)
-        self._rounds = 0  # in which positions were stored
         router = Router(core, self.logs)
         dispatcher = Dispatcher(core, router, parts.retained_type)
         self.router: Router = router
@@ -105,11 +106,10 @@ class Broker:
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
         change_entries(core, router, groups)
-        self._timers = [
-            scheduler.call_later(EXPIRY_INTERVAL_S, self._expire),
-            scheduler.call_later(0, self._publish_sys),
-            scheduler.call_later(POSITIONS_INTERVAL_S, self._store_positions),
-        ]
+        self._timers: dict[str, TimerHandle] = {}  # the next one of each regular task
+        self._set_timer("expiry", EXPIRY_INTERVAL_S, self._expire)
+        self._set_timer("sys", 0, self._publish_sys)
+        run(self._store_positions())
         wills.start(self.sessions)
 
     @property
@@ -144,48 +144,54 @@ class Broker:
                 if client.publisher is not None:
                     client.publisher.pause_until_storage_catches_up()
 
-    def _store_positions(self) -> None:
-        """Store the positions of sessions and groups that have moved."""
-        self._rounds += 1
-        for feed in self.logs.feeds.values():
-            if feed.has_advanced and not self._rounds % (1 + len(feed.cursors) // IDLE_POSITIONS):
-                feed.has_advanced = False
-                for cursor in feed.cursors:
-                    cursor.reader.session_or_group.dirty = True
-        recipients = [client.recipient for client in self.clients.values() if client.recipient is not None]
-        self._store_some([*recipients, *self.sessions.groups.values()])
+    async def _store_positions(self) -> None:
+        """Store the positions of sessions and groups that have moved, at regular intervals."""
+        for round_number in count(1):
+            await self._sleep(POSITIONS_INTERVAL_S)
+            for feed in self.logs.feeds.values():
+                rounds_apart = 1 + len(feed.cursors) // IDLE_POSITIONS
+                if feed.has_advanced and round_number % rounds_apart == 0:
+                    feed.note_live_positions()
+            recipients = [client.recipient for client in self.clients.values() if client.recipient is not None]
+            left: list[Recipient | Group] = [*recipients, *self.sessions.groups.values()]
+            while self._store_some(left):
+                await self._sleep(0)
 
-    def _store_some(self, left: list[Recipient | Group]) -> None:
-        """Store the positions of as many sessions and groups as fit into one turn of the event loop, then the others."""
+    def _store_some(self, left: list[Recipient | Group]) -> bool:
+        """Store the positions of as many of `left` as fit into one turn of the event loop; return whether to go on."""
         core = self.core
         puts: Puts = []
-        end = core.clock.monotonic() + TURN_S
+        turn_ends = core.clock.monotonic() + TURN_S
         while left and core.storage.fault is None:
             served = left.pop()
-            owner = served.session if isinstance(served, Recipient) else served
-            if not owner.dirty:
+            session_or_group = served.session if isinstance(served, Recipient) else served
+            if not session_or_group.dirty:
                 continue
             try:
-                puts += owner.checkpoint()
+                puts += session_or_group.checkpoint()
             except Exception as error:  # noqa: BLE001  it is logged
                 served.failed(error)
-            if core.clock.monotonic() >= end:
+            if core.clock.monotonic() >= turn_ends:
                 break
         core.store(puts, Durability.FAST)
-        if left and core.storage.fault is None:
-            self._timers[2] = core.scheduler.call_later(0, self._store_some, left)
-        else:
-            self._timers[2] = core.scheduler.call_later(POSITIONS_INTERVAL_S, self._store_positions)
+        return bool(left) and core.storage.fault is None
+
+    async def _sleep(self, seconds: float) -> None:
+        """Like `Core.sleep`, but for ever if the broker is closed meanwhile."""
+        await wait_for(partial(self._set_timer, "positions", seconds))
+
+    def _set_timer(self, name: str, seconds: float, callback: Callable[[], None]) -> None:
+        self._timers[name] = self.core.scheduler.call_later(seconds, callback)
 
     def _expire(self) -> None:
-        self._timers[0] = self.core.scheduler.call_later(EXPIRY_INTERVAL_S, self._expire)
+        self._set_timer("expiry", EXPIRY_INTERVAL_S, self._expire)
         self.sessions.expire()
         self._awaited.tidy()
         run(remove_empty_logs(self.core, self.router, self.dispatcher.buffer))
 
     def _publish_sys(self) -> None:
         core = self.core
-        self._timers[1] = core.scheduler.call_later(core.settings.sys_interval_s, self._publish_sys)
+        self._set_timer("sys", core.settings.sys_interval_s, self._publish_sys)
         counters, feeds = core.counters, self.logs.feeds.values()
         groups = self.sessions.groups.values()
         members = (member for group in groups for member in group.members.values())
@@ -202,7 +208,7 @@ class Broker:
 
     def close(self) -> None:
         """Disconnect all clients and store their sessions. The caller closes the storage engine."""
-        for timer in self._timers:
+        for timer in self._timers.values():
             timer.cancel()
         self._awaited.close()
         for client in list(self.clients.values()):

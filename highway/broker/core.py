@@ -104,6 +104,11 @@ class Core:
         """Note for the list of devices why a client was refused something; `client_id` is "" if it isn't known."""
         self.devices.note_refusal(client_id, Refusal(self.clock.now_ms(), reason, peer))
 
+    def note_missed(self, reader: str, log: str, count: int) -> None:
+        """Count stored messages that were gone before a session or group got them."""
+        self.counters.gap_messages += count
+        self.last_missed = reader, log
+
     def charge_catchup(self, name: str, size: int) -> float:
         """Count `size` stored bytes that a reader gets; return the seconds that `limits.catchup_bytes` delays it."""
         return self._catchup.take(name, self.settings.catchup_bytes, size, self.clock.monotonic())

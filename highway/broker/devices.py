@@ -144,6 +144,27 @@ class Devices:
     def is_full(self) -> bool:
         return len(self.topics) >= MAX_TOPICS
 
+    def mark_changed(self) -> None:
+        self.has_changed = True
+
+    def mark_stored(self) -> None:
+        self.has_changed = False
+
+    def forget_topic(self, topic_name: bytes) -> None:
+        del self.topics[topic_name]
+
+    def forget_refusal(self, name: str) -> bool:
+        """Forget the refusal of a client id or an address; return whether there was one."""
+        was_known = self.refusals.pop(name, None) is not None
+        self.has_changed |= was_known
+        return was_known
+
+    def add_older_refusal(self, name: str, refusal: Refusal) -> None:
+        """Add a refusal that is older than all others, unless that client has a newer one."""
+        if name not in self.refusals:
+            self.refusals[name] = refusal
+            self.refusals.move_to_end(name, last=False)
+
     def note_plain(self, devices: Collection[Device], client_id: str, time_ms: int, user: str | None) -> None:
         """Note plain messages like `note_messages`, and add their topics to `just_noted`."""
         self.just_noted.update(devices)

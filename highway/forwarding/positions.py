@@ -150,7 +150,7 @@ class Positions:
         self.logs[feed] = track
         if track.refusals.waiting:
             track.retry.send_everything()
-        feed.on_advance.add(track.wake_ranges)
+        feed.watch(track.wake_ranges)
         track.wake_ranges()
 
     async def _start_of(self, feed: Feed) -> int:
@@ -162,7 +162,7 @@ class Positions:
 
     def _remove(self, feed: Feed) -> None:
         track = self.logs.pop(feed)
-        feed.on_advance.discard(track.wake_ranges)
+        feed.unwatch(track.wake_ranges)
         track.count_deleted()
         track.lose_refused(0, NO_END)
         track.refusals.late.remove_range(0, NO_END)
@@ -336,7 +336,7 @@ class Positions:
         self._is_closed = True
         self.store()
         for feed, track in self.logs.items():
-            feed.on_advance.discard(track.wake_ranges)
+            feed.unwatch(track.wake_ranges)
 
 
 def _refused(track: Track) -> dict[bytes, OffsetSet]:

@@ -19,7 +19,6 @@ class Source(ABC):
     """Messages in the order of their offsets."""
 
     name: str
-    on_advance: set[Callable[[], None]]  # called when there are new messages
 
     @property
     @abstractmethod
@@ -57,7 +56,6 @@ class LogSource(Source):
     def __init__(self, feed: Feed, topic_filters: frozenset[bytes] = frozenset()) -> None:
         self.feed = feed
         self.name = feed.log.name
-        self.on_advance = feed.on_advance
         self._topic_filters = topic_filters
 
     @property
@@ -98,7 +96,7 @@ class QueueSource(Source):
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.on_advance = set()
+        self.on_advance: set[Callable[[], None]] = set()  # called when there are new messages
         self.records: OrderedDict[int, Record] = OrderedDict()
         self._end = 0
 

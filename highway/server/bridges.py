@@ -33,7 +33,7 @@ class Bridges:
         self._ticker: asyncio.Task[None] | None = None
         self._examinations: set[asyncio.Task[None]] = set()
         self._examining = asyncio.Lock()  # thousands of logs may be announced at once
-        broker.dispatcher.on_own_value = self._take_own_value
+        broker.dispatcher.watch_own_values(self._take_own_value)
         storage = broker.core.storage
         self._broker_hook, storage.before_retention = storage.before_retention, self._before_retention
 

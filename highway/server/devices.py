@@ -106,8 +106,7 @@ class DeviceWatch:
         stored = await asyncio.to_thread(read_devices, self._path)
         await self._merge(stored.topics)
         for name, refusal in reversed(stored.refusals.items()):
-            if self._devices.refusals.setdefault(name, refusal) is refusal:
-                self._devices.refusals.move_to_end(name, last=False)
+            self._devices.add_older_refusal(name, refusal)
         for log, end in self._ends.items():
             for offsets in (*stored.unread.get(log, ()), range(stored.ends.get(log, 0), end)):
                 self._add_unread(log, offsets)
@@ -263,9 +262,9 @@ class DeviceWatch:
         await self.complete()
         async for step in self.in_steps():
             for name in [name for name, _ in step if matches(topic_filter, name)]:
-                del self._devices.topics[name]
+                self._devices.forget_topic(name)
                 count += 1
-        self._devices.has_changed = True
+        self._devices.mark_changed()
         await self._count_silent()
         await self.store()  # first, or they would be silent again after a crash
         await self._alarms.end(partial(matches, topic_filter))
@@ -291,7 +290,7 @@ class DeviceWatch:
             own = [(one.last_ms, name) for name, one in step if client_id in (None, one.client_id)]
             unwatched = [(last_ms, name) for last_ms, name in own if rules is None or not rules[name].silent_after_ms]
             for _, name in sorted(unwatched)[: (len(unwatched) + 1) // 2]:
-                del self._devices.topics[name]
+                self._devices.forget_topic(name)
 
     async def store(self) -> None:
         """Write the file if something has changed. An error of the disk is only logged."""
@@ -301,14 +300,14 @@ class DeviceWatch:
             await result_of(self._reloader.broker.dispatcher.note_bundles)
             if not devices.has_changed or storage.fault is not None:
                 return
-            devices.has_changed = False
+            devices.mark_stored()
             self._add_other_nodes()
             unread = {log: list(parts) for log, parts in self._unread.items()}
             stored = StoredDevices(self._log_ends(), unread, devices.topics.copy(), dict(devices.refusals))
             try:
                 await asyncio.to_thread(write_devices, self._path, stored)
             except OSError as error:
-                devices.has_changed = True
+                devices.mark_changed()
                 logger.warning("can't write %s: %s", self._path, error.strerror or error)
 
     # Messages that are only in the logs.
@@ -362,7 +361,8 @@ class DeviceWatch:
             parts[place : place + 1] = filter(None, (rest, added))
             if not parts:
                 del self._unread[name]
-            has_read = self._devices.has_changed = True
+            has_read = True
+            self._devices.mark_changed()
         return has_read
 
     async def _read(self, log: Log, offsets: range) -> None:

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from highway.broker.operations import administration
+from highway.broker.operations.lag import session_lag
 from highway.broker.sessions.reader import SessionReader
 from highway.errors import HighwayError
 from highway.storage import Durability
@@ -321,12 +322,12 @@ def test_offsets_that_a_crash_left_unused_do_not_count_as_lag(harness):
     harness.kill()
     log = harness.storage.logs["a"]
     assert log.high_watermark > 1000
-    assert administration.lag_of(harness.broker.sessions["c"]) == 3 + 3
+    assert session_lag(harness.broker.sessions["c"]).messages == 3 + 3
     detail = administration.session_detail(harness.broker.sessions["c"])
     assert [place["lag"] for place in (*detail["positions"], *detail["groups"]) if place["log"] == "a"] == [3, 3]
     assert {place["lag"] for place in administration.positions(harness.broker, 10) if place["log"] == "a"} == {3}
     publish(harness, "a/x", 3, 2)
-    assert administration.lag_of(harness.broker.sessions["c"]) == 5 + 5
+    assert session_lag(harness.broker.sessions["c"]).messages == 5 + 5
 
 
 @pytest.mark.parametrize("per_topic", [{}, {"a": 5}])
@@ -366,7 +367,7 @@ def test_messages_that_retention_deleted_do_not_count_as_lag(harness):
     subscriber(harness, "a/x").drop()
     publish(harness, "a/x", 0, 10)
     harness.storage.logs["a"].log_start_offset = 4  # what retention does
-    assert administration.lag_of(harness.broker.sessions["c"]) == 6
+    assert session_lag(harness.broker.sessions["c"]).messages == 6
 
 
 def test_a_session_that_ends_while_all_are_listed_is_shown_as_empty(harness):
@@ -387,7 +388,7 @@ def test_the_lag_of_an_offline_session_does_not_collect_its_filters_for_each_log
         harness.storage.logs[f"a/{topic}"].log_start_offset += 1  # what retention does
     collected, filters = [], SessionReader.filters
     monkeypatch.setattr(SessionReader, "filters", property(lambda reader: collected.append(1) or filters.fget(reader)))
-    assert administration.lag_of(harness.broker.sessions["c"]) == len(topics)
+    assert session_lag(harness.broker.sessions["c"]).messages == len(topics)
     assert len(collected) <= 1
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import product
 
 from highway.broker.logs.topic_logs import Logs
-from highway.broker.operations import administration
+from highway.broker.operations.lag import session_lag
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -26,7 +26,7 @@ def test_a_reload_and_a_list_do_not_search_the_entries_for_each_sensor(tmp_path,
     entries = (TopicEntry(b"fleet/+/cmd", "x"), *harness.settings.entries)
     harness.broker.reconfigure(replace(harness.settings, entries=entries))
     command(harness, b"1", topic="fleet/7/cmd")
-    assert sum(map(administration.lag_of, harness.broker.sessions.values())) == 1
+    assert sum(session_lag(session).messages for session in harness.broker.sessions.values()) == 1
     assert len(searches) < 15
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.delivery.pending_messages import deliver_pending
+from highway.broker.delivery.catch_up import deliver_pending
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.operations import administration
 from highway.broker.sessions.session import Session, SessionCursor, SessionReader

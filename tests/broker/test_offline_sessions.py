@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.operations import administration
+from highway.broker.operations.lag import session_lag
 from highway.broker.sessions.stored_format import position_key
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError, StorageError
@@ -27,7 +28,7 @@ def test_retention_and_statistics_know_what_waits(harness, stop):
     command(harness, b"1", b"2")
     getattr(harness, stop)()
     flood(harness)
-    assert administration.lag_of(harness.broker.sessions["door"]) == 2
+    assert session_lag(harness.broker.sessions["door"]).messages == 2
     assert administration.status(harness.broker)["subscriptions"] == 2
     assert wake(harness) == ([b"1", b"2"], False)
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from highway.broker.delivery import missed_messages
+from highway.broker.delivery import catch_up
 from highway.broker.logs.loader import Loader
 from highway.broker.turns import MAX_READS, ReadSlots
 from highway.errors import StorageError
@@ -311,8 +311,8 @@ def test_single_messages_in_memory_are_delivered_in_batches(harness, monkeypatch
         publisher.feed(packets.publish("tail", b"%d" % number, qos=1, packet_id=1))
     harness.settle()
     steps = []
-    send = missed_messages.Turn._send
-    monkeypatch.setattr(missed_messages.Turn, "_send", lambda turn, *rest: steps.append(turn) or send(turn, *rest))
+    send = catch_up.Turn._send
+    monkeypatch.setattr(catch_up.Turn, "_send", lambda turn, *rest: steps.append(turn) or send(turn, *rest))
     peers = [ask(harness, f"r{number}", FRAMES * EACH, topic_filter="tail") for number in range(20)]
     assert [peer.numbers() for peer in peers] == [list(range(2000))] * 20
     assert len(steps) <= 5 * len(peers)

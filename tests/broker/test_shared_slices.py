@@ -60,7 +60,7 @@ def replayed(harness, monkeypatch, filters, *, version=4, qos=1, shared):
     if shared:
         monkeypatch.undo()
     else:
-        monkeypatch.setattr("highway.broker.delivery.missed_messages.find_slice", lambda *_: None)
+        monkeypatch.setattr("highway.broker.delivery.catch_up.find_slice", lambda *_: None)
     name = f"r-{random.random()}"
     if version == 5:
         peer = harness.connect5(name)

@@ -2,7 +2,7 @@
 
 from hypothesis import given, strategies as st
 
-from highway.broker.logs.feed import Route
+from highway.broker.logs.router import Route
 from highway.broker.logs.topic_tree import TopicTree
 from tests.broker.naive_matcher import naive_matches
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.publishing.wills import decode_will, encode_will
 from highway.mqtt import Will
@@ -135,9 +136,9 @@ def test_every_field_of_a_will_survives_a_restart(harness: BrokerHarness) -> Non
     for client_id, will in (("full", Will(b"st/w", b"\0\xff", 2, True)), ("empty", Will(b"st/w", b""))):
         connect = packets.connect(client_id, will=("st/w", will.payload, will.qos, will.retain))
         FakeClient(harness, client_id, clean=True, connect=connect)
-        assert decode_will(dict(harness.storage.meta.items(b"w/"))[b"w/" + client_id.encode()]) == (will, None)
+        assert decode_will(dict(harness.storage.meta.items(b"w/"))[b"w/" + client_id.encode()]) == (will, Identity())
         for user in (None, "", "ünal"):
-            assert decode_will(encode_will(will, user)) == (will, user)
+            assert decode_will(encode_will(will, user)) == (will, Identity(user, user))
 
 
 def test_a_delayed_will_is_dropped_if_a_reload_denies_it(harness: BrokerHarness) -> None:

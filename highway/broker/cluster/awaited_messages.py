@@ -50,7 +50,7 @@ class SharedAwaitedMessages(AwaitedMessages):
         if reason != ORDER:
             feed = self._router.logs.feeds.get(log)
             if isinstance(feed, SharedFeed):
-                feed.has_sleepers = True
+                feed.note_sleepers(exist=True)
             await self._wait_for_sessions()
         await super()._prepare_deletion(log, to_offset, reason, proceed)
 
@@ -67,7 +67,7 @@ class SharedAwaitedMessages(AwaitedMessages):
             if subscribers.may_read(feed, self._router.logs):
                 return
         if isinstance(feed, SharedFeed):
-            feed.has_sleepers = False
+            feed.note_sleepers(exist=False)
 
     def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:  # noqa: ARG002
         """Store only the losers, because other nodes may still add theirs."""
@@ -96,9 +96,9 @@ class SharedAwaitedMessages(AwaitedMessages):
         for costs, in_flight, lowest in answers:
             for offset, cost in costs:
                 needs.claim(offset, cost)
-            needs.in_flight.update(in_flight)
+            needs.add_in_flight(in_flight)
             for name, position in lowest:
-                needs.lowest[name.encode()] = min(position, needs.lowest.get(name.encode(), position))
+                needs.add_position(name.encode(), position)
         now, known = self._core.clock.monotonic(), self._unneeded.get(feed, {})
         unneeded = self._unneeded[feed] = {}
         for offset, copy in self._copies.in_log(feed).items():

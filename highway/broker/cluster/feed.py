@@ -15,7 +15,7 @@ from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 class SharedFeed(Feed):
     """The feed of a log that other nodes append to as well. Their messages come from the log."""
 
-    __slots__ = ("_own", "_taken", "has_sleepers")
+    __slots__ = ("_has_sleepers", "_own", "_taken")
 
     log: SharedLog
 
@@ -23,14 +23,18 @@ class SharedFeed(Feed):
         super().__init__(log, deliver, core)
         self._own: dict[int, Batch] = {}  # batches of this node that are about to become visible, by offset
         self._taken = log.high_watermark  # end of the messages that are in `invisible` or delivered
-        self.has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `awaited_messages`
+        self._has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `awaited_messages`
+
+    def note_sleepers(self, *, exist: bool) -> None:
+        """Note whether offline sessions may wait for messages that retention is going to delete."""
+        self._has_sleepers = exist
 
     def add_invisible(self, batch: Batch) -> None:
         """Add nothing, because the offsets aren't known yet."""
 
     def _store(self, topics: Sequence[bytes], batch: Batch, durability: Durability, puts: Puts | tuple[()]) -> None:
         def placed(offset: int) -> None:
-            batch.base_offset = offset
+            batch.set_base_offset(offset)
             self._own[offset] = batch
 
         self.log.append(topics, batch.flags, batch.properties, batch.payloads, durability, puts, placed)
@@ -48,7 +52,7 @@ class SharedFeed(Feed):
             if batch is None:
                 batch = self._batch_of(stored.columns())
             else:
-                batch.times = [stored.last_ms] * len(batch.payloads)
+                batch.set_commit_ms(stored.last_ms)
             self.invisible.append(batch)
             self._taken = batch.end_offset
         super().advance()
@@ -59,11 +63,11 @@ class SharedFeed(Feed):
         Groups read the messages that they claim by themselves, and these are mostly the node's own.
         """
         has_retained = self.log.retained_end > self._taken
-        has_readers = self.has_sleepers or any(not isinstance(cursor, GroupCursor) for cursor in self.cursors)
+        has_readers = self._has_sleepers or any(not isinstance(cursor, GroupCursor) for cursor in self.cursors)
         return has_readers or bool(self.invisible) or has_retained or self.core.settings.sparkplug_certificates
 
     def _show(self, batch: Batch) -> None:
-        batch.retained_changes = _retained_of(batch, self.log.name, self.core.storage.meta)
+        batch.set_retained_changes(_retained_of(batch, self.log.name, self.core.storage.meta))
         super()._show(batch)
 
 

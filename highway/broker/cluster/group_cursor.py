@@ -201,7 +201,7 @@ class SharedCursor(GroupCursor):
                 self._returned += self._matching(start, stop)
         self._returned.sort()
         self._taken = end
-        self.reader.dirty = True
+        self.reader.mark_dirty()
 
     def _matching(self, start: int, end: int) -> list[int]:
         """Return the offsets in a range whose messages may match the filter of the group."""
@@ -217,7 +217,7 @@ class SharedCursor(GroupCursor):
     def go_live(self) -> None:
         super().go_live()
         if self._is_writer:
-            self.feed.waiting.add(self)  # it looks at each batch, so that the others needn't keep any for it
+            self.feed.wake_on_advance(self)  # it looks at each batch, so that the others needn't keep any for it
 
     def _writes(self) -> bool:
         """Return whether this node should deliver its own batches without claiming them.
@@ -434,7 +434,7 @@ class SharedCursor(GroupCursor):
         self._follow(claims)
         self.wake()
         if self.reader.is_online:
-            self.reader.dirty = True  # acknowledgements may have come meanwhile
+            self.reader.mark_dirty()  # acknowledgements may have come meanwhile
         elif was_late or change.claimed is not None:
             self.store()
 

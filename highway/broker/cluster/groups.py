@@ -50,7 +50,7 @@ class SharedGroup(Group):
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> SharedCursor:
         """Begin to read a log. The group starts at `next_offset`, unless another node has started it already."""
         cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.room)
-        feed.cursors.add(cursor)
+        feed.add_cursor(cursor)
         self.core.scheduler.call_soon(cursor.store)
         self.give_turn(cursor)
         return cursor

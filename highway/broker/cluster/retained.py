@@ -38,7 +38,8 @@ class SharedRetained(Retained):
         self._set_when_due(message, feed)
 
     def _delayed_puts(self, batch: Batch) -> Puts:
-        changes, batch.retained_changes = batch.retained_changes, []  # they come back through `follow`
+        changes = batch.retained_changes
+        batch.set_retained_changes([])  # they come back through `follow`
         first = self._feeds[changes[0].log].log.log_end_offset
         puts = [delayed_put(message, message.log, message.offset - first) for message in changes]
         return [(PLACED + key, value) for key, value in puts]

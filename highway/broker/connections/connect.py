@@ -20,6 +20,7 @@ from typing import Any
 from highway.broker.access.authentication import Answer
 from highway.broker.access.authorisation import Right, Rights, Undecided, is_brokers_own
 from highway.broker.core import Core, Puts
+from highway.broker.delivery.catch_up import attach
 from highway.broker.delivery.groups.registry import groups_in_flight
 from highway.broker.extensions.ages import CLOCK, clock_ms
 from highway.broker.extensions.bridge_properties import VERSION, BridgeKind, bridge_kind
@@ -45,7 +46,6 @@ from .bridge_bookmarks import is_foreign, note_visit
 from .client import Client
 from .connected_clients import ConnectedClients
 from .publish import Publisher
-from .session_attachment import attach
 
 logger = logging.getLogger("highway.broker")
 

@@ -6,6 +6,7 @@ import json
 import logging
 
 from highway.broker.core import Core
+from highway.broker.delivery.catch_up import detach
 from highway.broker.logs.router import Router
 from highway.broker.message import Message
 from highway.broker.publishing.dispatcher import Dispatcher
@@ -17,7 +18,6 @@ from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions
 from .client import Client
-from .session_attachment import detach
 
 logger = logging.getLogger("highway.broker")
 

@@ -24,8 +24,7 @@ from highway.broker.core import Core, serve
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridge_properties import RESTORING, split_identity
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle, is_bundle
-from highway.broker.logs.feed import Route
-from highway.broker.logs.router import Router
+from highway.broker.logs.router import Route, Router
 from highway.broker.memory_budget import why_refused
 from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
 from highway.broker.publishing.dispatcher import Dispatcher, check_writable

@@ -151,9 +151,11 @@ def _load_groups(groups: Groups) -> None:
         group, feed = groups.get(source), groups.router.logs.feeds.get(log.decode())
         if group is not None and feed is not None:
             offsets = decode_offsets(value)
-            cursor = group.place(feed, offsets[0], offsets[1:])
-            cursor.stored = offsets
-            (cursor.history_until,) = decode_offsets(meta.get(b"h" + key[1:]) or bytes(8))
+            position, *returned = offsets
+            (history_until,) = decode_offsets(meta.get(b"h" + key[1:]) or bytes(8))
+            cursor = group.place(feed, position, returned)
+            cursor.note_stored(offsets)
+            cursor.set_history_until(history_until)
 
 
 def _load_packet_ids(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:
@@ -166,13 +168,13 @@ def _load_packet_ids(groups: Groups, sessions: dict[str, Session], prefix: bytes
         entry = None if session is None else _load_entry(session, groups, value, ended)
         if session is not None and entry is not None:
             entries.setdefault(session, []).append((packet_id, entry))
-            if isinstance(entry[0], GroupCursor):
-                entry[0].reader.holders.add(session)
+            cursor, _, _ = entry
+            if isinstance(cursor, GroupCursor):
+                cursor.reader.add_holder(session, is_active=False)
     for key, value in meta.items(b"q/" + prefix):
         session = sessions.get(key[2:-3].decode())
         if session is not None:
-            session.received = session.received or {}
-            session.received[int.from_bytes(key[-2:], "big")] = value
+            session.note_received(int.from_bytes(key[-2:], "big"), value)
     for session, found in entries.items():
         session.own_inflight().load(_in_send_order(found))
 

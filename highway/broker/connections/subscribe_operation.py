@@ -16,6 +16,7 @@ from typing import Any
 
 from highway.broker.access.authorisation import Question, Right, Rights, is_reserved
 from highway.broker.core import Core, Puts
+from highway.broker.delivery.catch_up import attach_reader
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.outlet import send_message
 from highway.broker.delivery.paused_subscriptions import settle_rights
@@ -63,7 +64,6 @@ from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
 from .all_sessions import Sessions
 from .bridge_bookmarks import Resumption
 from .client import Client
-from .session_attachment import attach_reader
 from .unsubscribe import drop_unneeded
 
 logger = logging.getLogger("highway.broker")
@@ -326,9 +326,9 @@ class SubscribeOperation:
         if is_new:
             self._session.subscriptions.count_positions(request.topic_filter, len(starts))
             for feed, offset in self._still_there(starts).items():
-                group.place(feed, offset).history_until = (
-                    feed.subscription_start if offset < feed.subscription_start else 0
-                )
+                cursor = group.place(feed, offset)
+                if offset < feed.subscription_start:
+                    cursor.set_history_until(feed.subscription_start)
         group.enter_new_logs()
         self._changed[request.topic_filter] = None
         self._joined.append(group)

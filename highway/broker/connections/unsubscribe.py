@@ -59,7 +59,7 @@ class UnsubscribeHandler:
             withdrawn = [withdraw(name) for withdraw in recipient.withdrawals]
             existed = any(withdrawn)
             reader = None if name in ended else subscriptions.reader_of(name)
-            subscriptions.snapshots.pop(name, None)  # a replay may have replaced the subscription that it belongs to
+            subscriptions.drop_snapshot(name)  # a replay may have replaced the subscription that it belongs to
             if name in subscriptions.groups:
                 puts += self._groups.leave(session, name)
             elif reader is ordinary:

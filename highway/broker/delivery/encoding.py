@@ -79,7 +79,7 @@ def encode_packet(
     room = recipient.max_packet_bytes - len(packet)
     if room < 0:
         if new_alias and recipient.topic_aliases:
-            del recipient.topic_aliases[topic_name]  # the packet that sets it is not sent
+            recipient.topic_aliases.unset(topic_name)  # the packet that sets it is not sent
         return b""
     notices = recipient.session.notices
     if not notices.gaps:

@@ -116,7 +116,7 @@ class _Delivery:
         if self._feed.former_logs and MovedTopics(cursor).may_concern(batch.routes[at].topic_name for at in indexes):
             return batch.base_offset
         recipient = online.recipient
-        recipient.session.dirty = True
+        recipient.session.mark_dirty()
         is_many = len(indexes) * len(matched[0].online) > FEW_DELIVERIES
         shared = self._slice(online, matched, indexes) if is_many and online.shares_packets() else None
         if shared is None or not shared.fits(online):

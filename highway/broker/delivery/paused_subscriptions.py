@@ -39,7 +39,7 @@ def settle_rights(recipient: Recipient) -> None:
 
     Each kind is changed together, because each change makes the reader examine all its subscriptions.
     """
-    lost, recipient.lost_rights = recipient.lost_rights, None
+    lost = recipient.take_lost_rights()
     session = recipient.session
     session.subscriptions.enter_logs()
     changed: list[bytes] = []

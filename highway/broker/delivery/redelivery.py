@@ -49,12 +49,12 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
     if state == RELEASED:
         # The PUBLISH is never resent after PUBREC: 3.1.1 [MQTT-4.3.3-1], 5.0 [MQTT-4.3.3-6].
         recipient.link.write(PubrelPacket([packet_id]).encode(recipient.version))
-        del inflight.resend[packet_id]
+        inflight.resent(packet_id)
         return True
     if isinstance(where, Message):  # it was kept as it was sent
         if where.topic_name.startswith(NOTICE_TOPICS) and not recipient.may_know(log_of_notice(where.topic_name)):
             # It waits again with the unsent notices, where `Outlet.add_notices` withholds or drops it.
-            recipient.session.own_notices().messages.append((where.topic_name.decode(), where.payload.decode(), False))
+            recipient.session.own_notices().add_again(where.topic_name.decode(), where.payload.decode())
             _give_up(recipient, [packet_id])
             return True
         topic_name, payload, _, retain, properties, stored_ms, _, _, offset = where
@@ -64,7 +64,7 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
         assert cursor is not None
         loader = recipient.resend_loader(cursor.feed)
         if loader.is_stopped or cursor.feed in recipient.stopped_logs:
-            _postpone_log(recipient, cursor.feed)
+            _pause_log(recipient, cursor.feed)
             _withhold(recipient, packet_id)
             return True
         batch = loader.read(where)
@@ -119,16 +119,15 @@ def resend_withheld(recipient: Recipient) -> None:
         recipient.inflight.resend_withheld()
 
 
-def _postpone_log(recipient: Recipient, feed: Feed) -> None:
+def _pause_log(recipient: Recipient, feed: Feed) -> None:
     """Send nothing of a stopped log for a while, because an unacknowledged message can't be read from it."""
     if not recipient.stopped_logs:
         recipient.core.scheduler.call_later(READ_RETRY_S, _retry_stopped_logs, recipient)
-    recipient.stopped_logs |= {feed}
-    recipient.stop_resending()
+    recipient.note_stopped_log(feed)
 
 
 def _retry_stopped_logs(recipient: Recipient) -> None:
-    recipient.stopped_logs = frozenset()
+    recipient.retry_stopped_logs()
     if recipient.session.connection is recipient:
         resend_withheld(recipient)
         recipient.wake_all()
@@ -138,15 +137,14 @@ def _resend(
     recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, options: DeliveryOptions, record: Record
 ) -> None:
     """Resend a message; drop it if it is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
-    if options.qos < 0 and isinstance(
-        entry[1], int
-    ):  # the subscription has ended, but a replay still knows its options
+    _, where, state = entry
+    if options.qos < 0 and isinstance(where, int):  # the subscription has ended, but a replay still knows its options
         options = options._replace(with_offset=online.reader.replay_options.with_offset)
     outlet = Outlet(recipient)
     if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one
-    if outlet.add_again(online, options, record, entry[2], packet_id):
-        del recipient.inflight.resend[packet_id]
+    if outlet.add_again(online, options, record, state, packet_id):
+        recipient.inflight.resent(packet_id)
     else:
         _skip_first(recipient, "too_large", record)
     outlet.flush()
@@ -188,10 +186,9 @@ def _return_first(recipient: Recipient) -> None:
     """Give up the first message to resend; if it came from a group, another member may get it."""
     packet_id, entry = recipient.inflight.first_to_resend()
     return_to_group(entry)
-    if isinstance(entry[0], GroupCursor):
-        recipient.core.store(
-            entry[0].reader.puts([entry[0]]), Durability.FAST
-        )  # first, so that a crash loses no message
+    cursor, _, _ = entry
+    if isinstance(cursor, GroupCursor):  # its position is stored first, so that a crash loses no message
+        recipient.core.store(cursor.reader.puts([cursor]), Durability.FAST)
     _give_up(recipient, [packet_id])
 
 
@@ -210,4 +207,4 @@ def _give_up(recipient: Recipient, packet_ids: list[int]) -> None:
         if released:
             recipient.when_stored()
     inflight.remove(set(packet_ids) - released)
-    session.dirty = True
+    session.mark_dirty()

@@ -29,8 +29,8 @@ def knows_end(online: OnlineReader, feeds: Collection[Feed]) -> bool:
     left_ms = reader.until_ms - recipient.core.clock.now_ms()
     if left_ms > 0:
         recipient.wake_after(min(left_ms / 1000, MAX_WAIT_S))
-    elif feeds and not online.is_ending:
-        online.is_ending = True
+    elif feeds and not online.is_finding_end:
+        online.lookup_begun()
         done = partial(_found, online, reader.until_ms)
         recipient.core.lookups.run(recipient, partial(_offsets_at, reader.until_ms, list(feeds)), done)
     return left_ms > 0
@@ -48,7 +48,7 @@ async def _offsets_at(wall_ms: int, feeds: list[Feed]) -> dict[str, int]:
 
 def _found(online: OnlineReader, until_ms: int, outcome: dict[str, int] | Exception | None) -> None:
     reader, recipient, session = online.reader, online.recipient, online.recipient.session
-    online.is_ending = False
+    online.lookup_ended()
     if isinstance(outcome, Exception):
         recipient.wake_after(READ_RETRY_S)
     elif outcome is not None:

@@ -197,12 +197,12 @@ class Refills:
         demand = self._demands.setdefault(cursor.feed, _Demand())
         if not demand.is_running and demand.searches < LONE_SEARCHES + len(self._filters) // FILTERS_PER_SEARCH:
             demand.searches += 1
-            cursor.reads_alone = True
+            cursor.read_alone()
             return True
         demand.cursors.add(cursor)
         if not demand.is_running:
             # If the pass doesn't help this reader, it doesn't start another one.
-            self.refill(cursor.feed, partial(setattr, cursor, "reads_alone", True))
+            self.refill(cursor.feed, cursor.read_alone)
         return False
 
     def refill(self, feed: Feed, done: Callable[[], None]) -> None:
@@ -221,7 +221,8 @@ class Refills:
             what = "shared read failed, each subscriber reads by itself: %s"
             logger.error(what, error, extra=about(log=feed.log.name))
         for cursor in demand.cursors:
-            cursor.reads_alone |= error is not None
+            if error is not None:
+                cursor.read_alone()
             cursor.wake()
         for callback in demand.callbacks:
             callback()

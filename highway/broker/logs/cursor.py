@@ -34,7 +34,8 @@ logger = logging.getLogger("highway.broker")
 class SessionOrGroup(Protocol):
     """A session or a group: its positions are stored."""
 
-    dirty: bool  # positions moved since they were stored
+    def mark_dirty(self) -> None:
+        """Have the positions stored soon."""
 
     @property
     def name(self) -> str:
@@ -184,8 +185,7 @@ class Cursor:
         self._offset = offset  # of the next message; while LIVE, a lower bound of it
         self.live = False
         self._loader: Loader | None = None
-        if feed.all_cursors is not None:
-            feed.all_cursors.add(self)
+        feed.track(self)
 
     @property
     def next_offset(self) -> int:
@@ -225,6 +225,14 @@ class Cursor:
             self._loader = Loader(self.reader.consumer, self.feed)
         return self._loader
 
+    def keep_found(self, found: NextMessages) -> None:
+        """Keep the result of a search until it is used up."""
+        self.found = found
+
+    def read_alone(self) -> None:
+        """Search the log from now on, without waiting for a pass that all readers share."""
+        self.reads_alone = True
+
     # Moves.
 
     def handed_over(self, end: int) -> None:
@@ -232,7 +240,7 @@ class Cursor:
         assert not self.live
         assert self._offset <= end <= self.feed.visible_end
         self._offset = end
-        self.reader.session_or_group.dirty = True
+        self.reader.session_or_group.mark_dirty()
 
     def cross(self, searched: EmptyRange, *, lost_nothing: bool = False) -> None:
         """Report the gaps in a range that begins at the position, and move to its end.
@@ -249,9 +257,9 @@ class Cursor:
         """Continue at any offset, in CATCHUP."""
         self._stop_reading()
         self._offset, self.live = offset, False
-        self.reader.session_or_group.dirty = True
+        self.reader.session_or_group.mark_dirty()
         if self.reader.is_online:
-            self.feed.cursors.add(self)
+            self.feed.add_cursor(self)
             self._is_behind()
 
     # States.
@@ -280,7 +288,7 @@ class Cursor:
         """Keep the position while no client is online."""
         self._offset, self.live = self.next_offset, False
         self._stop_reading()
-        self.feed.waiting.discard(self)
+        self.feed.cancel_wake(self)
 
     def wake(self) -> None:
         self.reader.consumer.wake()
@@ -308,8 +316,7 @@ class Cursor:
                 continue
             unused = not counts_as_lost(gap.reason)
             if not unused:
-                core.counters.gap_messages += gap.to_offset - gap.from_offset
-                core.last_missed = name, log.name
+                core.note_missed(name, log.name, gap.to_offset - gap.from_offset)
             logger.log(
                 logging.INFO if unused else logging.WARNING,
                 "log %s: offsets %d to %d %s",

@@ -1,11 +1,13 @@
 """Read the batches of a log for one session or group: from memory at once, or from disk in a read slot."""
 
+from __future__ import annotations
+
 import logging
+from abc import ABC, abstractmethod
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from highway.broker.core import Core, serve
-from highway.broker.turns import Served
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
 from highway.storage import RecordBatch
@@ -18,18 +20,43 @@ logger = logging.getLogger("highway.broker")
 READ_RETRY_S = 1.0
 
 
-class Consumer(Served, Protocol):
+class Consumer(ABC):
     """A connection or a group: it takes turns with others to get messages."""
 
+    __slots__ = ("loaded",)
+
     core: Core
-    loaded: "tuple[Loader, ...]"  # those that hold a read slot until the end of its next turn
+    loaded: tuple[Loader, ...]  # those that keep a read slot until the end of its next turn
 
     @property
+    @abstractmethod
     def name(self) -> str:
         """The name for log lines."""
 
+    @abstractmethod
     def wake(self) -> None:
         """Schedule a delivery."""
+
+    @abstractmethod
+    def failed(self, error: Exception) -> None:
+        """See `turns.Served`."""
+
+    def release_reads(self, loaders: tuple[Loader, ...], *, keeps_unused: bool = False) -> None:
+        """Release the read slots of the `loaders` that it had when its turn began, because others need them.
+
+        With `keeps_unused`, the turn ended before all logs had theirs, and the next one follows without a wait.
+        """
+        self.loaded = self.loaded[len(loaders) :]
+        for loader in loaders:
+            if loader in self.loaded:
+                continue  # it has a new batch, for the next turn
+            if keeps_unused and loader.has_result:
+                self.loaded += (loader,)
+            else:
+                loader.release()
+
+    def add_loaded(self, loader: Loader) -> None:
+        self.loaded += (loader,)
 
 
 class EmptyRange(NamedTuple):
@@ -103,7 +130,7 @@ class Loader:
                 consumer.wake()  # its other logs continue meanwhile
                 return
             self._loaded = (offset, topic_filters, searched if isinstance(result, StorageError) else result)
-            consumer.loaded += (self,)
+            consumer.add_loaded(self)
             go_on()
 
         def go_on() -> None:
@@ -123,18 +150,3 @@ class Loader:
         """Ignore the result of a read that is in progress or not used yet."""
         self._request, self.has_failed = None, False
         self.release()
-
-
-def release_reads(consumer: Consumer, loaders: tuple[Loader, ...], *, keeps_unused: bool = False) -> None:
-    """Release the read slots of `loaders`, which a consumer held when its turn began, because others need them.
-
-    With `keeps_unused`, the turn ended before all logs had theirs, and the next one follows without a wait.
-    """
-    consumer.loaded = consumer.loaded[len(loaders) :]
-    for loader in loaders:
-        if loader in consumer.loaded:
-            continue  # it has a new batch, for the next turn
-        if keeps_unused and loader.has_result:
-            consumer.loaded += (loader,)
-        else:
-            loader.release()

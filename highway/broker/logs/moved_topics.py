@@ -63,7 +63,7 @@ class MovedTopics:
         stuck = next(filter(self._is_stuck, awaited), None)
         if stuck is None:
             return WAIT
-        stuck.feed.waiting.add(self._cursor)
+        stuck.feed.wake_on_advance(self._cursor)
         return next(name for name in self._to_postpone(stuck) if matches(name, topic_name))
 
     def _is_stuck(self, former: FormerLog) -> bool:
@@ -81,7 +81,7 @@ class MovedTopics:
             if former is None:
                 found.append(topic_filter)
             else:
-                former.feed.waiting.add(self._cursor)
+                former.feed.wake_on_advance(self._cursor)
         return found
 
     def _postpones_all(self, former: FormerLog, topic_filter: bytes) -> bool:

@@ -44,7 +44,8 @@ def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> Nex
         result = _search(cursor, end, router, logs)
         if not isinstance(result, NextMessages):
             return result
-        found = cursor.found = result
+        found = result
+        cursor.keep_found(found)
     entries = found.entries
     del entries[: bisect_left(entries, (offset,))]
     first = min(entries[0][0] if entries else found.end, end)
@@ -75,7 +76,8 @@ def keep_next(cursor: Cursor, batch: RecordBatch) -> None:
     """
     index = batch.index_of(cursor.next_offset)
     if index < batch.count and (offset := batch.columns().offsets[index]) < cursor.feed.visible_end:
-        cursor.found = NextMessages(cursor.feed.listed(batch.columns(), [index]), offset + 1, cursor.reader.filters)
+        entries = cursor.feed.listed(batch.columns(), [index])
+        cursor.keep_found(NextMessages(entries, offset + 1, cursor.reader.filters))
 
 
 def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages | RecordBatch | None:
@@ -187,7 +189,7 @@ def go_live_if_nothing_waits(cursor: Cursor, router: Router) -> bool:
         return False
     if offset < feed.visible_end:
         cursor.cross(EmptyRange(offset, feed.visible_end))
-    feed.cursors.add(cursor)
+    feed.add_cursor(cursor)
     cursor.go_live()
     return True
 

@@ -15,12 +15,13 @@ from weakref import WeakKeyDictionary
 
 from highway.broker.access.authorisation import ALARMS, Right, Rights
 from highway.broker.core import Core
+from highway.broker.devices import Device
 from highway.mqtt.topics import matches
 from highway.record_fields import TOPIC
 
 from .backlog_refills import Refills
 from .cursor import Reader
-from .feed import OWN_TOPIC, MatchingFilters, Route
+from .feed import Feed
 from .harmless_gaps import HarmlessGaps
 from .message_copies import Copy
 from .subscribers import Filters, Subscribers
@@ -56,6 +57,40 @@ SLOW_SEARCH_S = 50e-6
 SLOW_RESOLVE_S = 200e-6
 
 _MATCHING = attrgetter("matching")  # `map` with it takes half the time of a comprehension
+
+
+OWN_TOPIC = "the broker"
+
+
+class MatchingFilters:
+    """The topic filters that match a topic, whether their readers are online or not.
+
+    Topics with equal filters share one object, so that batches can be grouped by it.
+    """
+
+    __slots__ = ("has_subscribers", "topic_filters")
+
+    def __init__(self, topic_filters: tuple[bytes, ...], *, has_subscribers: bool) -> None:
+        self.topic_filters = topic_filters
+        self.has_subscribers = has_subscribers  # at any node
+
+
+class Route(Device):
+    """The one record of a topic: where its messages go, and as a `Device` when they came.
+
+    The decoder finds it by the bytes of the name. From then on routing, rights, encoding and the list of devices all use
+    this object, and so one copy of the name. `feed` is None if the topic is not logged. `matching` is None until
+    `Router.matching_filters` computes it.
+    """
+
+    __slots__ = ("barred_by", "feed", "is_in_tree", "matching")
+
+    def __init__(self, topic_name: bytes) -> None:
+        super().__init__(topic_name)
+        self.feed: Feed | None = None
+        self.barred_by = ""  # why no client may publish here: the limit that the name exceeds, or `OWN_TOPIC`
+        self.matching: MatchingFilters | None = None
+        self.is_in_tree = False  # of the records that have or had their matching filters
 
 
 class Router:

@@ -29,7 +29,7 @@ from highway.storage import Durability, Log, skip_gaps
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays
-from .feed import NO_FORMER_LOGS, NO_LIMIT, Counts, Feed, FeedCallbacks, FormerLog, FormerLogs
+from .feed import NO_LIMIT, Counts, Feed, FeedCallbacks, FormerLog
 from .filter_cache import FilterCache
 from .former_logs import AllFormerLogs
 from .message_copies import MessageCopies
@@ -279,7 +279,7 @@ class Logs:
     def _follow(self, feed: Feed, earlier: set[FormerLog]) -> None:
         """Make the moved topics of a log wait until their readers have read the `earlier` logs."""
         if earlier != set(feed.former_logs):
-            feed.former_logs = FormerLogs(earlier)
+            feed.set_former_logs(earlier)
             for cursor in feed.cursors:
                 if not cursor.live:
                     cursor.wake()  # it may have waited for another log
@@ -399,10 +399,10 @@ class Logs:
         self.feeds[log.name] = feed
         if not feed.is_known:
             self._unknown.append(feed)
-        feed.counts = self.counts.setdefault(head, feed.counts)
+        feed.share_counts(self.counts.setdefault(head, feed.counts))
         if slash:
             origin = self._core.storage.meta.get(_ORIGIN + log.name.encode())
-            feed.origin = log.log_start_offset if origin is None else int.from_bytes(origin, "big")
+            feed.set_origin(log.log_start_offset if origin is None else int.from_bytes(origin, "big"), begun=0)
             self._topic_logs.setdefault(head, TopicLogs(head)).set(topic_name.encode(), feed)
         return feed
 
@@ -418,9 +418,9 @@ class Logs:
         start = max([self._floor, *(older.end for older in former)])  # the offsets of a topic always increase
         self._core.store([(_ORIGIN + name.encode(), start.to_bytes(_OFFSET_BYTES, "big"))], Durability.FAST)
         feed = self._open(storage.add_topic_log(logs.name, name, start))
-        feed.former_logs = FormerLogs(former) or NO_FORMER_LOGS
+        feed.set_former_logs(former)
         self.begun += 1
-        feed.begun = self.begun
+        feed.set_origin(feed.origin, self.begun)
         return feed
 
     def _note_change(self) -> None:
@@ -459,13 +459,13 @@ class Logs:
         self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
         for feed in gone:
-            feed.log.on_visible = None  # it refers to the feed
+            feed.close()
         for name, _, topic_name in names:
             del self.feeds[f"{name}/{topic_name}"]
             self._topic_logs[name].delete(topic_name.encode())
         for feed in self.feeds.values():
             if feed.former_logs:
-                feed.former_logs = FormerLogs(former for former in feed.former_logs if former.feed not in gone)
+                feed.set_former_logs(former for former in feed.former_logs if former.feed not in gone)
         self._floor = max(self._floor, *(feed.log.log_end_offset for feed in gone))
         if self._epochs.passes_on:  # their topics may go to the next entries from now on
             self._note_change()

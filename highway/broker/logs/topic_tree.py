@@ -4,12 +4,16 @@ Unlike a `TopicMap`, it has no table by name and no node for a handful of names.
 230, and the topics of one sensor are in one tuple. Records are only added; the owner begins a new tree from time to time.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from highway.mqtt.topics import matches
 
-from .feed import Route
+if TYPE_CHECKING:
+    from .router import Route
+
 
 # The next levels, and None for the names that end here. A tuple has all records below its level.
 _Node: TypeAlias = "dict[bytes | None, _Node | tuple[Route, ...]]"

@@ -108,11 +108,6 @@ def user_of(session: Session) -> str | None:
     return session.owner if session.connection is None else session.user
 
 
-def lag_of(session: Session) -> int:
-    """Return the consumer lag of a session: the stored messages that it will get, or an upper bound of them."""
-    return session_lag(session).messages
-
-
 def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
     """Return the state of one session, without its subscriptions and positions; `lag` if that is known already."""
     inflight, oldest = session.inflight, next(iter(session.inflight), None)

@@ -19,7 +19,8 @@ from typing import Protocol, TypeAlias
 
 from highway.broker.core import Core, Puts, serve
 from highway.broker.extensions.bundle import Bundle
-from highway.broker.logs.feed import Batch, Feed, Route
+from highway.broker.logs.feed import Batch, Feed
+from highway.broker.logs.router import Route
 from highway.broker.turns import Served
 from highway.errors import StorageError
 from highway.storage import FAST, FLAG_RETAIN, Durability

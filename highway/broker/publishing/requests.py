@@ -32,9 +32,9 @@ from hashlib import sha256
 from struct import pack, unpack_from
 from typing import NamedTuple
 
-from highway.broker import upgrades
 from highway.broker.core import Core, Puts
 from highway.broker.topic_tables import TopicCache
+from highway.broker.upgrades import convert_producers, widen_window
 from highway.errors import ProtocolError, UnknownSequenceError
 from highway.mqtt import ReasonCode, publish_properties
 from highway.storage import Durability
@@ -198,7 +198,7 @@ class StoredSequences(NamedTuple):
         missing = int.from_bytes(value[9 + 8 * count :], "big")
         highest = int.from_bytes(value[:8], "big")
         if not value[8] & _IS_WHOLE_WINDOW:
-            missing, borders = upgrades.widen_window(highest, missing, borders, WINDOW)
+            missing, borders = widen_window(highest, missing, borders, WINDOW)
         return cls(highest, missing, floor, tuple(borders))
 
 
@@ -222,7 +222,7 @@ class Producers:
         """Load the stored sequences."""
         meta = self._meta = core.storage.meta
         self._last: OrderedDict[bytes, StoredSequences] = OrderedDict()
-        for key, value in [*upgrades.convert_producers(core), *meta.items(b"i/")]:
+        for key, value in [*convert_producers(core), *meta.items(b"i/")]:
             self._last[key] = StoredSequences.decode(value)
         self._recent_blocks: dict[bytes, list[bytes]] = {}  # keys by family, the last used one last
         self._old_blocks: OrderedDict[bytes, None] = OrderedDict()

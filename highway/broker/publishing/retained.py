@@ -40,9 +40,8 @@ class Retained:
         self._sys_count = 0
         self._expiry_ms: dict[bytes, int] = {}  # when the retained message of a topic expires, if it does
         self._expiring: list[tuple[int, bytes]] = []  # a heap of the same; it also has items of replaced messages
-        self._delayed: dict[
-            bytes, list[tuple[str, int]]
-        ] = {}  # log and offset of the changes that aren't due, by topic
+        # The log and the offset of the changes that aren't due, by topic.
+        self._delayed: dict[bytes, list[tuple[str, int]]] = {}
         for message in load_retained(core.storage.meta):
             core.retained.set(message.topic_name, message)
             self._bytes += _size(message)
@@ -57,11 +56,7 @@ class Retained:
 
     def _set_when_due(self, message: Message, feed: Feed | None) -> None:
         if feed is not None and feed.is_delayed:
-            batch = Batch()
-            batch.base_offset = message.offset
-            batch.payloads.append(message.payload)
-            batch.retained_changes.append(message)
-            feed.invisible.append(batch)
+            feed.add_invisible(Batch.of_retained(message))
         else:  # the log has no delay any more
             self.set(message, is_stored=False)
 
@@ -80,7 +75,7 @@ class Retained:
             latest[topic_name] = Message(
                 topic_name, batch.payloads[index], qos, True, properties, now_ms, client_id, log, offset
             )
-        batch.retained_changes = list(latest.values())
+        batch.set_retained_changes(list(latest.values()))
         if feed.is_delayed:
             return self._delayed_puts(batch)
         puts = [retained_put(message) for message in batch.retained_changes]

@@ -85,7 +85,7 @@ class Wills:
         stored = self._core.storage.meta.get(_key(client_id))
         if stored is None or not self._core.settings.rules_name_listeners:
             return
-        will, known = _decode(stored)
+        will, known = decode_will(stored)
         if known.listener != identity.listener:
             self._core.store(self.set_puts(client_id, will, identity))
 
@@ -109,7 +109,7 @@ class Wills:
         core, stored = self._core, self._own(client_id)
         if stored is None:
             return
-        will, identity = _decode(stored)
+        will, identity = decode_will(stored)
         core.memory_budget.set(client_id, identity.owner, _excess(will))
         delay_s: float = will.delay_interval or grace_s
         expiry_ms = core.settings.session_expiry_ms if session is None else session.expiry_ms
@@ -148,7 +148,7 @@ class Wills:
     def connected(self, client_id: str, owner: str | None) -> None:
         """Cancel the waiting will of a client id. If it is that of another user, whose device stays away, publish it."""
         stored = self._own(client_id) if client_id in self._timers else None
-        if stored is not None and _decode(stored)[1].owner not in (None, owner):
+        if stored is not None and decode_will(stored)[1].owner not in (None, owner):
             self.session_ended(client_id)
         self.resumed(client_id)
 
@@ -177,7 +177,7 @@ class Wills:
 
         [MQTT-3.1.2-10]; 3.1.1 [MQTT-3.1.2-16], [MQTT-3.1.2-17]; 5.0 [MQTT-3.1.2-14], [MQTT-3.1.2-15]
         """
-        core, (will, identity) = self._core, _decode(stored)
+        core, (will, identity) = self._core, decode_will(stored)
         core.memory_budget.release(client_id)
         first_byte = publish_first_byte(will.qos, retain=will.retain)
         packet = PublishPacket(will.topic_name, first_byte, will.payload, properties=will.properties)
@@ -223,13 +223,8 @@ def encode_will(will: Will, user: str | None, listener: str = "", *, is_claimed:
     return head + will.topic_name + will.properties + will.payload
 
 
-def decode_will(stored: bytes) -> tuple[Will, str | None]:
-    """Return the will and the user that `encode_will` encoded."""
-    will, identity = _decode(stored)
-    return will, identity.user
-
-
-def _decode(stored: bytes) -> tuple[Will, Identity]:
+def decode_will(stored: bytes) -> tuple[Will, Identity]:
+    """Return the will and the identity that `encode_will` has encoded."""
     first_byte, delay, topic_length, properties_length = _STORED.unpack_from(stored)
     topic_at, user = _STORED.size, None
     if first_byte & _FLAG_USER:

@@ -109,6 +109,16 @@ class Inflight:
         withheld = sum(_size(self._messages.get(packet_id, NO_CONTENT)) for packet_id in self.withheld)
         return 2 * (self._copy_bytes + withheld + _size(further) - USUAL_BYTES)
 
+    def set_limit(self, limit: int) -> None:
+        self.limit = limit
+
+    def write_begun(self) -> None:
+        """Note a write of packet ids or their states. Nothing is resent until `write_synced`."""
+        self.unsynced_writes += 1
+
+    def write_synced(self) -> None:
+        self.unsynced_writes -= 1
+
     def note_full(self) -> None:
         """Record that the receive window is full, so that the next messages wait in the log."""
         if self.full_since_ms is None:
@@ -308,6 +318,9 @@ class Inflight:
         self.full_since_ms = None
         self._forget_cursors()
         return True
+
+    def resent(self, packet_id: int) -> None:
+        del self.resend[packet_id]
 
     def withhold(self, packet_id: int) -> None:
         """Resend a message only after `resend_withheld`."""

@@ -69,3 +69,7 @@ class TopicAliases(dict[bytes, int]):
             return 0
         alias = self[topic_name] = len(self) + 1
         return alias
+
+    def unset(self, topic_name: bytes) -> None:
+        """Take back the alias that was set last."""
+        del self[topic_name]

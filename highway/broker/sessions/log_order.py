@@ -31,7 +31,7 @@ class CursorQueue(dict[Cursor, int]):
         """Return whether any cursor is queued."""
         return len(self) > len(self._aside)
 
-    def add(self, cursor: Cursor, order: int = UNKNOWN) -> None:
+    def queue(self, cursor: Cursor, order: int = UNKNOWN) -> None:
         self._aside.pop(cursor, None)
         number = self[cursor] = next(_numbers)
         heappush(self._heap, (order, number, cursor))
@@ -43,17 +43,21 @@ class CursorQueue(dict[Cursor, int]):
         self.pop(cursor, None)
         self._aside.pop(cursor, None)
 
+    def note_move(self) -> None:
+        """Note that a cursor has moved, which those that are set aside may have waited for."""
+        self.has_moved = True
+
     def retry(self) -> None:
         """Queue the cursors that were set aside, unless the others have not had their turn since the last time."""
         if self.has_moved or not self.is_queued:
             self.has_moved = False
             for cursor in list(self._aside):
-                self.add(cursor)
+                self.queue(cursor)
 
     def wake(self, cursor: Cursor) -> None:
         """Queue a cursor if it was set aside."""
         if cursor in self._aside:
-            self.add(cursor)
+            self.queue(cursor)
 
     def first_order(self) -> int:
         """Return the order of the first queued cursor; LAST if there is none."""

@@ -79,6 +79,10 @@ class Notices:
             del self.messages[0]
             self.counters.gap_notices_dropped += 1
 
+    def add_again(self, topic_name: str, payload: str) -> None:
+        """Let a message wait again that was in flight, and can't be resent now."""
+        self.messages.append((topic_name, payload, False))
+
     def message_sent(self, confirmed_after: int = 0) -> None:
         """Remove the first message that waits, and keep it until so many acknowledgements have come."""
         message = self.messages.pop(0)

@@ -55,10 +55,10 @@ class OnlineReader:
     """All that one connection knows about a `SessionReader`."""
 
     __slots__ = (
+        "_filters",
         "behind",
-        "filters",
-        "is_ending",
         "is_examined",
+        "is_finding_end",
         "is_resuming",
         "options_by_topic",
         "pace",
@@ -71,10 +71,10 @@ class OnlineReader:
         self.recipient = recipient
         self.behind = NOT_BEHIND  # the cursors in CATCHUP
         self.is_resuming = False  # it gets stored messages, and not only live ones that its client was too slow for
-        self.is_ending = False  # the offsets of `replay-until` are being looked up
+        self.is_finding_end = False  # the offsets of `replay-until` are being looked up
         self.pace: TokenBucket | None = None  # of messages, if the client limits the rate of a replay
         self.options_by_topic: dict[bytes, DeliveryOptions] = {}  # by topic name
-        self.filters: frozenset[bytes] | None = None  # see `Reader.filters`
+        self._filters: frozenset[bytes] | None = None
         self.is_examined = False  # each message needs a packet of its own for this reader
         if reader.source or reader.offsets.check_until or recipient.topic_aliases is not None or recipient.bridge:
             self.changed()
@@ -83,7 +83,7 @@ class OnlineReader:
         """Compute again what depends on the subscriptions, their options and the rights."""
         reader, recipient = self.reader, self.recipient
         self.options_by_topic.clear()
-        self.filters = None
+        self._filters = None
         rate = reader.replay_options.rate
         if not rate:
             self.pace = None
@@ -94,12 +94,28 @@ class OnlineReader:
             has_offsets or rate or reader.offsets.check_until or recipient.topic_aliases is not None
         )
 
+    @property
+    def filters(self) -> frozenset[bytes]:
+        """Return `Reader.filters`, as the same object until they change."""
+        if self._filters is None:
+            self._filters = self.reader.collect_filters()
+        return self._filters
+
     # Cursors that are behind.
+
+    def begin_resuming(self) -> None:
+        self.is_resuming = True
+
+    def turn_ended(self) -> None:
+        self.is_resuming = self.is_resuming and self.behind.is_queued
+
+    def forget(self, cursor: Cursor) -> None:
+        self.behind.discard(cursor)
 
     def fell_behind(self, cursor: Cursor) -> None:
         if self.behind is NOT_BEHIND:
             self.behind = CursorQueue()
-        self.behind.add(cursor)
+        self.behind.queue(cursor)
         self.recipient.give_turn(self)
 
     def wake(self, cursor: Cursor) -> None:
@@ -121,7 +137,13 @@ class OnlineReader:
         """Take no more turns, because no cursor is behind, or the subscription has ended."""
         self.recipient.end_turns(self)
 
-    # The rate of a replay.
+    # The end and the rate of a replay.
+
+    def lookup_begun(self) -> None:
+        self.is_finding_end = True
+
+    def lookup_ended(self) -> None:
+        self.is_finding_end = False
 
     def _now(self) -> float:
         return self.recipient.monotonic()

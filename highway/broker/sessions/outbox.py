@@ -22,6 +22,10 @@ class QueuedPackets:
     is_ready: bool
     give_back: Callable[[], None] | None = None  # of a group, for the case that they are never written
 
+    def release(self) -> None:
+        """Let the packets be written as soon as all earlier ones are."""
+        self.is_ready = True
+
 
 class Outbox:
     """The queued packets of one connection, in their order."""
@@ -49,7 +53,7 @@ class Outbox:
 
     def answered(self) -> None:
         if self._answer is not None:
-            self._answer.is_ready = True
+            self._answer.release()
             self._answer = None
 
     def give_back(self) -> None:

@@ -34,7 +34,7 @@ _SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are
 
 
 class SessionCursor(Cursor):
-    """The position of one reader in one log. `delivery.missed_messages` sends what follows it.
+    """The position of one reader in one log. `delivery.catch_up` sends what follows it.
 
     The stored position is the lowest offset that is neither acknowledged nor stored as in flight. It is never the last
     offset that was sent.
@@ -152,6 +152,18 @@ class SessionReader(Reader):
         """Return whether the topic names of delivered messages contain the offset."""
         return self.source.startswith(b"$log/")
 
+    def go_online(self, online: OnlineReader) -> None:
+        self.online = online
+
+    def go_offline(self) -> None:
+        self.online = None
+
+    def close(self) -> None:
+        """Get no more messages, because the session has ended."""
+        for subscription in self.subscriptions.values():
+            self.router.remove(self, subscription)
+        self.cursors = NO_ITEMS  # they refer to the reader
+
     def set_replay_options(self, options: ReplayOptions, until: dict[str, int], until_ms: int = 0) -> None:
         """Set the options that the client requested with user properties on SUBSCRIBE."""
         self.replay_options, self.until, self.until_ms = options, until, until_ms
@@ -171,13 +183,10 @@ class SessionReader(Reader):
 
     @property
     def filters(self) -> frozenset[bytes]:
-        online = self.online
-        if online is not None and online.filters is not None:
-            return online.filters
-        filters = frozenset([s.topic_filter for s in self.subscriptions.values() if not s.is_paused])
-        if online is not None:
-            online.filters = filters
-        return filters
+        return self.collect_filters() if self.online is None else self.online.filters
+
+    def collect_filters(self) -> frozenset[bytes]:
+        return frozenset([one.topic_filter for one in self.subscriptions.values() if not one.is_paused])
 
     def has_only_waited(self, _feed: Feed, _start: int) -> bool:
         return self.source == ORDINARY and not self.offsets.has_history
@@ -271,7 +280,7 @@ class SessionReader(Reader):
             self.cursors = with_item(self.cursors, feed, cursor)
         cursor.seek(next_offset)
         if self.online is not None:
-            self.online.is_resuming = True
+            self.online.begin_resuming()
         return cursor
 
     def drop(self, feed: Feed) -> tuple[bytes, None]:
@@ -279,12 +288,12 @@ class SessionReader(Reader):
         cursor = self.cursors[feed]
         self.cursors = without(self.cursors, feed)
         cursor.suspend()
-        feed.cursors.discard(cursor)
+        feed.remove_cursor(cursor)
         if self.offsets.differ_in(feed):
             self.offsets.forget_cursor(feed)
             self.changed()
         if self.online is not None:
-            self.online.behind.discard(cursor)
+            self.online.forget(cursor)
         return self.key(feed), None
 
     def needs(self, position: Cursor) -> bool:

@@ -25,7 +25,7 @@ from highway.broker.access.authorisation import Question, Right, Rights
 from highway.broker.core import Puts, serve
 from highway.broker.extensions.bridge_properties import BridgeKind
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.loader import Loader, release_reads
+from highway.broker.logs.loader import Consumer, Loader
 from highway.broker.small_mappings import NO_ITEMS
 from highway.log_lines import about
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnectPacket, ReasonCode
@@ -63,8 +63,8 @@ class Pause(enum.Enum):
 ANSWER, SOCKET, OUTBOX, ENDED = Pause  # attributes of an enum are slow
 
 
-class Recipient:
-    """One connected client as the target of deliveries. `wake` schedules one, which `delivery.pending_messages` carries out."""
+class Recipient(Consumer):
+    """One connected client as the target of deliveries. `wake` schedules one, which `delivery.catch_up` carries out."""
 
     __slots__ = (
         "_deliveries",
@@ -78,7 +78,6 @@ class Recipient:
         "due",
         "inflight",
         "link",
-        "loaded",
         "lost_rights",
         "max_packet_bytes",
         "passed_over",
@@ -117,7 +116,7 @@ class Recipient:
         self.wants_reasons = False  # whether acknowledgements may have a reason string: 5.0 [MQTT-3.1.2-29]
         self.withdrawals: tuple[Withdrawal, ...] = ()  # one for each SUBSCRIBE that waits for a lookup
         self.inflight = session.own_inflight()
-        self.inflight.limit = core.settings.max_inflight
+        self.inflight.set_limit(core.settings.max_inflight)
         self.paused = [ANSWER]
         self._outbox: Outbox | None = None  # None while it would be empty
         # The readers in CATCHUP: those that get a turn, in their order, and those that had nothing to send in theirs.
@@ -127,7 +126,7 @@ class Recipient:
         # Names of subscriptions that the client has no right to any more; None if there is nothing to pause or resume.
         self.lost_rights: set[bytes] | None = None
         self.stopped_logs: frozenset[Feed] = _NONE  # see `delivery.redelivery`
-        self.loaded: tuple[Loader, ...] = ()  # see `Consumer`
+        self.loaded = ()
         self._resending: Loader | None = None
         self._skips_logged: frozenset[str] = _NONE
         if self.version == V5:
@@ -135,7 +134,7 @@ class Recipient:
 
     def _take_limits(self, packet: ConnectPacket) -> None:
         asked = packet.properties
-        self.inflight.limit = min(asked.receive_maximum or MAX_PACKET_ID, self.inflight.limit)
+        self.inflight.set_limit(min(asked.receive_maximum or MAX_PACKET_ID, self.inflight.limit))
         self.max_packet_bytes = asked.maximum_packet_size or MAX_PACKET_BYTES
         self.wants_reasons = asked.request_problem_information != 0
         if asked.topic_alias_maximum:
@@ -155,7 +154,7 @@ class Recipient:
         if self._resending is not None:
             self.stop_resending()
         if self.loaded:
-            release_reads(self, self.loaded)
+            self.release_reads(self.loaded)
         self._deliveries.cancel(self)
         self.core.lookups.cancel(self)
 
@@ -205,6 +204,16 @@ class Recipient:
         self.wake()
         self.due[online] = None
 
+    def begin_turn(self, online: OnlineReader) -> None:
+        """Note that a reader has its turn. It gets another one only after the next `wake`."""
+        del self.due[online]
+        self.stalled[online] = None
+
+    def pass_over(self, member: Membership) -> None:
+        """Wake the group of a member after the pause, because it has a message that the client can't take now."""
+        self.passed_over = self.passed_over or {}
+        self.passed_over[member] = None
+
     def end_turns(self, online: OnlineReader) -> None:
         self.due.pop(online, None)
         self.stalled.pop(online, None)
@@ -226,7 +235,7 @@ class Recipient:
     def acknowledged(self, count: int = 1) -> None:
         """Continue after messages were acknowledged, which `inflight` has removed."""
         session = self.session
-        session.dirty = True
+        session.mark_dirty()
         notices, subscriptions = session.notices, session.subscriptions
         if notices.gaps or notices.unconfirmed:
             notices.confirm(self.inflight, count)
@@ -292,6 +301,11 @@ class Recipient:
         self.session.notices.release()
         self.wake_all()
 
+    def take_lost_rights(self) -> set[bytes] | None:
+        """Return `lost_rights`, which the caller deals with."""
+        lost, self.lost_rights = self.lost_rights, None
+        return lost
+
     def use_rights(self, rights: Rights | None) -> None:
         self.rights = rights
         self._skips_logged = _NONE
@@ -316,6 +330,14 @@ class Recipient:
             self.stop_resending()
             self._resending = Loader(self, feed)
         return self._resending
+
+    def note_stopped_log(self, feed: Feed) -> None:
+        """Send nothing of a log until `retry_stopped_logs`, because an unacknowledged message can't be read from it."""
+        self.stopped_logs |= {feed}
+        self.stop_resending()
+
+    def retry_stopped_logs(self) -> None:
+        self.stopped_logs = _NONE
 
     def stop_resending(self) -> None:
         if self._resending is not None:
@@ -372,7 +394,8 @@ class Recipient:
             return
         session = self.session
         is_stored = session.persistent or queued.give_back is not None
-        queued.is_ready |= not (is_stored or session.received)
+        if not (is_stored or session.received):
+            queued.release()
         self._outbox = self._outbox or Outbox()
         self._outbox.add(queued)
         if queued.is_ready:
@@ -388,7 +411,7 @@ class Recipient:
         return self._outbox is not None and self._outbox.queued_bytes >= self.core.settings.write_buffer_bytes
 
     def _release(self, queued: QueuedPackets) -> None:
-        queued.is_ready = True
+        queued.release()
         self._write_ready()
         if self._outbox is None and self.session.subscriptions.snapshots:
             self.wake()
@@ -418,11 +441,11 @@ class Recipient:
 
     def when_stored(self, stored: Callable[[], None] | None = None, changes: Callable[[], Puts] = list) -> None:
         """Call `stored` when `changes` and all earlier ones are durable. Until then, no connection resends a message."""
-        self.inflight.unsynced_writes += 1
+        self.inflight.write_begun()
         self.core.syncs.request(partial(serve, self, self._stored, stored), changes)
 
     def _stored(self, stored: Callable[[], None] | None) -> None:
-        self.inflight.unsynced_writes -= 1
+        self.inflight.write_synced()
         if stored is not None:
             stored()
         if self.inflight.resend:

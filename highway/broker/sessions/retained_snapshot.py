@@ -59,7 +59,7 @@ class RetainedSnapshot:
                 cursor is not None and min(cursor.next_offset, feed.visible_end) < end and feed not in stopped_logs
             )
             if cursor is not None and is_unread and not cursor.loader.is_stopped:
-                feed.waiting.add(cursor)
+                feed.wake_on_advance(cursor)
                 return False
             self._unread.pop()
         return True
@@ -115,5 +115,5 @@ def _wait_for(reader: SessionReader, former: FormerLog, topic_name: bytes) -> bo
     cursor = reader.cursors.get(former.feed)
     if cursor is None or not cursor.unsent_below(former.end, topic_name):
         return False
-    former.feed.waiting.add(cursor)
+    former.feed.wake_on_advance(cursor)
     return True

@@ -142,6 +142,9 @@ class Subscriptions:
         self.groups = self.groups or {}
         self.groups[name] = member
 
+    def remove_membership(self, name: bytes) -> Membership:
+        return self.groups.pop(name)
+
     def cursors(self) -> Iterable[SessionCursor]:
         """Return the positions of the session; a group has its own."""
         if not self.replays:
@@ -177,6 +180,10 @@ class Subscriptions:
         self.snapshots = self.snapshots or OrderedDict()
         self.snapshots[name] = snapshot
 
+    def drop_snapshot(self, name: bytes) -> None:
+        """Send no more retained messages for the subscription with a name."""
+        self.snapshots.pop(name, None)
+
     def next_snapshot(self) -> RetainedSnapshot | None:
         """Return the snapshot whose messages are sent next. Those of paused subscriptions wait."""
         active = (one for one in self.snapshots.values() if not one.subscription.is_paused)
@@ -191,7 +198,7 @@ class Subscriptions:
         puts: Puts = [reader.drop(feed) for feed in list(reader.cursors)]
         if reader.online is not None:
             reader.online.end_turns()
-            reader.online = None
+            reader.go_offline()
         return puts
 
     def clear(self) -> None:
@@ -200,9 +207,7 @@ class Subscriptions:
         This also breaks the reference cycles, so that the garbage collector has nothing to do.
         """
         for reader in self.readers:
-            for subscription in reader.subscriptions.values():
-                reader.router.remove(reader, subscription)
-            reader.cursors = NO_ITEMS
+            reader.close()
         self.ordinary = _ENDED
         self.replays = self.snapshots = self.groups = NO_ITEMS
 

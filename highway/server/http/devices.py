@@ -216,8 +216,7 @@ async def forget_devices(api: Api, request: web.Request) -> web.Response:
         topic_filter = topic_filter_in(request)
         count = await watch.forget(topic_filter)
         logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)
-    if known.refusals.pop(request.query.get("client", ""), None) is not None:
+    if known.forget_refusal(request.query.get("client", "")):
         count += 1
-        known.has_changed = True
         await watch.store()
     return web.json_response({"deleted": count})

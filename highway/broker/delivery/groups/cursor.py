@@ -85,7 +85,7 @@ class GroupCursor(Cursor):
     def go_live(self) -> None:
         super().go_live()
         if self.feed.topic_name:
-            self.feed.waiting.add(self)
+            self.feed.wake_on_advance(self)
 
     def fall_back(self, offset: int) -> None:
         super().fall_back(self._offset if self.feed.topic_name else offset)
@@ -113,6 +113,24 @@ class GroupCursor(Cursor):
     def owed(self) -> list[int]:
         """Return the offsets below the position that retention must keep for the members."""
         return self.without_member
+
+    def set_history_until(self, offset: int) -> None:
+        self.history_until = offset
+
+    def note_behind(self) -> None:
+        """Note that the visible messages have had to wait, because no member could take them."""
+        self.behind_until = self.feed.visible_end
+
+    def note_given(self, end: int) -> None:
+        """Note that messages below `end` are stored as given to members, so that a crash must not give them out again."""
+        self.exact_until = max(self.exact_until, end)
+
+    def note_all_given(self) -> None:
+        """Like `note_given`, for exactly the messages that the cursor has passed."""
+        self.exact_until = self.next_offset
+
+    def note_stored(self, offsets: list[int]) -> None:
+        self.stored = offsets
 
     def set_aside(self, offset: int) -> bool:
         """Keep a message for later while the group goes on; return False if too many are kept."""
@@ -226,9 +244,8 @@ class GroupCursor(Cursor):
                     yield record
             elif found is not None:
                 first = found.index_of(start)
-                yield from (
-                    found.columns().select(range(first, min(found.index_of(end), first + TURN_RECORDS))).records()
-                )
+                stop = min(found.index_of(end), first + TURN_RECORDS)
+                yield from found.columns().select(range(first, stop)).records()
             elif self.next_offset == start:
                 return
             elif core.clock.monotonic() >= core.deliveries.turn_ends:
@@ -241,6 +258,6 @@ class GroupCursor(Cursor):
         """Record that the message before `offset` was given to a member."""
         if self._returned:
             del self._returned[: bisect_left(self._returned, offset)]
-            self.reader.dirty = True
+            self.reader.mark_dirty()
         else:
             self.handed_over(offset)

@@ -32,7 +32,7 @@ from highway.broker.delivery.outlet import Outlet, send_message
 from highway.broker.delivery.replay_end import knows_end
 from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.loader import Loader
+from highway.broker.logs.loader import Consumer
 from highway.broker.logs.losses import is_reported
 from highway.broker.logs.moved_topics import WAIT
 from highway.broker.logs.router import Router
@@ -108,14 +108,14 @@ class Member(Membership):
         self.group.member_changed(self)
 
     def wake_group(self) -> None:
-        self.group.dirty = True
+        self.group.mark_dirty()
         self.group.wake()
 
     def suspend_puts(self) -> Puts:
         # These messages are stored as in flight now. If the group moved back, it would give them out a second time.
         for _, (cursor, offset, _) in self.session.inflight:
             if isinstance(cursor, GroupCursor) and isinstance(offset, int):
-                cursor.exact_until = max(cursor.exact_until, offset + 1)
+                cursor.note_given(offset + 1)
                 self.group.note_move(cursor)
         return self.group.suspend_puts()
 
@@ -136,11 +136,9 @@ class OnlineMember(OnlineReader):
         allowed = self.recipient.may(self.reader.right, topic_name)
         if allowed:
             return granted[0].options
-        selects = (
-            allowed
-            if allowed is None
-            else self.recipient.may(self.reader.right, self.reader.newest.topic_filter, selects=True)
-        )
+        if allowed is None:
+            return UNDECIDED
+        selects = self.recipient.may(self.reader.right, self.reader.newest.topic_filter, selects=True)
         if selects is None:
             return UNDECIDED
         return DENIED if selects else NOTHING
@@ -156,8 +154,7 @@ class OnlineMember(OnlineReader):
         """
         recipient = self.recipient
         if recipient.paused and (is_logged or not recipient.admit_unlogged()):
-            recipient.passed_over = recipient.passed_over or {}
-            recipient.passed_over[self.reader] = None
+            recipient.pass_over(self.reader)
             return False
         if recipient.inflight.resend:
             return False
@@ -176,14 +173,14 @@ class OnlineMember(OnlineReader):
         if not self._unread:  # messages may have been returned in the others since
             self._unread = list(filter(self._is_unread, self.reader.group.cursors.values()))
         for cursor in self._unread[-1:]:
-            cursor.feed.waiting.add(cursor)
+            cursor.feed.wake_on_advance(cursor)
         return not self._unread
 
     def _is_unread(self, cursor: GroupCursor) -> bool:
         return self.reader.group.has_cursor(cursor) and cursor.first_waiting < self.reader.end_in(cursor.feed)
 
 
-class Group(Reader):
+class Group(Reader, Consumer):
     """The group of a shared subscription, for one share name and topic filter."""
 
     def __init__(self, core: Core, router: Router, source: bytes, topic_filter: bytes) -> None:
@@ -194,8 +191,8 @@ class Group(Reader):
         self.cursors: dict[Feed, GroupCursor] = {}
         self.dirty = False  # positions moved since they were stored: the next `checkpoint` stores them
         self.router = router
-        self.loaded: tuple[Loader, ...] = ()  # see `Consumer`
-        self.end_membership: Callable[[Member], None] = lambda _: None  # set by `Groups`
+        self.loaded = ()
+        self._end_membership: Callable[[Member], None] = lambda _: None  # see `begin`
         self._filters = frozenset([topic_filter])
         self._ending: set[OnlineMember] = set()  # online members with a `replay-until`
         self.is_durable = False  # it has had a persistent member, so a crash may not end it
@@ -212,9 +209,8 @@ class Group(Reader):
         self._holders_kept = 0  # when sessions without a message in flight were last removed from `holders`
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._online: OrderedDict[OnlineMember, None] = OrderedDict()  # in the order of their turns
-        self._given: dict[
-            OnlineMember, tuple[Outlet, list[int]]
-        ] = {}  # packets and offsets, until the end of this turn
+        # The packets and the offsets for each member, until the end of this turn.
+        self._given: dict[OnlineMember, tuple[Outlet, list[int]]] = {}
         self.matches = ComputedCache(core.caches, partial(matches, topic_filter))  # by topic name
         self._unreported: list[tuple[str, Gap]] = []  # for the next MQTT 5 member, because there was none
 
@@ -259,7 +255,7 @@ class Group(Reader):
 
     def _forget(self, cursor: GroupCursor) -> None:
         cursor.suspend()
-        cursor.feed.cursors.discard(cursor)
+        cursor.feed.remove_cursor(cursor)
         self._due.pop(cursor, None)
         self._moved.pop(cursor, None)
         self._following.discard(cursor)
@@ -268,7 +264,7 @@ class Group(Reader):
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> GroupCursor:
         """Create the cursor in a log at `next_offset`; `returned` offsets are delivered first."""
         cursor = self.cursors[feed] = GroupCursor(self, feed, next_offset, returned)
-        feed.cursors.add(cursor)
+        feed.add_cursor(cursor)
         self.give_turn(cursor)
         return cursor
 
@@ -337,7 +333,7 @@ class Group(Reader):
                 log = cursor.feed.log.name
                 if cursor.history_until and not cursor.stored:
                     puts.append((group_key(self.source, log, b"h"), encode_offsets(cursor.history_until)))
-                cursor.stored = offsets
+                cursor.note_stored(offsets)
                 puts.append((group_key(self.source, log), encode_offsets(*offsets)))
         return puts
 
@@ -375,6 +371,10 @@ class Group(Reader):
                     found.setdefault(cursor, []).append(where)
         return found
 
+    def mark_dirty(self) -> None:
+        """Have the next `checkpoint` store the positions."""
+        self.dirty = True
+
     def checkpoint(self) -> Puts:
         """Return the changes that store the positions, and reset `dirty`; see `Broker`."""
         self.dirty = False
@@ -396,6 +396,33 @@ class Group(Reader):
         return [(group_key(self.source, feed.log.name, prefix), None) for feed in feeds for prefix in (b"g", b"h")]
 
     # Members.
+
+    def begin(self, begun_ms: int, end_membership: Callable[[Member], None]) -> None:
+        """Get the messages of the filter from now on. `end_membership` is called at a member's `replay-until`."""
+        self._end_membership = end_membership
+        self.routed = Subscription(self.source, self.topic_filter, 2, begun_ms=begun_ms)
+        self.router.add(self, self.routed)
+
+    def join(self, session: Session, subscription: Subscription) -> Member:
+        """Add a subscription of a session, and return its membership."""
+        # When a member joins, the group has a position in each of its logs. So the oldest one stands for its start.
+        self.routed.begin_by(subscription.begun_ms)
+        member = self.members.get(session)
+        if member is None:
+            member = self.members[session] = Member(session, self)
+        member.add(subscription)
+        return member
+
+    def remove_member(self, member: Member) -> None:
+        self.went_offline(member)
+        del self.members[member.session]
+
+    def end(self) -> Puts:
+        """End a group without members; return the changes that delete its positions."""
+        self.close()
+        puts = self.drop_puts(self.cursors)
+        self.cursors, self.loaded = {}, ()  # both refer to the group
+        return puts
 
     def member_changed(self, member: Member) -> None:
         """Note that a member has joined, left, come online or gone offline, or has other options or rights."""
@@ -423,7 +450,7 @@ class Group(Reader):
                 member.session.own_notices().add_gap(self.source, log, gap)
             self._unreported.clear()
         online = member.online if isinstance(member.online, OnlineMember) else OnlineMember(member, recipient)
-        member.online = online
+        member.go_online(online)
         member.changed()
         if member.has_end:
             self._ending.add(online)
@@ -432,14 +459,15 @@ class Group(Reader):
             if len(self._online) == 1:
                 self.enter_new_logs()
                 for cursor in list(self._due):
-                    cursor.behind_until = cursor.feed.visible_end
+                    cursor.note_behind()
                     if not cursor.feed.is_delayed:  # a full disk may have prevented messages from becoming visible
                         cursor.seek(min(cursor.next_offset, cursor.feed.log.high_watermark))
                 self.router.add(self, self.routed)
         self.wake()
 
     def went_offline(self, member: Member) -> None:
-        online, member.online = member.online, None
+        online = member.online
+        member.go_offline()
         self.member_changed(member)
         if isinstance(online, OnlineMember):
             self._ending.discard(online)
@@ -506,7 +534,7 @@ class Group(Reader):
             if budget <= 0:
                 return True
         for member in [member for member in self._ending if member.has_ended()]:
-            self.end_membership(member.reader)
+            self._end_membership(member.reader)
         # A cursor may have waited for one in another log.
         return has_moved and may_wait
 
@@ -532,7 +560,7 @@ class Group(Reader):
         if member is None:
             if self._pass_over(cursor, topic_name, offset):
                 return True
-            cursor.behind_until = cursor.feed.visible_end
+            cursor.note_behind()
             return False
         if member not in self._given:
             self._given[member] = Outlet(member.recipient), []
@@ -586,7 +614,7 @@ class Group(Reader):
         self.active_holders.update(holders)
         sessions = [member.reader.session for member, (outlet, _) in given.items() if outlet.has_qos_2]
         if sessions:
-            cursor.exact_until = cursor.next_offset
+            cursor.note_all_given()
         if sessions and self.is_durable:
             puts = [put for session in sessions if session.persistent for put in session.progress_puts()]
             self.core.store(puts + self.puts([cursor]), Durability.SAFE)

@@ -24,15 +24,8 @@ class Groups(dict[bytes, Group]):
         group = self.get(source)
         if group is None:
             group = self[source] = self._kind(self.core, self.router, source, subscription.topic_filter)
-            group.end_membership = self._end_replay
-            group.routed.begun_ms = subscription.begun_ms
-            self.router.add(group, group.routed)
-        # When a member joins, the group has a position in each of its logs. So the oldest one stands for its start.
-        group.routed.begun_ms = min(group.routed.begun_ms, subscription.begun_ms)
-        member = group.members.get(session)
-        if member is None:
-            member = group.members[session] = Member(session, group)
-        member.add(subscription)
+            group.begin(subscription.begun_ms, self._end_replay)
+        member = group.join(session, subscription)
         session.subscriptions.add_membership(subscription.name, member)
         return group
 
@@ -48,23 +41,19 @@ class Groups(dict[bytes, Group]):
 
     def leave(self, session: Session, name: bytes) -> Puts:
         """End a shared subscription of a session; if the group ends with it, return the changes to store."""
-        member = session.subscriptions.groups.pop(name)
+        member = session.subscriptions.remove_membership(name)
         assert isinstance(member, Member)
         member.remove(name)
         if member.subscriptions:
             return []
         group = member.group
-        group.went_offline(member)
-        del group.members[session]
+        group.remove_member(member)
         session.notices.move(group.source, None)
         if group.members:
             group.wake()
             return []
-        group.close()
         del self[group.source]
-        puts = group.drop_puts(group.cursors)
-        group.cursors, group.loaded = {}, ()  # both refer to the group
-        return puts
+        return group.end()
 
 
 def groups_in_flight(session: Session) -> list[Group]:
@@ -77,6 +66,6 @@ def return_to_group(entry: Entry) -> None:
     """Return a message that a session will not acknowledge to its group, for another member, except for QoS 2."""
     cursor, where, state = entry
     if isinstance(cursor, GroupCursor) and isinstance(where, int):
-        cursor.reader.dirty = True  # its stored position may depend on this message
+        cursor.reader.mark_dirty()  # its stored position may depend on this message
         if state == SENT_1:
             cursor.redeliver(where)

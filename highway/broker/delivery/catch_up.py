@@ -1,0 +1,431 @@
+"""What a returning sensor gets, from its CONNECT to its next disconnection. Read this file from top to bottom.
+
+    1. attach      each reader continues at its cursors. One that has missed nothing in a log is live there at once
+    2. resend      after the CONNACK, the messages that were in flight come again: see `redelivery.py`
+    3. missed      the readers take turns, and get the messages after their cursors: see `logs/next_messages.py`
+    4. live        a cursor at the end of its log is LIVE. Its way continues in `live_messages.py`
+    5. retained    those that a SUBSCRIBE asks for follow the messages that were missed before it
+    6. detach      the cursors stay where they are, and are stored with the messages in flight
+
+`deliver_pending` takes steps 2 to 5, also for a client that was online but too slow. Nothing here blocks. Sending stops
+when the receive window is full, the socket is congested, a read from disk is needed, or the session's share of this turn
+of the event loop is used. `Recipient.wake` then schedules the next call.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_right
+from collections.abc import Sequence
+
+from highway.broker.arrival_order import LAST
+from highway.broker.core import Puts
+from highway.broker.logs.cursor import Cursor, NextMessages
+from highway.broker.logs.feed import BacklogEntry
+from highway.broker.logs.moved_topics import WAIT, MovedTopics
+from highway.broker.logs.next_messages import find_next, go_live, go_live_if_nothing_waits, keep_next
+from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS, UNDECIDED
+from highway.broker.sessions import positions
+from highway.broker.sessions.log_order import INTERRUPTED
+from highway.broker.sessions.online_reader import OnlineReader, online_part
+from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.recipient import Recipient
+from highway.broker.sessions.retained_snapshot import RetainedSnapshot
+from highway.record_fields import OFFSET, TOPIC
+from highway.storage import Durability, Record, RecordBatch
+
+from .encoding import SLICE_RECORDS, find_slice
+from .groups.group import Group, Member
+from .outlet import Outlet, send_message
+from .paused_subscriptions import settle_rights
+from .redelivery import resend_unacknowledged
+from .replay_end import end_replay, knows_end
+
+# Bytes that one reader may send in one turn of the event loop. With 64 KiB, a turn with ten busy sessions takes about a
+# millisecond.
+TURN_BYTES = 64 * 1024
+# Retained messages that are examined for one session in one turn. Those that the client can't get take time, but no
+# bytes.
+TURN_RETAINED = 512
+_STEP_RECORDS = 64  # that are examined one by one before the time of the turn is checked again
+
+
+# 1. Attach.
+
+
+def attach(recipient: Recipient, now_ms: int) -> None:
+    """Let a connection get the messages of its session, as soon as its pause for the CONNACK has ended."""
+    session, subscriptions = recipient.session, recipient.session.subscriptions
+    session.connected(recipient, now_ms)
+    subscriptions.enter_logs()  # those that began while it was offline
+    for reader in subscriptions.readers:
+        attach_reader(reader, recipient)
+    for member in subscriptions.groups.values():
+        assert isinstance(member, Member)
+        member.group.came_online(member, recipient)
+
+
+def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
+    """Let a reader continue at its cursors."""
+    reader.go_online(OnlineReader(reader, recipient))
+    router = reader.router
+    for subscription in reader.subscriptions.values():
+        router.filters[subscription.topic_filter].set(reader, subscription, is_online=not subscription.is_paused)
+
+    # Most sensors have missed nothing, and need no turn to find that out.
+    is_small = len(reader.subscriptions) * len(reader.cursors) <= MANY_SUBSCRIPTIONS
+    is_replay = reader.source
+    has_waiting = reader.paused or reader.offsets.postponed or recipient.inflight.resend
+    may_be_live = is_small and not is_replay and not has_waiting
+    for cursor in reader.cursors.values():
+        if not (may_be_live and go_live_if_nothing_waits(cursor, router)):
+            reader.place(cursor.feed, cursor.next_offset)  # this puts it in CATCHUP, and wakes the recipient
+    if reader.paused:
+        recipient.recheck()  # the client may have its rights again
+
+
+# 2. Resend, and then the other steps.
+
+
+def deliver_pending(target: Recipient | Group) -> bool:
+    """Send what a session or group can get now; return True if more can be sent in the next turn."""
+    loaded, has_more = target.loaded, False
+    try:
+        has_more = _deliver_to(target) if isinstance(target, Recipient) else target.deliver_pending()
+    finally:
+        if loaded:
+            target.release_reads(loaded, keeps_unused=has_more)
+    return has_more
+
+
+def _deliver_to(recipient: Recipient) -> bool:
+    session, subscriptions = recipient.session, recipient.session.subscriptions
+    if recipient.lost_rights is not None:
+        settle_rights(recipient)
+    if recipient.paused:
+        return False
+
+    if recipient.inflight.resend:
+        if not resend_unacknowledged(recipient):
+            return False
+        recipient.wake_all()  # its groups may give it new messages from now on
+    if session.notices.messages:
+        outlet = Outlet(recipient)
+        outlet.add_notices()
+        outlet.flush()
+
+    snapshot = subscriptions.next_snapshot() if subscriptions.snapshots else None
+    if snapshot is None:
+        has_more = _send_missed(recipient, None)
+        # Retained messages may have waited for what was just sent.
+        return has_more or bool(subscriptions.snapshots and subscriptions.next_snapshot())
+    has_more = False
+    if not _is_due(recipient, snapshot):
+        has_more = _send_missed(recipient, snapshot)
+    return _send_snapshots(recipient) if _is_due(recipient, snapshot) else has_more
+
+
+# 3. Missed messages.
+
+
+def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> bool:
+    """Give each reader that is due a turn, up to the retained messages that wait; return True if more can be sent."""
+    core = recipient.core
+    for count, online in enumerate(list(recipient.due)):
+        if recipient.paused:
+            return False
+        if count and core.clock.monotonic() >= core.deliveries.turn_ends:
+            return True
+
+        # The ordinary reader stops at the order of arrival of the SUBSCRIBE whose retained messages wait. If it is there
+        # already and they still wait, it goes on: in a cluster, the commit times of other nodes may be ahead.
+        before = LAST
+        if snapshot is not None and not online.reader.source and online.behind.first_order() < snapshot.order:
+            before = snapshot.order
+        recipient.begin_turn(online)
+        has_more = Turn(online).run(before)
+
+        if not online.behind:
+            online.end_turns()
+        elif has_more or before <= online.behind.first_order() < LAST:
+            recipient.wake()
+    return bool(recipient.due) and not recipient.paused
+
+
+class _Step(enum.Enum):
+    """What follows a step of a cursor."""
+
+    SAME_LOG = enum.auto()
+    OTHER_LOG = enum.auto()  # the cursor is LIVE, has ended, is queued for later, or stays aside
+    WAIT = enum.auto()  # for an acknowledgement, the disk, a decision about rights or a timer, which wakes the session
+
+
+_SAME_LOG, _OTHER_LOG, _WAIT = _Step  # attributes of an enum are slow
+
+
+class Turn:
+    """One turn of one reader, which gets its missed messages from all its logs in the order of their arrival.
+
+    The log with the oldest message goes first, until another log has an older one. So a busy log can't starve a quiet one.
+    """
+
+    __slots__ = ("_budget", "_core", "_online", "_outlet", "_reader", "_recipient")
+
+    def __init__(self, online: OnlineReader) -> None:
+        self._online = online
+        self._reader = online.reader
+        self._recipient = recipient = online.recipient
+        self._core = recipient.core
+        self._outlet = Outlet(recipient)
+        rate = self._core.settings.catchup_bytes
+        self._budget = TURN_BYTES if rate is None else min(TURN_BYTES, rate.amount)
+
+    def run(self, before: int) -> bool:
+        """Send the messages whose order of arrival is below `before`; return True if more can be sent in the next turn."""
+        online, reader = self._online, self._reader
+        if reader.paused and len(reader.paused) == len(reader.subscriptions):
+            return False
+        is_limited = online.is_resuming and self._core.settings.catchup_bytes is not None
+        if is_limited and not self._recipient.may_catch_up():
+            return False
+        if not knows_end(online, reader.cursors):
+            return False
+
+        online.behind.retry()
+        has_more = self._send_oldest_first(before)
+        self._outlet.flush()
+        if is_limited:
+            self._core.charge_catchup(self._recipient.name, self._outlet.size)
+        online.turn_ended()
+        return has_more
+
+    def _send_oldest_first(self, before: int) -> bool:
+        behind, session = self._online.behind, self._recipient.session
+        while cursor := behind.take(before):
+            last = min(before - 1, behind.first_order())  # up to the oldest message of another log
+            step = self._step(cursor, last)
+            while step is _SAME_LOG and not self._is_over():
+                step = self._step(cursor, last)
+            if step is not _OTHER_LOG:
+                behind.queue(cursor, INTERRUPTED)
+            if session.notices.messages:
+                self._outlet.add_notices()
+            if step is _WAIT:
+                return False
+            if behind.is_queued and self._is_over():
+                return True
+        return behind.has_moved and bool(behind)  # a cursor that is set aside may have waited for another one
+
+    def _is_over(self) -> bool:
+        core = self._core
+        return self._outlet.size >= self._budget or core.clock.monotonic() >= core.deliveries.turn_ends
+
+    def _step(self, cursor: Cursor, last: int) -> _Step:
+        """Send the next messages of one log whose order is at most `last`, or cross a range without any."""
+        reader, feed = self._reader, cursor.feed
+        if feed in self._recipient.stopped_logs:
+            return _OTHER_LOG
+        if cursor.postponed:
+            self._release(cursor)
+        start = cursor.next_offset
+        end = min(feed.visible_end, reader.end_in(feed))
+        if start >= end:
+            self._at_end(cursor)
+            return _OTHER_LOG
+
+        sent = self._outlet.count
+        found = find_next(cursor, end, reader.router, logs=len(self._online.behind))
+        if found is not None:
+            step = self._send(cursor, found, end, last)
+            if step is not _SAME_LOG and isinstance(found, RecordBatch):
+                keep_next(cursor, found)
+        elif cursor.next_offset > start:
+            step = _SAME_LOG  # it has crossed a range without messages
+        else:
+            step = _OTHER_LOG if cursor.loader.has_failed else _WAIT
+
+        feed.count_replayed(self._outlet.count - sent)
+        if cursor.next_offset > start:
+            self._online.behind.note_move()
+        if step is _SAME_LOG and cursor.next_offset >= end:
+            self._at_end(cursor)
+            return _OTHER_LOG
+        return step
+
+    def _release(self, cursor: Cursor) -> None:
+        """Step back for the postponed topics that wait neither for a former log nor for a right any more."""
+        reader, session = self._reader, self._recipient.session
+        released = MovedTopics(cursor).released()
+        due = [topic_filter for topic_filter in released if not self._online.must_postpone(cursor, topic_filter)]
+        if due:
+            changed = positions.release(reader, cursor.feed, due)
+            self._core.store(session.change_puts(changed), Durability.FAST)
+
+    def _send(self, cursor: Cursor, found: NextMessages | RecordBatch, end: int, last: int) -> _Step:
+        """Send what `find_next` has found, unless another log has an older message."""
+        feed = cursor.feed
+        if isinstance(found, NextMessages):
+            _, order, _ = found.entries[0]
+        else:
+            index = found.index_of(cursor.next_offset)
+            order = feed.order_at(found.columns().times[index])
+        if order > last:
+            self._online.behind.queue(cursor, order)
+            return _OTHER_LOG
+        may_wait = feed.former_logs or cursor.postponed
+        moved = MovedTopics(cursor, self._recipient.stopped_logs) if may_wait else None
+        if isinstance(found, NextMessages):
+            return self._send_each(cursor, found.entries, min(end, found.end), last, moved)
+        return self._send_batch(cursor, found, end, last, moved)
+
+    def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int, moved: MovedTopics | None) -> _Step:
+        """Send from a batch of the log, if possible with packets that are encoded once for all readers."""
+        feed, columns, outlet = cursor.feed, batch.columns(), self._outlet
+        start = batch.index_of(cursor.next_offset)
+        first = start - start % SLICE_RECORDS
+        is_examined = moved is not None and moved.may_concern(columns.topics[start : first + SLICE_RECORDS])
+        shared = None if is_examined else find_slice(batch, self._online, first)
+        if shared is not None and not shared.fits(self._online):
+            shared = None
+
+        stop = bisect_right(columns.times, last, start + 1, key=feed.order_at)
+        stop = min(stop, start + _STEP_RECORDS if shared is None else first + SLICE_RECORDS)
+        # Compaction may leave unused offsets after the last record of a batch: skip them too.
+        end = min(end, columns.offsets[stop] if stop < batch.count else batch.end_offset)
+        if shared is None:
+            return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, last, moved)
+        reached = outlet.add_slice(cursor, shared, cursor.next_offset, end, self._budget - outlet.size)
+        cursor.handed_over(reached)
+        return _SAME_LOG if reached == end or self._recipient.inflight.free_id() else _WAIT
+
+    def _send_each(
+        self, cursor: Cursor, entries: Sequence[BacklogEntry], end: int, last: int, moved: MovedTopics | None
+    ) -> _Step:
+        """Send records one by one. Those of a moved topic may have to wait for its former log."""
+        records: list[Record] = []
+        for offset, order, record in entries:
+            if offset >= end or record is None or order > last or len(records) == _STEP_RECORDS:
+                end = min(end, offset)
+                break
+            postponed = None if moved is None else moved.examine(record[TOPIC], offset)
+            if postponed is None:
+                records.append(record)
+            elif postponed != WAIT:
+                positions.postpone(self._reader, cursor.feed, postponed, offset)
+            elif offset > cursor.next_offset:
+                end = offset
+                break
+            else:
+                return _OTHER_LOG
+
+        done = self._outlet.add(self._online, cursor, records, self._budget)
+        if done == len(records):
+            cursor.handed_over(end)
+            return _SAME_LOG
+        cursor.handed_over(records[done][OFFSET])
+        return _SAME_LOG if done and self._outlet.size >= self._budget else _WAIT
+
+    # 4. Live.
+
+    def _at_end(self, cursor: Cursor) -> None:
+        """Let a cursor that has reached the end of its log become LIVE, or end its replay there."""
+        reader, feed = self._reader, cursor.feed
+        if cursor.postponed:
+            feed.wake_on_advance(cursor)  # a LIVE cursor would not pass over the postponed topics
+        elif cursor.next_offset >= reader.end_in(feed):
+            end_replay(self._recipient.session, reader, feed)
+            self._online.behind.note_move()
+        elif reader.has_end:
+            feed.wake_on_advance(cursor)  # a LIVE cursor would not notice the end
+        else:
+            go_live(cursor, reader.router)
+
+
+# 5. Retained messages.
+
+
+def _is_due(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
+    """Return whether the session has got the messages that must come before some retained ones."""
+    return snapshot.is_due(recipient.session.subscriptions.ordinary, recipient.stopped_logs)
+
+
+def _send_snapshots(recipient: Recipient) -> bool:
+    """Send the retained messages that are due; return True if more can be sent in the next turn."""
+    core, subscriptions, left = recipient.core, recipient.session.subscriptions, TURN_RETAINED
+    while (snapshot := subscriptions.next_snapshot()) and _is_due(recipient, snapshot):
+        # A retained message with QoS 0 would be lost if the connection ended while it waits behind other packets.
+        if recipient.paused or not recipient.inflight.has_room or recipient.has_queued_packets:
+            return False
+        # A search that finds nothing may take as long as hundreds of messages.
+        if not left or (left < TURN_RETAINED and core.clock.monotonic() >= core.deliveries.turn_ends):
+            return True
+        left -= 1
+        if not _send_retained(recipient, snapshot):
+            return False
+    if recipient.due or recipient.stalled:
+        recipient.wake()
+    return False
+
+
+def _send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
+    """Send the next retained message for a new subscription, with its current value.
+
+    Returns False if the decision about the client's right to it is pending.
+    """
+    message = snapshot.next(recipient.core.retained, recipient.session.subscriptions.ordinary)
+    if message is None:
+        if snapshot.is_complete:
+            _end_snapshot(recipient, snapshot)
+        return True
+    # They need the right of an ordinary subscription, even if a replay has replaced that.
+    online = online_part(recipient.session.subscriptions.ordinary)
+    options = online.decide_options(message.topic_name, [snapshot.subscription])
+    if options is UNDECIDED:
+        return False
+    if options.qos >= 0 and not send_message(recipient, message, snapshot.options):
+        return False
+    snapshot.advance()
+    return True
+
+
+def _end_snapshot(recipient: Recipient, snapshot: RetainedSnapshot) -> None:
+    """Forget a snapshot whose messages were all sent. Those that the client hasn't acknowledged are stored."""
+    session, name = recipient.session, snapshot.subscription.name
+    session.subscriptions.drop_snapshot(name)
+    if session.persistent:
+        puts = [*recipient.inflight.puts(with_logged=False), *session.subscriptions.puts([name])]
+        recipient.core.store(puts, Durability.FAST)
+
+
+# 6. Detach.
+
+
+def detach(recipient: Recipient, now_ms: int) -> Puts:
+    """Stop all deliveries to a connection that has ended; return the changes to store."""
+    session = recipient.session
+    subscriptions = session.subscriptions
+    session.disconnecting()
+    for reader in subscriptions.readers:
+        _detach_reader(reader)
+    for member in subscriptions.groups.values():
+        assert isinstance(member, Member)
+        member.group.went_offline(member)
+    session.disconnected(now_ms)
+    recipient.close()
+
+    if not session.persistent:
+        return []
+    puts = [session.put(), *session.progress_puts()]
+    for member in subscriptions.groups.values():
+        puts += member.suspend_puts()
+    return puts
+
+
+def _detach_reader(reader: SessionReader) -> None:
+    reader.go_offline()
+    filters = reader.router.filters
+    for subscription in reader.subscriptions.values():
+        filters[subscription.topic_filter].set(reader, subscription, is_online=False)
+    for feed, cursor in reader.cursors.items():
+        cursor.suspend()
+        feed.remove_cursor(cursor)
