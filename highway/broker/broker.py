@@ -77,13 +77,14 @@ class Broker:
         if lost := warning(storage.report.lost_state, shown=1000):
             logger.error(lost)
             core.store(cautious_puts(storage.meta, storage.report.lost_state))
-        deliver = FeedCallbacks(  # the router and the dispatcher are created after the logs
+
+        callbacks = FeedCallbacks(  # the router and the dispatcher are created after the logs
             routes=lambda topic_names: self.router.routes(topic_names),  # noqa: PLW0108  looked up at the call
             resolve=lambda routes: self.router.resolve(routes),  # noqa: PLW0108  likewise
             retain=lambda feed, batch: self.dispatcher.retain(feed, batch),  # noqa: PLW0108  likewise
             route=lambda feed, batch: deliver_live(feed, batch, self.router),
         )
-        self.logs = Logs(core, deliver, parts.feed_type)
+        self.logs = Logs(core, callbacks, parts.feed_type)
         router = Router(core, self.logs)
         dispatcher = Dispatcher(core, router, parts.retained_type)
         self.router: Router = router
@@ -92,6 +93,7 @@ class Broker:
         groups = Groups(core, router, parts.group_type)
         sessions = self.sessions = Sessions(core, router, groups, wills)
         dispatcher.buffer.watch_failures(sessions.forget_received)
+
         clients = self.clients = ConnectedClients(core, router, dispatcher, sessions, wills)
         admission = self.admission = Admission(core, router, sessions, clients, wills, authenticator)
         self._handlers = PacketHandlers(
@@ -103,6 +105,7 @@ class Broker:
             UnsubscribeHandler(core, groups),
         )
         self._awaited = parts.start(core, router, dispatcher, sessions, clients, admission)
+
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
         change_entries(core, router, groups)
@@ -118,9 +121,8 @@ class Broker:
 
     def connect(self, link: Link, identity: Identity | None = None) -> Client:
         """Return the client of a new network connection; only a part of this process has an `identity` already."""
-        return Client(
-            link, identity or Identity(), self.core, self.clients, self.admission.rates, self._handlers.handle
-        )
+        identity = identity or Identity()
+        return Client(link, identity, self.core, self.clients, self.admission.rates, self._handlers.handle)
 
     def reconfigure(self, settings: BrokerSettings) -> None:
         """Apply new settings without disconnecting clients that are still allowed.

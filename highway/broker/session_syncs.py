@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
+from highway.coroutines import answer_to, run, wait_for
 from highway.errors import DiskFullError, StorageError
 from highway.storage import Durability, Engine
 
@@ -31,22 +32,21 @@ class SessionSyncs:
         With a full disk this may take long, and with a failed disk it never happens.
         """
         if not self._callbacks:
-            self._scheduler.call_soon(self._write)
+            run(self._sync())
         self._callbacks.append(done)
         self._changes[changes] = None
 
-    def _write(self) -> None:
+    async def _sync(self) -> None:
+        await wait_for(self._scheduler.call_soon)  # for the other requests of this turn
         requested, self._changes = self._changes, {}
         callbacks, self._callbacks = self._callbacks, []
         self._store([put for changes in requested for put in changes()], Durability.SAFE)
-        self._wait(callbacks)
 
-    def _wait(self, callbacks: list[Callable[[], None]]) -> None:
-        self._storage.after(Durability.SAFE, partial(self._synced, callbacks))
-
-    def _synced(self, callbacks: list[Callable[[], None]], error: StorageError | None) -> None:
+        when_synced = partial(self._storage.after, Durability.SAFE)
+        error: StorageError | None = await answer_to(when_synced)
+        while isinstance(error, DiskFullError):
+            await wait_for(partial(self._scheduler.call_later, STORE_RETRY_S))
+            error = await answer_to(when_synced)
         if error is None:
             for callback in callbacks:
                 callback()
-        elif isinstance(error, DiskFullError):
-            self._scheduler.call_later(STORE_RETRY_S, self._wait, callbacks)

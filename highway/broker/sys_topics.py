@@ -52,7 +52,6 @@ class Counters:
     bytes_sent: int = 0
     catchup_fallbacks: int = 0  # changes of subscriptions from LIVE to CATCHUP
     clients_connected: int = 0  # now
-    clients_disconnected: int = 0  # sessions without a connection, now
     clients_expired: int = 0  # sessions ended by their expiry
     clients_maximum: int = 0  # most connections at one time
     connections: int = 0  # sockets accepted
@@ -78,9 +77,15 @@ class Counters:
     retained: int = 0  # retained messages, now
     shared_subscriptions: int = 0  # of those, to `$share/...`
     skipped: Counter[str] = field(default_factory=Counter)  # messages that subscribers never get, see `SKIPPED_BECAUSE`
+    sessions: int = 0  # online or offline, now
     stored_bytes: int = 0  # size of the logs on disk, now
     stored_messages: int = 0  # records in the logs, now
     subscriptions: int = 0  # of all sessions, now
+
+    @property
+    def clients_disconnected(self) -> int:
+        """Return the number of sessions without a connection."""
+        return self.sessions - self.clients_connected
 
     @property
     def messages_sent(self) -> int:
@@ -96,7 +101,7 @@ class Counters:
 # Below `$SYS/broker/`. Exporters derive metric names from them, so only letters, digits, `_`, `/` and spaces are
 # allowed. `active` and `inactive` are mosquitto's older words for connected and disconnected.
 SYS_TOPICS: dict[bytes, Callable[[Counters], int]] = {
-    b"clients/total": lambda counters: counters.clients_connected + counters.clients_disconnected,
+    b"clients/total": lambda counters: counters.sessions,
     b"clients/maximum": lambda counters: counters.clients_maximum,
     b"clients/connected": lambda counters: counters.clients_connected,
     b"clients/active": lambda counters: counters.clients_connected,

@@ -41,7 +41,7 @@ class Sessions(dict[str, Session]):
         for session in sorted(self.values(), key=lambda session: session.since_ms):
             self.idle.add(session)
             session.count_loaded()
-        self.count()
+        self._count()
 
     def find(self, client_id: str) -> Session | None:
         """Return the session of a client; if it has expired, end it."""
@@ -68,6 +68,7 @@ class Sessions(dict[str, Session]):
         # 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-6]
         session = self[client_id] = Session(self._core, self._router, client_id)
         session.begin(self.histories.pop(client_id.encode(), None), self._core.time.now_ms())
+        self._count()
         return session, False, puts
 
     def suspend_or_end(self, session: Session) -> None:
@@ -82,7 +83,7 @@ class Sessions(dict[str, Session]):
         self[session.client_id] = session
         self.idle.add(session)
         session.count_loaded()
-        self.count()
+        self._count()
 
     def end_session(self, session: Session, why: str) -> Puts:
         """Delete a session, and publish its will if one is delayed; return the changes to store.
@@ -106,7 +107,7 @@ class Sessions(dict[str, Session]):
         if self._core.memory_budget:
             for holder in (session, session.subscriptions, session.inflight):
                 self._core.memory_budget.release(holder)
-        self.count()
+        self._count()
         return puts
 
     def moved_away(self, client_id: str) -> None:
@@ -139,10 +140,8 @@ class Sessions(dict[str, Session]):
         self._core.store([put for group in self.groups.values() for put in group.checkpoint()])
         self.wills.close()
 
-    def count(self) -> None:
-        """Update the number of offline sessions in the statistics."""
-        counters = self._core.counters
-        counters.clients_disconnected = len(self) - counters.clients_connected
+    def _count(self) -> None:
+        self._core.counters.sessions = len(self)
 
 
 class IdleSessions:

@@ -207,7 +207,7 @@ class Client:
         """
         if self.inbox.is_waiting and self.recipient is not None:
             self.inbox.end_after_wait()
-        else:
+        elif self.inbox.is_open:
             self._ended()
 
     def protocol_violated(self) -> None:

@@ -219,8 +219,8 @@ class ConnectHandler:
         if session is None:
             return ""
         # Most sessions are asked for by the client that had them.
-        has_same_names = session.listener == identity.listener and session.user == identity.user
-        if session.owner == identity.owner and (identity.owner or has_same_names):
+        is_same_client = identity.owner or (session.listener == identity.listener and session.user == identity.user)
+        if session.owner == identity.owner and is_same_client:
             return ""
         return self._admission.check_claim(_claim_of(client))
 

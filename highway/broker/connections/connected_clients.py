@@ -40,8 +40,11 @@ class ConnectedClients(dict[str, Client]):
         """Add a client whose CONNECT is accepted."""
         self[client.client_id] = client
         self._announce("client connected", _CONNECTED, client)
-        self._count()
-        self._core.counters.connects["accepted"] += 1
+        counters = self._core.counters
+        counters.connects["accepted"] += 1
+        counters.clients_connected = online = len(self)
+        if online > counters.clients_maximum:  # noqa: PLR1730  `max` takes five times as long
+            counters.clients_maximum = online
         if client.identity.observer is not None:
             client.identity.observer.connected()
 
@@ -58,7 +61,7 @@ class ConnectedClients(dict[str, Client]):
         self._sessions.suspend_or_end(session)
         if client.has_will and not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]
             self._wills.connection_lost(client.client_id, session if session.persistent else None)
-        self._count()
+        core.counters.clients_connected = len(self)
 
     def take_over(self, client: Client, *, clean_start: bool) -> None:
         """Close an older connection with the same client id, and publish its will.
@@ -102,10 +105,3 @@ class ConnectedClients(dict[str, Client]):
         value = {"client": client.client_id, "user": client.identity.user, "peer": client.link.peer, "time_ms": now_ms}
         message = Message(topic_name, json.dumps(value).encode(), 0, False, b"")
         self._core.scheduler.call_soon(self._dispatcher.send_without_log, message)
-
-    def _count(self) -> None:
-        counters = self._core.counters
-        counters.clients_connected = online = len(self)
-        if online > counters.clients_maximum:  # noqa: PLR1730  `max` takes five times as long
-            counters.clients_maximum = online
-        self._sessions.count()

@@ -41,6 +41,7 @@ class Inbox:
         "_rates",
         "_waits_for_rate",
         "has_more",
+        "is_open",
         "is_waiting",
         "protocol",
     )
@@ -57,6 +58,7 @@ class Inbox:
             max_connect_bytes=core.settings.max_connect_packet_bytes,
             topic_alias_maximum=TOPIC_ALIAS_MAXIMUM,
         )
+        self.is_open = True  # until the client has ended
         self.has_more = False  # the client's time was used up; the server calls `receive` again in a later turn
         self.is_waiting = False  # a coroutine of `run` hasn't ended
         self._go_on: Callable[[object], None] | None = None  # continues that coroutine
@@ -104,7 +106,7 @@ class Inbox:
         turn_ends = core.clock.monotonic() + TURN_S
         is_metered = core.settings.is_metered and not client.identity.is_internal
         while protocol.undecoded_bytes:
-            if protocol.is_at_plain() and client.publisher is not None and core.storage.fault is None:
+            if client.publisher is not None and protocol.is_at_plain() and core.storage.fault is None:
                 client.publisher.take_plain_from(protocol, is_metered=is_metered)
 
             undecoded_bytes = protocol.undecoded_bytes
@@ -172,9 +174,11 @@ class Inbox:
     def close(self) -> None:
         """Drop all unhandled packets, and the coroutine that waits, because the client has ended."""
         self._client = None
-        self.has_more = False
-        self._stop_waiting()
-        self.protocol.receive_eof()
+        self.is_open = self.has_more = False
+        if self.is_waiting:
+            self._stop_waiting()
+        if self.protocol.undecoded_bytes:
+            self.protocol.receive_eof()
 
     # Rates: see `access/rates.py`.
 

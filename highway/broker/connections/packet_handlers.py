@@ -70,8 +70,7 @@ class PacketHandlers:
     def handle(self, client: Client, packet: Packet) -> None:
         """Handle one packet. The protocol has checked that the first one, and no other, is a CONNECT."""
         # A message whose acknowledgement has its offset must be the next one of its log.
-        acks_offsets = client.publisher is not None and client.publisher.acks_offsets
-        if acks_offsets or type(packet) not in _NEED_NO_FLUSH:
+        if type(packet) not in _NEED_NO_FLUSH or (client.publisher is not None and client.publisher.acks_offsets):
             self._buffer.flush()
         self._core.counters.messages_received += len(packet.packet_ids) if isinstance(packet, AckPacket) else 1
         if isinstance(packet, ConnectPacket):

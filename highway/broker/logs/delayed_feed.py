@@ -12,6 +12,7 @@ from functools import partial
 
 from highway.broker.core import Core
 from highway.broker.turns import TURN_S
+from highway.coroutines import answer_to, run
 from highway.errors import StorageError
 from highway.storage import Log, RecordBatch
 
@@ -62,33 +63,37 @@ class DelayedFeed(Feed):
         self.has_advanced = True
         if not self._asked and self._is_past_delays:
             self._asked = True
-            self._show_due(self.log.high_watermark)
+            run(self._show_due(self.log.high_watermark))
         elif not self._asked and not self._timer_set:
             self._asked = True
-            self._find_due(self.visible_end)
+            run(self._update())
 
     def _span_at(self, offset: int) -> Span:
         return next((span for span in self._earlier if offset < span.end), None) or Span(NO_LIMIT, self.delay_ms, 0)
 
-    def _find_due(self, start: int) -> None:
-        """Look for the first message from `start` on that isn't due."""
-        span = self._span_at(start)
-        self.log.offset_younger_than(span.delay_ms, partial(self._set_visible, start, span))
-
-    def _set_visible(self, start: int, span: Span, found: int | StorageError) -> None:
-        if isinstance(found, StorageError):
-            self._show_due(self.visible_end)  # the timer asks again
-        elif found >= span.end:
-            self._find_due(span.end)
-            return
-        else:
-            end = min(max(start, found), self.log.high_watermark)
-            if not self.is_known:
-                self.is_known = True
-                self._jump(end)
-            self._show_due(end)
+    async def _update(self) -> None:
+        """Make the messages visible that are due now."""
+        end = await self._find_due()
+        if end is None:
+            end = self.visible_end  # the timer asks again
+        elif not self.is_known:
+            self.is_known = True
+            self._jump(end)
+        await self._show_due(end)
         while self._when_known:
             self._when_known.pop(0)()
+
+    async def _find_due(self) -> int | None:
+        """Return the offset of the first message that isn't due; None if the log can't tell now."""
+        start = self.visible_end
+        while True:
+            span = self._span_at(start)
+            found: int | StorageError = await answer_to(partial(self.log.offset_younger_than, span.delay_ms))
+            if isinstance(found, StorageError):
+                return None
+            if found < span.end:
+                return min(max(start, found), self.log.high_watermark)
+            start = span.end
 
     def when_known(self, done: Callable[[], None]) -> None:
         if self.is_known:
@@ -97,8 +102,16 @@ class DelayedFeed(Feed):
             self._when_known.append(done)
             self.advance()
 
-    def _show_due(self, end: int, loaded: RecordBatch | StorageError | None = None) -> None:
-        """Read the messages below `end` from the log, and route them; `loaded` is the result of the last read."""
+    async def _show_due(self, end: int) -> None:
+        """Read the messages below `end` from the log, and route them."""
+        self._show_some(end, None)
+        while self.visible_end < end:
+            self._show_some(end, await answer_to(partial(self.log.load, self.visible_end)))
+        self._behind_since = None
+        self._ask_later()
+
+    def _show_some(self, end: int, loaded: RecordBatch | StorageError | None) -> None:
+        """Route what is in memory, for one turn; `loaded` is the result of the last read from disk."""
         before, turn_ends = self.visible_end, self.core.clock.monotonic() + TURN_S
         stored = loaded or self.log.read(self.visible_end)
         while self.visible_end < end and stored is not None:
@@ -109,11 +122,6 @@ class DelayedFeed(Feed):
             self.deliver.retain(self, self.invisible.popleft())
         if self.visible_end > before:
             self._advanced()
-        if self.visible_end < end:
-            self.log.load(self.visible_end, partial(self._show_due, end))
-        else:
-            self._behind_since = None
-            self._ask_later()
 
     def _is_due(self, batch: Batch) -> bool:
         """Return whether the retained messages of a batch may be set. The visible end passes deleted records early."""
