@@ -82,7 +82,7 @@ class Broker:
             routes=lambda topic_names: self.router.routes(topic_names),  # noqa: PLW0108  looked up at the call
             resolve=lambda routes: self.router.resolve(routes),  # noqa: PLW0108  likewise
             retain=lambda feed, batch: self.dispatcher.retain(feed, batch),  # noqa: PLW0108  likewise
-            route=lambda feed, batch: deliver_live(feed, batch, self.router),
+            deliver_live=lambda feed, batch: deliver_live(feed, batch, self.router),
         )
         self.logs = Logs(core, callbacks, parts.feed_type)
         router = Router(core, self.logs)

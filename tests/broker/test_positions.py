@@ -56,22 +56,22 @@ class History:
         steps = [self.publish] * 4 + [self.change_filter] * 3 + [self.change_rights] * 2
         steps += [self.move_topics, self.stall, self.read, self.wait, self.check_return]
         step = self.random.choice(steps)
-        self.steps.append((step.__name__, step()))
+        self.steps.append(f"{step.__name__}: {step()}")
 
     def is_matched(self, topic):
         return any(matches(name.encode(), topic.encode()) for name in self.filters)
 
     def publish(self):
         topics = self.random.choices(TOPICS, k=self.random.randint(1, 4))
-        for topic in topics:
-            number = len(self.topic_of)
+        numbered = dict(enumerate(topics, len(self.topic_of)))
+        for number, topic in numbered.items():
             self.topic_of.append(topic)
             if self.is_matched(topic):
                 self.owed.add(number)
             if self.is_matched(topic) or self.has_delay:
                 self.possible.add(number)
             self.harness.connect("publisher").send(packets.publish(topic, b"%d" % number, qos=2, packet_id=1))
-        return topics
+        return numbered
 
     def change_filter(self):
         name = self.random.choice(FILTERS)
@@ -122,11 +122,14 @@ class History:
         session = self.harness.broker.sessions["sensor"]
         session.subscriptions.enter_logs()
         reader, owed = session.subscriptions.ordinary, []
-        for feed in reader.cursors:
-            for record in records_of(self.harness, feed.log):
-                is_matched = self.is_matched(record[TOPIC].decode())
-                if is_matched and record[OFFSET] >= reader.next_offset(feed, record[TOPIC]):
-                    owed.append(int(record[PAYLOAD]))
+        self.steps += [f"  stored: {value.decode()}" for _, value in self.harness.storage.meta.items(b"u/sensor")]
+        self.steps.append(f"  postponed: { {feed.log.name: one for feed, one in reader.offsets.postponed.items()} }")
+        for feed, cursor in reader.cursors.items():
+            records = [one for one in records_of(self.harness, feed.log) if self.is_matched(one[TOPIC].decode())]
+            next_offsets = {one[TOPIC]: reader.next_offset(feed, one[TOPIC]) for one in records}
+            owed += [int(one[PAYLOAD]) for one in records if one[OFFSET] >= next_offsets[one[TOPIC]]]
+            offsets = {int(one[PAYLOAD]): one[OFFSET] for one in records}
+            self.steps.append(f"  log {feed.log.name}: cursor {cursor.next_offset}, {next_offsets=}, {offsets=}")
         return owed
 
     def check_return(self):
@@ -134,23 +137,23 @@ class History:
         self.got += [int(message.payload) for message in self.sensor.drain()]  # a stalled client reads what it was sent
         how = self.random.choice(["drop", "restart", "kill"])
         (self.sensor.drop if how == "drop" else getattr(self.harness, how))()
-        self.publish()
+        self.steps.append(f"{how}, then publish: {self.publish()}")
         self.wait()
         predicted = self.predict()
         self.allowed = ["#"]
         self.reconfigure(acl=rules(self.allowed))
         self.sensor = self.harness.connect("sensor", clean=False)
-        assert sorted(self.read()) == sorted(predicted), self.steps
+        assert sorted(self.read()) == sorted(predicted), "the delivery doesn't follow the rule"
         self.check_account()
         return how
 
     def check_account(self):
-        assert [number for number, count in Counter(self.got).items() if count > 1] == [], ("repeated", self.steps)
-        assert self.owed - set(self.got) == set(), ("lost", self.steps)
-        assert set(self.got) - self.possible == set(), ("never owed", self.steps)
+        assert [number for number, count in Counter(self.got).items() if count > 1] == [], "repeated"
+        assert self.owed - set(self.got) == set(), "lost"
+        assert set(self.got) - self.possible == set(), "never owed"
         for topic in TOPICS:
             numbers = [number for number in self.got if self.topic_of[number] == topic]
-            assert numbers == sorted(numbers), ("out of order", topic, self.steps)
+            assert numbers == sorted(numbers), f"{topic} is out of order"
 
 
 def records_of(harness, log):
@@ -170,6 +173,9 @@ def records_of(harness, log):
 @pytest.mark.parametrize("seed", range(RUNS))
 def test_a_returning_session_gets_what_the_rule_predicts(tmp_path, seed):
     history = History(tmp_path, seed)
-    for _ in range(60):
-        history.step()
-    history.check_return()
+    try:
+        for _ in range(60):
+            history.step()
+        history.check_return()
+    finally:
+        print(*history.steps, sep="\n")  # noqa: T201  pytest shows them after a failure

@@ -19,8 +19,8 @@ class SharedFeed(Feed):
 
     log: SharedLog
 
-    def __init__(self, log: Log, deliver: FeedCallbacks, core: Core) -> None:
-        super().__init__(log, deliver, core)
+    def __init__(self, log: Log, callbacks: FeedCallbacks, core: Core) -> None:
+        super().__init__(log, callbacks, core)
         self._own: dict[int, Batch] = {}  # batches of this node that are about to become visible, by offset
         self._taken = log.high_watermark  # end of the messages that are in `invisible` or delivered
         self._has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `awaited_messages`

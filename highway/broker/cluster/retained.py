@@ -53,9 +53,8 @@ class SharedRetained(Retained):
         """Apply the change of a key `r/` or `d/` that the engine reports."""
         if key.startswith(b"r/"):
             if not self._stale:
-                self._core.scheduler.call_soon(
-                    self._refresh
-                )  # most come with their log before that, and have an offset
+                # Most changes come with the messages of their log before that, and then have an offset.
+                self._core.scheduler.call_soon(self._refresh)
             self._stale.add(key[2:])
         elif value is not None:
             log, offset, message = decode_delayed(key, value)

@@ -101,9 +101,14 @@ class ConnectHandler:
                 self._refuse(client, packet, refusal)
                 return
 
-        # Nothing waits between the checks and the end of `_attach`, so that no other client can come in between.
+        # There is no `await` between the last check and storing, so no other client can come in between.
         session, is_present, puts = self._take_over_session(client, packet)
-        recipient, expiry_s = self._attach(client, packet, session, rights, will, puts)
+        recipient, expiry_s = self._attach(client, packet, session, rights, has_will=will is not None)
+        puts += self._will_puts(client, packet, will)
+        puts += _session_puts(session)
+        self._core.store(puts, FAST)
+
+        # The CONNACK is made before the wait, because a reload must not change the limits that it announces.
         connack = self._connack(client, packet, recipient, expiry_s, is_present=is_present)
         if puts and not await self._wait_until_stored(client, packet):
             client.end(ReasonCode.SERVER_UNAVAILABLE)
@@ -244,10 +249,8 @@ class ConnectHandler:
     def _find_room(self, client: Client, packet: ConnectPacket) -> None:
         """Raise ProtocolError if there are too many sessions. This is the last check, because it may end another session."""
         session = self._sessions.get(client.client_id)
-        if (
-            session is not None and session.persistent
-        ):  # one that ends with its connection was not counted when it began
-            return
+        if session is not None and session.persistent:
+            return  # it has its room already, unlike a session that would have ended with its connection
         others = len(self._sessions) - (session is not None)
         needs_room = packet.session_expiry_interval and others >= self._core.settings.max_sessions
         if needs_room and not self._admission.make_room(_claim_of(client)):
@@ -269,46 +272,36 @@ class ConnectHandler:
     # 4. Attach.
 
     def _attach(
-        self,
-        client: Client,
-        packet: ConnectPacket,
-        session: Session,
-        rights: Rights | None,
-        will: Will | None,
-        puts: Puts,
+        self, client: Client, packet: ConnectPacket, session: Session, rights: Rights | None, *, has_will: bool
     ) -> tuple[Recipient, int]:
-        """Join a client and its session; return its recipient, and the granted session expiry in seconds.
-
-        The changes of the session and the will are added to `puts`, and all of these are stored.
-        """
+        """Join a client and its session; return its recipient, and the granted session expiry in seconds."""
         core = self._core
         bridge = _NO_BRIDGE
         if packet.is_bridge or packet.properties:
             bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
         if session.visit or bridge is _BOOKMARKING:
             note_visit(session, packet.properties)
-        if will is not None and packet.properties.session_expiry_interval == 0:
-            will = replace(
-                will, delay_interval=0
-            )  # the session ends with its connection, and the delay can't be longer
-        puts += self._wills.set_puts(client.client_id, will, client.identity)
 
         session.logged_in(client.identity)
         expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
         recipient = Recipient(session, client.link, client.end, packet, rights, bridge)
         publisher = Publisher(client, recipient, packet, core, self._router, self._dispatcher, self._admission.rates)
-        client.accept(recipient, publisher, has_will=will is not None)
+        client.accept(recipient, publisher, has_will=has_will)
         attach(recipient, core.time.now_ms())
-
-        puts += _session_puts(session)
-        core.store(puts, FAST)  # `_wait_until_stored` has them written
         self._clients.connected(client)
         return recipient, expiry_s
 
     # 5. Store.
 
+    def _will_puts(self, client: Client, packet: ConnectPacket, will: Will | None) -> Puts:
+        """Return the changes that store the will of a client, or delete that of its earlier connection."""
+        if will is not None and packet.properties.session_expiry_interval == 0:
+            # The session ends with its connection, and the will delay can't be longer.
+            will = replace(will, delay_interval=0)
+        return self._wills.set_puts(client.client_id, will, client.identity)
+
     async def _wait_until_stored(self, client: Client, packet: ConnectPacket) -> bool:
-        """Wait until the changes are written. Return False if the session has gone on at another node of a cluster."""
+        """Have the stored changes written, and wait for that. Return False if the session has gone on at another node of a cluster."""
         login = client.login  # the broker's own clients have none
         if login is not None:
             login.begin_queueing()  # a time-out would publish the will of every client that connects to a frozen disk

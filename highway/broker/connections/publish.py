@@ -2,7 +2,7 @@
 
 A message comes in one of three ways:
 
-    plain      its topic is known and it asks for nothing special (`mqtt/plain_messages.py`), so it needs no checks
+    plain      its topic is known and it asks for nothing special (`mqtt/plain_messages.py`), so the topic needs no check
     checked    any other PUBLISH. After its checks, its topic is known
     bundled    a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
 
@@ -117,7 +117,7 @@ class Publisher:
             self._window = ReceiveWindow(core.settings.receive_maximum)
             self.acks_offsets = packet.properties.first_user_property("ack-offsets") == "1"
 
-    # 1. Plain messages. The decoder writes them directly into the batch of the buffer.
+    # 1. Plain messages. The decoder writes them directly into the batch, which all clients share.
 
     def take_plain(self, data: bytes) -> int:
         """Take the plain messages at the start of a read; return the position after them."""
@@ -162,29 +162,26 @@ class Publisher:
 
     def _take_single(self, route: Route, packet_id: bytes, payload: bytes) -> None:
         """Take a read that is one plain QoS 1 message, in half the time of `_take_columns`."""
+        if not self._admit(1, 1):
+            return
         puback = PUBACK + packet_id
-        if self._window is not None:
-            if not self._take_room(1):
-                return
-            if reason_code := self._puback_code(route):
-                puback = ack_bytes([packet_id], reason_code=reason_code)
+        if self._window is not None and (reason_code := self._puback_code(route)):  # only MQTT 5 has the two
+            puback = ack_bytes([packet_id], reason_code=reason_code)
         self._buffer.batch.append(route, 1, b"", payload)
         self._buffer.answer(self, puback, 1, pubacks=1)
 
-        self._has_published = True
+        self._count_received(1, len(payload))
         if route not in self._core.devices.just_noted:
             self._note_devices((route,))
         counters = self._core.counters
         counters.messages_received += 1
-        counters.publish_received += 1
-        counters.publish_bytes_received += len(payload)
         counters.control_sent += 1
 
     def _take_columns(self, read: Callable[[PublishColumns, list[bytes]], int]) -> int:
         """Let `read` add plain messages to the batch, and acknowledge them; return the position after them."""
         batch = self._buffer.batch
         begin = len(batch.payloads)
-        packet_ids: list[bytes] = []
+        packet_ids: list[bytes] = []  # of the messages with QoS 1 and 2
         position = read(batch, packet_ids)
         if len(batch.payloads) == begin:
             return position
@@ -192,10 +189,7 @@ class Publisher:
         routes, flags, payloads = batch.routes[begin:], batch.flags[begin:], batch.payloads[begin:]
         is_usual = max(flags) <= 1  # no message has QoS 2 or RETAIN
         qos_2_ids = {} if is_usual else self._examine_flags(begin, packet_ids)
-        refusal = self._why_no_room(len(packet_ids) - len(qos_2_ids), qos_2_ids.values()) if packet_ids else None
-        if refusal is not None:
-            self._buffer.keep_only(range(begin))  # first, because closing a connection appends the batch
-            self._client.end_because(refusal.detail, refusal.reason_code)
+        if not self._admit(len(payloads), len(packet_ids) - len(qos_2_ids), qos_2_ids.values(), in_batch=True):
             return position
 
         self._count_received(len(payloads), sum(map(len, payloads)))
@@ -258,7 +252,7 @@ class Publisher:
         """Handle a PUBLISH that isn't plain. [MQTT-3.3.4-1]"""
         inbox = self._client.inbox
         if is_bundle(packet):
-            if self._take_room(1):
+            if self._admit(0, 1):  # the packet is in flight; its messages are admitted part by part
                 inbox.run(self._take_bundle(packet))
             return
 
@@ -301,10 +295,10 @@ class Publisher:
 
     def _take_checked(self, packet: PublishPacket, *, is_allowed: bool) -> None:
         """Accept or refuse one message, now that nothing has to wait any more."""
-        self._count_received(1, len(packet.payload))
         qos_2_ids = [packet.packet_id] if packet.qos == 2 else []
-        if packet.qos and not self._take_room(packet.qos == 1, qos_2_ids):
+        if not self._admit(1, int(packet.qos == 1), qos_2_ids):
             return
+        self._count_received(1, len(packet.payload))
         try:
             requests = self._requests_of(packet)
             if packet.qos == 2 and packet.dup and packet.packet_id in self._recipient.session.received:
@@ -472,6 +466,8 @@ class Publisher:
             if not requests.producer:
                 raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
             part = self._next_part(whole, rest.start)
+            if not self._admit(len(part.payloads), 0):
+                return None
             stored, _, refused = self._dispatcher.publish_bundle(part, self._recipient, requests)
         except ProtocolError as error:
             self._refuse_bundle(packet, error)
@@ -528,23 +524,25 @@ class Publisher:
             answer.properties.add_user_property("refused", ",".join(map(str, refused)))
         self._queue_ack(answer, stored, SAFE)  # also for repetitions, which may not be synced yet
 
-    # 4. Limits and counts, for all three ways.
+    # 4. Limits and counts. In all three ways, each message passes `_admit` and then `_count_received`.
 
-    def _why_no_room(self, qos_1_count: int, qos_2_ids: Collection[int]) -> ProtocolError | None:
-        """Count messages as in flight. Return why the connection must end if they are too many, and else None."""
+    def _admit(self, count: int, qos_1_count: int, qos_2_ids: Collection[int] = (), *, in_batch: bool = False) -> bool:
+        """Return whether the limits of the connection allow `count` more messages. If not, close it.
+
+        Some of them are in flight from now on: `qos_1_count` with QoS 1, and those with the packet ids `qos_2_ids`. With
+        `in_batch`, the decoder has written them to the end of the batch already.
+        """
         if qos_2_ids and not self._recipient.session.may_receive(qos_2_ids):
-            return ProtocolError(why_refused("more QoS 2 messages without PUBREL"), ReasonCode.QUOTA_EXCEEDED)
-        if self._window is not None and not self._window.take(qos_1_count, qos_2_ids):
+            why, reason_code = why_refused("more QoS 2 messages without PUBREL"), ReasonCode.QUOTA_EXCEEDED
+        elif self._window is not None and not self._window.take(qos_1_count, qos_2_ids):
             self._core.counters.limited["receive_maximum"] += 1
-            return ProtocolError("the client exceeded the receive maximum", ReasonCode.RECEIVE_MAXIMUM_EXCEEDED)
-        return None
-
-    def _take_room(self, qos_1_count: int, qos_2_ids: Collection[int] = ()) -> bool:
-        """Count messages as in flight. If they are too many, close the connection and return False."""
-        refusal = self._why_no_room(qos_1_count, qos_2_ids)
-        if refusal is not None:
-            self._client.end_because(refusal.detail, refusal.reason_code)
-        return refusal is None
+            why, reason_code = "the client exceeded the receive maximum", ReasonCode.RECEIVE_MAXIMUM_EXCEEDED
+        else:
+            return True
+        if in_batch:  # first, because closing a connection appends the batch
+            self._buffer.keep_only(range(len(self._buffer.batch.payloads) - count))
+        self._client.end_because(why, reason_code)
+        return False
 
     def _count_received(self, count: int, payload_bytes: int) -> None:
         self._has_published = True

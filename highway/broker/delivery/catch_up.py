@@ -7,7 +7,11 @@
     5. retained    those that a SUBSCRIBE asks for follow the messages that were missed before it
     6. detach      the cursors stay where they are, and are stored with the messages in flight
 
-`deliver_pending` takes steps 2 to 5, also for a client that was online but too slow. Nothing here blocks. Sending stops
+`deliver_pending` takes steps 2 to 5, also for a client that was online but too slow. Step 5 may come in the middle of step
+3: each message and each SUBSCRIBE has a number, its order of arrival, and retained messages are sent at that of their
+SUBSCRIBE. Until then they wait as a `RetainedSnapshot`.
+
+Nothing here blocks. Sending stops
 when the receive window is full, the socket is congested, a read from disk is needed, or the session's share of this turn
 of the event loop is used. `Recipient.wake` then schedules the next call.
 """
@@ -120,16 +124,16 @@ def _deliver_to(recipient: Recipient) -> bool:
         # Retained messages may have waited for what was just sent.
         return has_more or bool(subscriptions.snapshots and subscriptions.next_snapshot())
     has_more = False
-    if not _is_due(recipient, snapshot):
+    if not _may_send_retained(recipient, snapshot):
         has_more = _send_missed(recipient, snapshot)
-    return _send_snapshots(recipient) if _is_due(recipient, snapshot) else has_more
+    return _send_snapshots(recipient) if _may_send_retained(recipient, snapshot) else has_more
 
 
 # 3. Missed messages.
 
 
 def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> bool:
-    """Give each reader that is due a turn, up to the retained messages that wait; return True if more can be sent."""
+    """Give the readers that are behind a turn, up to the retained messages that wait; return True if more can be sent."""
     core = recipient.core
     for count, online in enumerate(list(recipient.due)):
         if recipient.paused:
@@ -147,7 +151,9 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
 
         if not online.behind:
             online.end_turns()
-        elif has_more or before <= online.behind.first_order() < LAST:
+            continue
+        has_stopped_for_retained = before <= online.behind.first_order() < LAST
+        if has_more or has_stopped_for_retained:
             recipient.wake()
     return bool(recipient.due) and not recipient.paused
 
@@ -344,7 +350,7 @@ class Turn:
 # 5. Retained messages.
 
 
-def _is_due(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
+def _may_send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
     """Return whether the session has got the messages that must come before some retained ones."""
     return snapshot.is_due(recipient.session.subscriptions.ordinary, recipient.stopped_logs)
 
@@ -352,7 +358,7 @@ def _is_due(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
 def _send_snapshots(recipient: Recipient) -> bool:
     """Send the retained messages that are due; return True if more can be sent in the next turn."""
     core, subscriptions, left = recipient.core, recipient.session.subscriptions, TURN_RETAINED
-    while (snapshot := subscriptions.next_snapshot()) and _is_due(recipient, snapshot):
+    while (snapshot := subscriptions.next_snapshot()) and _may_send_retained(recipient, snapshot):
         # A retained message with QoS 0 would be lost if the connection ended while it waits behind other packets.
         if recipient.paused or not recipient.inflight.has_room or recipient.has_queued_packets:
             return False

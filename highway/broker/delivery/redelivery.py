@@ -70,11 +70,10 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
         batch = loader.read(where)
         if batch is None:
             return False
-        found = (
-            ordinary.router.copies.record(cursor.feed, where)
-            if isinstance(batch, EmptyRange)
-            else batch.record_at(where)
-        )
+        if isinstance(batch, EmptyRange):
+            found = ordinary.router.copies.record(cursor.feed, where)
+        else:
+            found = batch.record_at(where)
         if found is None:
             _report_deleted(recipient, cursor, where)
             return True
@@ -158,18 +157,18 @@ def _skip_first(recipient: Recipient, reason: str, record: Record) -> None:
 
 def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
     """Report a gap, because retention or damage removed the first message to resend, and perhaps later ones."""
-    inflight, end, start = recipient.inflight, offset, cursor.feed.log.log_start_offset
-    kept = recipient.session.subscriptions.router.copies
-    start = min([start, *kept.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)])
+    inflight = recipient.inflight
+    copies = recipient.session.subscriptions.router.copies
+    next_copy = copies.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)
+    start = min([cursor.feed.log.log_start_offset, *next_copy])  # of the messages that can still be read
+    end = offset  # of those that are gone
     gone: list[int] = []
     for packet_id in inflight.resend:
         other, where, state = inflight.get(packet_id) or (None, 0, RELEASED)
-        if (
-            not isinstance(where, int)
-            or other is not cursor
-            or state == RELEASED
-            or (gone and (not end <= where < start or where in kept.in_log(cursor.feed)))
-        ):
+        if not isinstance(where, int) or other is not cursor or state == RELEASED:
+            break
+        is_deleted_too = end <= where < start and where not in copies.in_log(cursor.feed)
+        if gone and not is_deleted_too:
             break
         gone.append(packet_id)
         end = where + 1

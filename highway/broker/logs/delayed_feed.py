@@ -31,9 +31,9 @@ class DelayedFeed(Feed):
     is_delayed = True
 
     def __init__(
-        self, log: Log, deliver: FeedCallbacks, core: Core, delay_ms: int, earlier: Sequence[Span] = ()
+        self, log: Log, callbacks: FeedCallbacks, core: Core, delay_ms: int, earlier: Sequence[Span] = ()
     ) -> None:
-        super().__init__(log, deliver, core, delay_ms)
+        super().__init__(log, callbacks, core, delay_ms)
         self._earlier = earlier
         self.is_known = log.log_start_offset == log.log_end_offset
         self._when_known: list[Callable[[], None]] = []
@@ -119,7 +119,7 @@ class DelayedFeed(Feed):
                 break
             stored = self.log.read(self.visible_end) if self.core.clock.monotonic() < turn_ends else None
         while self.invisible and self._is_due(self.invisible[0]):
-            self.deliver.retain(self, self.invisible.popleft())
+            self.callbacks.retain(self, self.invisible.popleft())
         if self.visible_end > before:
             self._advanced()
 
@@ -141,7 +141,7 @@ class DelayedFeed(Feed):
         batch = self._batch_of(stored.columns().select(indexes)) if len(indexes) == end - self.visible_end else None
         if batch is None:
             self._jump(end)
-        elif self.deliver.resolve(batch.routes):
+        elif self.callbacks.resolve(batch.routes):
             self._show(batch)
         elif self._behind_since is None:
             self._behind_since = self.core.clock.monotonic()

@@ -1,14 +1,16 @@
-"""Layouts: which topics went to which logs since when, and so where a subscription begins in a log that it reads later.
+"""Which topics went to which logs since when. This says where a subscription begins in a log that it reads only later.
 
-Each change of the topic entries begins an epoch, and so does a `per_topic` entry that has to pass a topic on. An epoch
-has the end of each log at that moment. No earlier message there is on a topic that only this epoch leads to the log.
-So a reload touches no offline session, and deleted messages of other topics are not reported as their loss. It also has
-where the logs of the epoch before it ended, so that a topic doesn't wait for what a log has stored after it has left.
-In a cluster the two differ, because the nodes change one after the other.
+An epoch is a time in which each topic goes to the same log. A new one begins when the topic entries change, and when a
+full `per_topic` entry has to pass a topic on. It records two offsets for each log:
 
-The logs of single topics are not listed: each has only its own topic, from its origin on.
+    ends       where its logs ended when it began. A topic that has just moved into one has no message below that offset.
+               So an offline session needs no change at a reload, and isn't told of older gaps in that log
+    left_at    where the logs of the epoch before ended. A topic that has moved out of one doesn't wait for later messages
 
-    e/layouts    JSON: [[commit time, [[filter, log, kind], ...], {log: end}, {log of the epoch before: end}], ...]
+The two differ only in a cluster, because its nodes change one after the other. The logs of single topics are not listed:
+each has only its own topic, from its origin on.
+
+    e/layouts    JSON: [[commit time, [[filter, log, kind], ...], ends, left_at], ...]
 """
 
 import enum
@@ -89,6 +91,7 @@ class RoutingEpoch:
         return tuple(rule for rule in self.rules if rule.kind is not Kind.EARLIER)
 
 
+# For each epoch, the logs of a filter: (log, its end when the epoch began, whether a full entry passes topics on to it).
 _Uses = list[tuple[RoutingEpoch, list[tuple[str, int, bool]]]]
 
 
@@ -137,13 +140,15 @@ class RoutingEpochs:
 
     def went_to(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
         """Return whether a message on a topic with this commit time is certainly in a log."""
-        for epoch, uses in self._uses(topic_name):
-            if epoch.since_ms <= commit_ms and [(name, is_passed_on) for name, _, is_passed_on in uses] != [
-                (log, False)
-            ]:
+        for epoch, uses in self._uses(topic_name):  # the newest first
+            if epoch.since_ms > commit_ms:
+                continue
+            logs = [(name, is_passed_on) for name, _, is_passed_on in uses]
+            if logs != [(log, False)]:
                 return False
+            # A message from the millisecond in which an epoch began may belong to the one before.
             if epoch.since_ms < commit_ms or epoch is self._epochs[0]:
-                return epoch.since_ms <= commit_ms
+                return True
         return False
 
     def had_used(self, log: str, topic_name: bytes, commit_ms: int) -> bool:

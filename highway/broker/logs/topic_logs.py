@@ -69,9 +69,9 @@ class TopicLogs(TopicMap[Feed]):
 class Logs:
     """All logs as feeds: `feeds` by name, `entries` in the order of the configuration."""
 
-    def __init__(self, core: Core, deliver: FeedCallbacks, feed_type: type[Feed] = Feed) -> None:
+    def __init__(self, core: Core, callbacks: FeedCallbacks, feed_type: type[Feed] = Feed) -> None:
         self._core = core
-        self._deliver = deliver
+        self._callbacks = callbacks
         self._feed_type = feed_type  # for logs without a delay
         self.feeds: dict[str, Feed] = {}
         self.entries: Sequence[TopicEntry] = ()
@@ -393,9 +393,9 @@ class Logs:
         head, slash, topic_name = log.name.partition("/")
         delay_ms, earlier = self._delays.of(log), self._delays.earlier(log)
         if delay_ms or earlier:
-            feed: Feed = DelayedFeed(log, self._deliver, self._core, delay_ms, earlier)
+            feed: Feed = DelayedFeed(log, self._callbacks, self._core, delay_ms, earlier)
         else:
-            feed = self._feed_type(log, self._deliver, self._core)
+            feed = self._feed_type(log, self._callbacks, self._core)
         self.feeds[log.name] = feed
         if not feed.is_known:
             self._unknown.append(feed)

@@ -130,7 +130,7 @@ class AppendBuffer:
         self._released.update((key, None) for key, _ in puts)
 
     def keep_only(self, indexes: Sequence[int]) -> None:
-        """Remove all other messages from the batch. No answer may wait for these, or for later ones."""
+        """Replace `batch` by a new one with only these messages. No answer may wait for a removed or a later one."""
         self.batch = self.batch.select(indexes)
 
     def add_bundle(self, routes: Sequence[Route], bundle: Bundle, client_id: str) -> None:

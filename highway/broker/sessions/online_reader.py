@@ -43,9 +43,7 @@ class EncodingKey(NamedTuple):
     """All that the packets of a reader depend on, apart from packet ids."""
 
     is_mqtt_5: bool
-    all_options: frozenset[
-        tuple[bytes, DeliveryOptions]
-    ]  # of each subscription, with its filter as the client wrote it
+    all_options: frozenset[tuple[bytes, DeliveryOptions]]  # by the name of each subscription
     rights: Rights | None
     right: Right
     is_plain: bool
