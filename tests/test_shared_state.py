@@ -30,6 +30,7 @@ CONSTANTS = (
 SHARED = {
     "DISK": "has no state",
     "NO_ITEMS": "stays empty",
+    "NO_OFFSETS": "stays empty",
     "NO_TOPICS": "stays empty",
     "NOTHING_IN_FLIGHT": "stays empty",
     "NOT_BEHIND": "stays empty",

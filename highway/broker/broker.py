@@ -150,14 +150,17 @@ class Broker:
         """Store the positions of sessions and groups that have moved, at regular intervals."""
         for round_number in count(1):
             await self._sleep(POSITIONS_INTERVAL_S)
-            for feed in self.logs.feeds.values():
-                rounds_apart = 1 + len(feed.cursors) // IDLE_POSITIONS
-                if feed.has_advanced and round_number % rounds_apart == 0:
-                    feed.note_live_positions()
-            recipients = [client.recipient for client in self.clients.values() if client.recipient is not None]
-            left: list[Recipient | Group] = [*recipients, *self.sessions.groups.values()]
-            while self._store_some(left):
-                await self._sleep(0)
+            await self._store_round(round_number)  # its variables must not keep logs and clients during the sleep
+
+    async def _store_round(self, round_number: int) -> None:
+        for feed in self.logs.feeds.values():
+            rounds_apart = 1 + len(feed.cursors) // IDLE_POSITIONS
+            if feed.has_advanced and round_number % rounds_apart == 0:
+                feed.note_live_positions()
+        recipients = (client.recipient for client in self.clients.values() if client.recipient is not None)
+        left: list[Recipient | Group] = [*recipients, *self.sessions.groups.values()]
+        while self._store_some(left):
+            await self._sleep(0)
 
     def _store_some(self, left: list[Recipient | Group]) -> bool:
         """Store the positions of as many of `left` as fit into one turn of the event loop; return whether to go on."""

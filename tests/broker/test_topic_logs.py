@@ -314,21 +314,22 @@ def test_a_log_stays_while_a_former_member_of_a_group_owes_an_acknowledgement(sh
     assert logs(short) == {"other": 0}
 
 
-@pytest.mark.parametrize("others", [1, 200])
-def test_removing_a_log_examines_only_its_readers(
-    short: BrokerHarness, others: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for number in range(others):
-        short.connect(f"other-{number}", clean=False).send(packets.subscribe(1, ("b/#", 1), ("$share/g/b", 1))).drop()
-    short.connect("s", clean=False).send(packets.subscribe(1, ("a/#", 1))).drop()
-    publish(short, "a/1", b"1")
-    with monkeypatch.context() as patch:
-        patch.setattr("highway.broker.broker.remove_empty_logs", AsyncMock())
-        expire_all_messages(short)
-    assert "own/a/1" in logs(short)
-    broker = short.broker
-    assert calls_of(lambda: run(remove_empty_logs(broker.core, broker.router, broker.dispatcher.buffer))) < 600
-    assert logs(short) == {"other": 0}
+def test_removing_a_log_examines_only_its_readers(short: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    broker, calls = short.broker, []
+    for others in (1, 200):
+        for number in range(others):
+            other = short.connect(f"other-{number}", clean=False)
+            other.send(packets.subscribe(1, ("b/#", 1), ("$share/g/b", 1))).drop()
+        short.connect("s").drop()
+        short.connect("s", clean=False).send(packets.subscribe(1, ("a/#", 1))).drop()
+        publish(short, "a/1", b"1")
+        with monkeypatch.context() as patch:
+            patch.setattr("highway.broker.broker.remove_empty_logs", AsyncMock())
+            expire_all_messages(short)
+        assert "own/a/1" in logs(short)
+        calls.append(calls_of(lambda: run(remove_empty_logs(broker.core, broker.router, broker.dispatcher.buffer))))
+        assert logs(short) == {"other": 0}
+    assert calls[1] < calls[0] + 50
 
 
 @pytest.mark.parametrize("again", ["", "restart", "kill"])

@@ -508,6 +508,7 @@ def restore(reader: SessionReader, subscription: Subscription, row: Mapping[str,
 def restore_postponed(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
     """Like `postpone`, for a filter that is stored already."""
     reader.own_offsets().add_postponed(feed, topic_filter, offset)
+    reader.session.subscriptions.note_postponed()
 
 
 def restore_checks(reader: SessionReader) -> None:

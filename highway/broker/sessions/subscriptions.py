@@ -61,7 +61,17 @@ _ENDED = SessionReader(cast("Any", None), cast("Any", None), ORDINARY)
 class Subscriptions:
     """All subscriptions of one session, also shared ones, and its positions in the logs."""
 
-    __slots__ = ("_logs_seen", "_positions", "_size", "groups", "ordinary", "replays", "snapshots", "uses_no_local")
+    __slots__ = (
+        "_logs_seen",
+        "_positions",
+        "_size",
+        "groups",
+        "has_postponed",
+        "ordinary",
+        "replays",
+        "snapshots",
+        "uses_no_local",
+    )
 
     def __init__(self, ordinary: SessionReader) -> None:
         self.ordinary = ordinary
@@ -69,6 +79,7 @@ class Subscriptions:
         self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
         self.snapshots: dict[bytes, RetainedSnapshot] = NO_ITEMS  # to send, by name of the subscription
         self.uses_no_local = False  # whether a subscription that isn't shared has or had No Local
+        self.has_postponed = False  # whether a reader has ever postponed topics; if not, storing examines no reader
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._size = 0  # estimated memory
         self._positions: dict[bytes, int] = NO_ITEMS  # that a group or replay began with, by name of the subscription
@@ -115,6 +126,9 @@ class Subscriptions:
 
     def note_no_local(self) -> None:
         self.uses_no_local = True
+
+    def note_postponed(self) -> None:
+        self.has_postponed = True
 
     def count_added(self, name: bytes) -> None:
         self._grow(self._size_of(name))

@@ -19,7 +19,8 @@ from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 
-RUNS = int(os.environ.get("HIGHWAY_POSITION_RUNS", "60"))
+RUNS = int(os.environ.get("HIGHWAY_MODEL_RUNS", "60"))
+SEED = int(os.environ.get("HIGHWAY_MODEL_SEED", "0"))
 TOPICS = ("a/x", "a/y", "b/x", "b/y")
 FILTERS = (*TOPICS, "a/+", "b/+", "+/x", "+/y", "+/+")
 ENTRIES = (b"a/#", "slow", Durability.SAFE), (b"+/x", "x", Durability.SAFE), (b"#", "other", Durability.SAFE)
@@ -44,9 +45,10 @@ class History:
         )
         self.all_entries = self.harness.settings.entries
         self.allowed = ["#"]
-        self.filters = set()
         self.sensor = self.harness.connect("sensor", clean=False)
-        self.steps = []
+        self.filters = set(self.random.sample(FILTERS, 3))
+        self.sensor.send(packets.subscribe(1, *((name, 2) for name in sorted(self.filters))))
+        self.steps = [f"subscribe: {sorted(self.filters)}"]
         self.topic_of = []  # by number of the message, which is its payload
         self.owed = set()  # messages that some filter has matched from their publishing until now
         self.possible = set()  # messages that some filter matched when they came, or while they were delayed
@@ -95,7 +97,9 @@ class History:
         self.harness.settle()
 
     def change_rights(self):
-        self.allowed = self.random.choice([["#"], self.random.sample(FILTERS[:-1], 3)])
+        subscribed = sorted(filter(self.may_subscribe, self.filters - {"+/+"}))
+        one_less = self.random.sample(subscribed, max(0, len(subscribed) - 1))
+        self.allowed = self.random.choice([["#"], self.random.sample(FILTERS[:-1], 3), one_less, one_less])
         self.reconfigure(acl=rules(self.allowed))
         return self.allowed
 
@@ -170,7 +174,7 @@ def records_of(harness, log):
     return records
 
 
-@pytest.mark.parametrize("seed", range(RUNS))
+@pytest.mark.parametrize("seed", range(SEED, SEED + RUNS))
 def test_a_returning_session_gets_what_the_rule_predicts(tmp_path, seed):
     history = History(tmp_path, seed)
     try:
