@@ -52,7 +52,7 @@ def test_every_counter_has_its_own_topic() -> None:
     counters.skipped.update(denied=1, expired=2, too_large=4)
     shown = {value(counters) for name, value in SYS_TOPICS.items() if not name.startswith(b"heap/")}
     sums = {
-        counters.clients_connected + counters.clients_disconnected,
+        counters.sessions - counters.clients_connected,
         counters.messages_sent,
         counters.publish_dropped,
     }

@@ -205,7 +205,7 @@ class Handover:
         Both nodes of a move do that, so that a sensor which has missed nothing needs no search.
         """
         reader = session.subscriptions.ordinary
-        for feed, cursor in () if reader.paused or reader.offsets.postponed else reader.cursors.items():
+        for feed, cursor in () if reader.paused_subscriptions or reader.offsets.postponed else reader.cursors.items():
             start = cursor.next_offset
             if not feed.log.log_start_offset <= start < feed.visible_end:
                 continue

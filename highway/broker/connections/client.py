@@ -85,7 +85,7 @@ class Client:
 
     @property
     def is_logging_in(self) -> bool:
-        return self.inbox.is_waiting and self.recipient is None
+        return self.recipient is None and self.inbox.is_waiting
 
     @property
     def rate_key(self) -> str:

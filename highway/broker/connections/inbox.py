@@ -122,12 +122,13 @@ class Inbox:
             else:
                 self._handle(client, packet)
 
+            if not protocol.undecoded_bytes:
+                return
             if self.is_waiting:
-                if protocol.undecoded_bytes:
-                    client.link.pause_reading()
+                client.link.pause_reading()
                 return
             if core.clock.monotonic() >= turn_ends:
-                self.has_more = protocol.undecoded_bytes > 0
+                self.has_more = True
                 return
 
     # Waiting.

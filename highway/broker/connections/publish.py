@@ -1,13 +1,16 @@
 """Take the messages of one client, and acknowledge them when they are stored. Read this file from top to bottom.
 
-A message comes in one of three ways:
+A message comes in one of three ways, which share the next two sections:
 
-    plain      its topic is known and it asks for nothing special (`mqtt/plain_messages.py`), so the topic needs no check
-    checked    any other PUBLISH. After its checks, its topic is known
-    bundled    a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
+    1. plain       its topic is known and it asks for nothing special (`mqtt/plain_messages.py`)
+    2. checked     any other PUBLISH. After the checks of its topic, that topic is known
+    3. bundled     a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
+    4. limits      `_admit` counts the messages, and closes the connection if they are too many
+    5. answers     `_acknowledge` makes their PUBACKs and PUBRECs
+    6. PUBREL      ends the exchange of a QoS 2 message
 
-Each way adds its messages and their acknowledgements to the `AppendBuffer` (`publishing/append_buffer.py`), where the way
-continues. The buffer appends the messages to their logs, and calls `send_answer` when they are durable enough.
+The messages and their acknowledgements go to the `AppendBuffer` (`publishing/append_buffer.py`), where the way continues.
+The buffer appends the messages to their logs, and calls `send_answer` when they are durable enough.
 """
 
 from __future__ import annotations
@@ -122,7 +125,8 @@ class Publisher:
     def take_plain(self, data: bytes) -> int:
         """Take the plain messages at the start of a read; return the position after them."""
         decoder = self._decoder
-        if not decoder.known_topics and data < PUBACK:  # only PUBLISH and CONNECT begin with a lower byte
+        # PUBACK is the two bytes with which that packet begins. After the CONNECT, only a PUBLISH sorts lower.
+        if not decoder.known_topics and data < PUBACK:
             self._know_first_topic(data)
         single = decoder.read_single(data)
         if single is None:
@@ -162,7 +166,7 @@ class Publisher:
 
     def _take_single(self, route: Route, packet_id: bytes, payload: bytes) -> None:
         """Take a read that is one plain QoS 1 message, in half the time of `_take_columns`."""
-        if not self._admit(1, 1):
+        if not self._admit(count=1, payload_bytes=len(payload), qos_1_count=1):
             return
         puback = PUBACK + packet_id
         if self._window is not None and (reason_code := self._puback_code(route)):  # only MQTT 5 has the two
@@ -170,7 +174,6 @@ class Publisher:
         self._buffer.batch.append(route, 1, b"", payload)
         self._buffer.answer(self, puback, 1, pubacks=1)
 
-        self._count_received(1, len(payload))
         if route not in self._core.devices.just_noted:
             self._note_devices((route,))
         counters = self._core.counters
@@ -189,11 +192,13 @@ class Publisher:
         routes, flags, payloads = batch.routes[begin:], batch.flags[begin:], batch.payloads[begin:]
         is_usual = max(flags) <= 1  # no message has QoS 2 or RETAIN
         qos_2_ids = {} if is_usual else self._examine_flags(begin, packet_ids)
-        if not self._admit(len(payloads), len(packet_ids) - len(qos_2_ids), qos_2_ids.values(), in_batch=True):
+        count, payload_bytes, qos_1_count = len(payloads), sum(map(len, payloads)), len(packet_ids) - len(qos_2_ids)
+        if not self._admit(
+            count, payload_bytes, qos_1_count=qos_1_count, qos_2_ids=qos_2_ids.values(), is_plain_run=True
+        ):
             return position
 
-        self._count_received(len(payloads), sum(map(len, payloads)))
-        self._core.counters.messages_received += len(payloads)
+        self._core.counters.messages_received += count
         just_noted = self._core.devices.just_noted
         if not just_noted.issuperset(routes):
             if not all(payloads):
@@ -252,7 +257,8 @@ class Publisher:
         """Handle a PUBLISH that isn't plain. [MQTT-3.3.4-1]"""
         inbox = self._client.inbox
         if is_bundle(packet):
-            if self._admit(0, 1):  # the packet is in flight; its messages are admitted part by part
+            # The packet is in flight. Its messages are admitted part by part, if it can be decoded.
+            if self._admit(count=0, payload_bytes=0, qos_1_count=1):
                 inbox.run(self._take_bundle(packet))
             return
 
@@ -296,9 +302,9 @@ class Publisher:
     def _take_checked(self, packet: PublishPacket, *, is_allowed: bool) -> None:
         """Accept or refuse one message, now that nothing has to wait any more."""
         qos_2_ids = [packet.packet_id] if packet.qos == 2 else []
-        if not self._admit(1, int(packet.qos == 1), qos_2_ids):
+        size, qos_1_count = len(packet.payload), int(packet.qos == 1)
+        if not self._admit(count=1, payload_bytes=size, qos_1_count=qos_1_count, qos_2_ids=qos_2_ids):
             return
-        self._count_received(1, len(packet.payload))
         try:
             requests = self._requests_of(packet)
             if packet.qos == 2 and packet.dup and packet.packet_id in self._recipient.session.received:
@@ -466,8 +472,6 @@ class Publisher:
             if not requests.producer:
                 raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
             part = self._next_part(whole, rest.start)
-            if not self._admit(len(part.payloads), 0):
-                return None
             stored, _, refused = self._dispatcher.publish_bundle(part, self._recipient, requests)
         except ProtocolError as error:
             self._refuse_bundle(packet, error)
@@ -478,9 +482,11 @@ class Publisher:
         finally:
             self._count_new_topics(topics_before)
 
+        # Only now, because the part is tried again if a plugin has to decide. A refused part is still stored.
+        if not self._admit(count=len(part.payloads), payload_bytes=sum(map(len, part.payloads))):
+            return None
         end = rest.start + len(part.payloads)
         is_last = end == len(whole.payloads)
-        self._count_received(len(part.payloads), sum(map(len, part.payloads)))
         if self._core.settings.is_metered:
             # Repeated messages don't count, or a bundle that is resent after a time-out would never get further.
             taken = max(is_last, stored + len(refused))
@@ -524,31 +530,37 @@ class Publisher:
             answer.properties.add_user_property("refused", ",".join(map(str, refused)))
         self._queue_ack(answer, stored, SAFE)  # also for repetitions, which may not be synced yet
 
-    # 4. Limits and counts. In all three ways, each message passes `_admit` and then `_count_received`.
+    # 4. Limits and counts. In all three ways, each message passes `_admit` once.
 
-    def _admit(self, count: int, qos_1_count: int, qos_2_ids: Collection[int] = (), *, in_batch: bool = False) -> bool:
-        """Return whether the limits of the connection allow `count` more messages. If not, close it.
+    def _admit(
+        self,
+        count: int,
+        payload_bytes: int,
+        *,
+        qos_1_count: int = 0,
+        qos_2_ids: Collection[int] = (),
+        is_plain_run: bool = False,
+    ) -> bool:
+        """Count messages that the client has sent. If they exceed a limit of the connection, close it and return False.
 
-        Some of them are in flight from now on: `qos_1_count` with QoS 1, and those with the packet ids `qos_2_ids`. With
-        `in_batch`, the decoder has written them to the end of the batch already.
+        `qos_1_count` of them are in flight from now on, and so are those with the packet ids `qos_2_ids`. A run of plain
+        messages is refused as a whole, and is taken out of the batch again.
         """
+        counters = self._core.counters
         if qos_2_ids and not self._recipient.session.may_receive(qos_2_ids):
             why, reason_code = why_refused("more QoS 2 messages without PUBREL"), ReasonCode.QUOTA_EXCEEDED
         elif self._window is not None and not self._window.take(qos_1_count, qos_2_ids):
-            self._core.counters.limited["receive_maximum"] += 1
+            counters.limited["receive_maximum"] += 1
             why, reason_code = "the client exceeded the receive maximum", ReasonCode.RECEIVE_MAXIMUM_EXCEEDED
         else:
+            self._has_published = True
+            counters.publish_received += count
+            counters.publish_bytes_received += payload_bytes
             return True
-        if in_batch:  # first, because closing a connection appends the batch
+        if is_plain_run:  # first, because closing a connection appends the batch
             self._buffer.keep_only(range(len(self._buffer.batch.payloads) - count))
         self._client.end_because(why, reason_code)
         return False
-
-    def _count_received(self, count: int, payload_bytes: int) -> None:
-        self._has_published = True
-        counters = self._core.counters
-        counters.publish_received += count
-        counters.publish_bytes_received += payload_bytes
 
     def _count_new_topics(self, before: int) -> None:
         """Charge the rate `new_topics` for the topics that came into use since `Router.new_topics` was `before`."""

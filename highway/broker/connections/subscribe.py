@@ -95,7 +95,7 @@ class SubscribeHandler:
             return False
         if client.publisher is None or client.publisher.unsent_answers:
             return False
-        if reader.paused or subscriptions.snapshots:
+        if reader.paused_subscriptions or subscriptions.snapshots:
             return False
         if len(packet.subscriptions) * (len(reader.cursors) or 1) > MAX_CHECKS:
             return False

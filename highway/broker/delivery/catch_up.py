@@ -22,7 +22,7 @@ import enum
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from highway.broker.arrival_order import LAST
+from highway.broker.arrival_order import NO_BOUND
 from highway.broker.core import Puts
 from highway.broker.logs.cursor import Cursor, NextMessages
 from highway.broker.logs.feed import BacklogEntry
@@ -32,7 +32,7 @@ from highway.broker.logs.subscription import MANY_SUBSCRIPTIONS, UNDECIDED
 from highway.broker.sessions import positions
 from highway.broker.sessions.log_order import INTERRUPTED
 from highway.broker.sessions.online_reader import OnlineReader, online_part
-from highway.broker.sessions.reader import SessionReader
+from highway.broker.sessions.reader import ORDINARY, SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.record_fields import OFFSET, TOPIC
@@ -78,13 +78,13 @@ def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
 
     # Most sensors have missed nothing, and need no turn to find that out.
     is_small = len(reader.subscriptions) * len(reader.cursors) <= MANY_SUBSCRIPTIONS
-    is_replay = reader.source
-    has_waiting = reader.paused or reader.offsets.postponed or recipient.inflight.resend
+    is_replay = reader.source != ORDINARY
+    has_waiting = reader.paused_subscriptions or reader.offsets.postponed or recipient.inflight.resend
     may_be_live = is_small and not is_replay and not has_waiting
     for cursor in reader.cursors.values():
         if not (may_be_live and go_live_if_nothing_waits(cursor, router)):
             reader.place(cursor.feed, cursor.next_offset)  # this puts it in CATCHUP, and wakes the recipient
-    if reader.paused:
+    if reader.paused_subscriptions:
         recipient.recheck()  # the client may have its rights again
 
 
@@ -125,7 +125,7 @@ def _deliver_to(recipient: Recipient) -> bool:
         return has_more or bool(subscriptions.snapshots and subscriptions.next_snapshot())
     has_more = False
     if not _may_send_retained(recipient, snapshot):
-        has_more = _send_missed(recipient, snapshot)
+        has_more = _send_missed(recipient, snapshot)  # this may be all that the retained messages wait for
     return _send_snapshots(recipient) if _may_send_retained(recipient, snapshot) else has_more
 
 
@@ -143,16 +143,16 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
 
         # The ordinary reader stops at the order of arrival of the SUBSCRIBE whose retained messages wait. If it is there
         # already and they still wait, it goes on: in a cluster, the commit times of other nodes may be ahead.
-        before = LAST
+        stop_order = NO_BOUND
         if snapshot is not None and not online.reader.source and online.behind.first_order() < snapshot.order:
-            before = snapshot.order
+            stop_order = snapshot.order
         recipient.begin_turn(online)
-        has_more = Turn(online).run(before)
+        has_more = Turn(online).run(stop_order)
 
         if not online.behind:
             online.end_turns()
             continue
-        has_stopped_for_retained = before <= online.behind.first_order() < LAST
+        has_stopped_for_retained = stop_order <= online.behind.first_order() < NO_BOUND
         if has_more or has_stopped_for_retained:
             recipient.wake()
     return bool(recipient.due) and not recipient.paused
@@ -186,10 +186,10 @@ class Turn:
         rate = self._core.settings.catchup_bytes
         self._budget = TURN_BYTES if rate is None else min(TURN_BYTES, rate.amount)
 
-    def run(self, before: int) -> bool:
-        """Send the messages whose order of arrival is below `before`; return True if more can be sent in the next turn."""
+    def run(self, stop_order: int) -> bool:
+        """Send the messages whose order of arrival is below `stop_order`; return True if more can be sent in the next turn."""
         online, reader = self._online, self._reader
-        if reader.paused and len(reader.paused) == len(reader.subscriptions):
+        if reader.paused_subscriptions and len(reader.paused_subscriptions) == len(reader.subscriptions):
             return False
         is_limited = online.is_resuming and self._core.settings.catchup_bytes is not None
         if is_limited and not self._recipient.may_catch_up():
@@ -198,20 +198,20 @@ class Turn:
             return False
 
         online.behind.retry()
-        has_more = self._send_oldest_first(before)
+        has_more = self._send_oldest_first(stop_order)
         self._outlet.flush()
         if is_limited:
             self._core.charge_catchup(self._recipient.name, self._outlet.size)
         online.turn_ended()
         return has_more
 
-    def _send_oldest_first(self, before: int) -> bool:
+    def _send_oldest_first(self, stop_order: int) -> bool:
         behind, session = self._online.behind, self._recipient.session
-        while cursor := behind.take(before):
-            last = min(before - 1, behind.first_order())  # up to the oldest message of another log
-            step = self._step(cursor, last)
+        while cursor := behind.take(stop_order):
+            max_order = min(stop_order - 1, behind.first_order())  # up to the oldest message of another log
+            step = self._step(cursor, max_order)
             while step is _SAME_LOG and not self._is_over():
-                step = self._step(cursor, last)
+                step = self._step(cursor, max_order)
             if step is not _OTHER_LOG:
                 behind.queue(cursor, INTERRUPTED)
             if session.notices.messages:
@@ -226,8 +226,8 @@ class Turn:
         core = self._core
         return self._outlet.size >= self._budget or core.clock.monotonic() >= core.deliveries.turn_ends
 
-    def _step(self, cursor: Cursor, last: int) -> _Step:
-        """Send the next messages of one log whose order is at most `last`, or cross a range without any."""
+    def _step(self, cursor: Cursor, max_order: int) -> _Step:
+        """Send the next messages of one log whose order is at most `max_order`, or cross a range without any."""
         reader, feed = self._reader, cursor.feed
         if feed in self._recipient.stopped_logs:
             return _OTHER_LOG
@@ -242,7 +242,7 @@ class Turn:
         sent = self._outlet.count
         found = find_next(cursor, end, reader.router, logs=len(self._online.behind))
         if found is not None:
-            step = self._send(cursor, found, end, last)
+            step = self._send(cursor, found, end, max_order)
             if step is not _SAME_LOG and isinstance(found, RecordBatch):
                 keep_next(cursor, found)
         elif cursor.next_offset > start:
@@ -267,7 +267,7 @@ class Turn:
             changed = positions.release(reader, cursor.feed, due)
             self._core.store(session.change_puts(changed), Durability.FAST)
 
-    def _send(self, cursor: Cursor, found: NextMessages | RecordBatch, end: int, last: int) -> _Step:
+    def _send(self, cursor: Cursor, found: NextMessages | RecordBatch, end: int, max_order: int) -> _Step:
         """Send what `find_next` has found, unless another log has an older message."""
         feed = cursor.feed
         if isinstance(found, NextMessages):
@@ -275,16 +275,18 @@ class Turn:
         else:
             index = found.index_of(cursor.next_offset)
             order = feed.order_at(found.columns().times[index])
-        if order > last:
+        if order > max_order:
             self._online.behind.queue(cursor, order)
             return _OTHER_LOG
         may_wait = feed.former_logs or cursor.postponed
         moved = MovedTopics(cursor, self._recipient.stopped_logs) if may_wait else None
         if isinstance(found, NextMessages):
-            return self._send_each(cursor, found.entries, min(end, found.end), last, moved)
-        return self._send_batch(cursor, found, end, last, moved)
+            return self._send_each(cursor, found.entries, min(end, found.end), max_order, moved)
+        return self._send_batch(cursor, found, end, max_order, moved)
 
-    def _send_batch(self, cursor: Cursor, batch: RecordBatch, end: int, last: int, moved: MovedTopics | None) -> _Step:
+    def _send_batch(
+        self, cursor: Cursor, batch: RecordBatch, end: int, max_order: int, moved: MovedTopics | None
+    ) -> _Step:
         """Send from a batch of the log, if possible with packets that are encoded once for all readers."""
         feed, columns, outlet = cursor.feed, batch.columns(), self._outlet
         start = batch.index_of(cursor.next_offset)
@@ -294,23 +296,23 @@ class Turn:
         if shared is not None and not shared.fits(self._online):
             shared = None
 
-        stop = bisect_right(columns.times, last, start + 1, key=feed.order_at)
+        stop = bisect_right(columns.times, max_order, start + 1, key=feed.order_at)
         stop = min(stop, start + _STEP_RECORDS if shared is None else first + SLICE_RECORDS)
         # Compaction may leave unused offsets after the last record of a batch: skip them too.
         end = min(end, columns.offsets[stop] if stop < batch.count else batch.end_offset)
         if shared is None:
-            return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, last, moved)
+            return self._send_each(cursor, feed.listed(columns, range(start, stop)), end, max_order, moved)
         reached = outlet.add_slice(cursor, shared, cursor.next_offset, end, self._budget - outlet.size)
         cursor.handed_over(reached)
         return _SAME_LOG if reached == end or self._recipient.inflight.free_id() else _WAIT
 
     def _send_each(
-        self, cursor: Cursor, entries: Sequence[BacklogEntry], end: int, last: int, moved: MovedTopics | None
+        self, cursor: Cursor, entries: Sequence[BacklogEntry], end: int, max_order: int, moved: MovedTopics | None
     ) -> _Step:
         """Send records one by one. Those of a moved topic may have to wait for its former log."""
         records: list[Record] = []
         for offset, order, record in entries:
-            if offset >= end or record is None or order > last or len(records) == _STEP_RECORDS:
+            if offset >= end or record is None or order > max_order or len(records) == _STEP_RECORDS:
                 end = min(end, offset)
                 break
             postponed = None if moved is None else moved.examine(record[TOPIC], offset)

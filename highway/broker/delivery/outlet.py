@@ -1,4 +1,4 @@
-"""The one way out: every PUBLISH that a client gets passes through an `Outlet`.
+"""The one way out: every PUBLISH that a client gets passes through this module.
 
 Live messages, backlogs, logs, groups, retained messages, resends and replies differ only in where their records come
 from. Here it is decided whether a message is sent, skipped for good, or must wait: by rights, No Local, expiry, the rate

@@ -29,7 +29,7 @@ def change_rights(recipient: Recipient, rights: Rights | None) -> None:
         reader.changed()
     resend_withheld(recipient)
     recipient.recheck()
-    if subscriptions.ordinary.paused:
+    if subscriptions.ordinary.paused_subscriptions:
         # Resume at once. Otherwise an overlapping subscription may get a live message, and the resumed one gets it again.
         settle_rights(recipient)
 
@@ -49,7 +49,7 @@ def settle_rights(recipient: Recipient) -> None:
             if not subscription.is_paused and online.has_right(subscription) is False:
                 positions.pause(reader, subscription)
                 changed.append(subscription.name)
-        if allowed := [subscription for subscription in reader.paused if online.has_right(subscription)]:
+        if allowed := [subscription for subscription in reader.paused_subscriptions if online.has_right(subscription)]:
             changed += positions.resume(reader, allowed)
     if changed:
         recipient.core.store(session.change_puts(dict.fromkeys(changed)))

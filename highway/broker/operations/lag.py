@@ -63,7 +63,7 @@ def groups_of(session: Session) -> set[Group]:
 def lag_in(reader: Reader, feed: Feed) -> Lag:
     """Return the lag of a reader in one log."""
     position = reader.position_in(feed)
-    if isinstance(reader, SessionReader) and reader.paused:
+    if isinstance(reader, SessionReader) and reader.paused_subscriptions:
         position = min([position, *(reader.position_of(one, feed) for one in reader.reading(feed) if one.is_paused)])
     offset, end = max(position, feed.log.log_start_offset), feed.visible_end
     assert isinstance(reader, SessionReader | Group)
@@ -86,7 +86,7 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
     stored = messages_between(feed.log, offset, end)
     if not stored:
         return Lag(0, is_upper_bound=False, first_offset=offset)
-    is_paused = isinstance(reader, SessionReader) and bool(reader.paused)
+    is_paused = isinstance(reader, SessionReader) and bool(reader.paused_subscriptions)
     tails = None if is_paused else tails_of(reader, feed, offset, router)
     if tails is None:
         unlisted = [feed] if not is_paused and _can_be_listed(reader, feed, offset, router) else []

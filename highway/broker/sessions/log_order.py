@@ -3,7 +3,7 @@
 from heapq import heapify, heappop, heappush
 from itertools import count
 
-from highway.broker.arrival_order import LAST
+from highway.broker.arrival_order import NO_BOUND
 from highway.broker.logs.cursor import Cursor
 
 UNKNOWN = 0  # the order of a message that isn't found yet; it may be the oldest one
@@ -60,13 +60,13 @@ class CursorQueue(dict[Cursor, int]):
             self.queue(cursor)
 
     def first_order(self) -> int:
-        """Return the order of the first queued cursor; LAST if there is none."""
+        """Return the order of the first queued cursor; NO_BOUND if there is none."""
         while self._heap:
             order, number, cursor = self._heap[0]
             if self.get(cursor) == number:
                 return order
             heappop(self._heap)
-        return LAST
+        return NO_BOUND
 
     def take(self, before: int) -> Cursor | None:
         """Set the first queued cursor aside and return it; None if there is none with an order below `before`."""

@@ -229,7 +229,7 @@ class OnlineReader:
     def _paused_on(self, topic: bytes) -> list[bytes]:
         """Return the filters of the paused subscriptions that have a topic in common with a name or filter."""
         reader = self.reader
-        found = [*reader.overlapping(topic), reader.subscriptions.get(topic)] if reader.paused else []
+        found = [*reader.overlapping(topic), reader.subscriptions.get(topic)] if reader.paused_subscriptions else []
         return [one.topic_filter for one in found if one is not None and one.is_paused]
 
     def denied_filter(self, cursor: Cursor, topic_name: bytes) -> bytes:

@@ -126,7 +126,7 @@ class TopicOffsets:
     def _postponed_starts(self, reader: SessionReader, subscription: Subscription, feed: Feed) -> list[int]:
         """Return where topics of a subscription were postponed, except those that a paused one waits for itself."""
         postponed = self.postponed_for(subscription, feed)
-        paused = [split_levels(one.topic_filter) for one in reader.paused] if postponed else []
+        paused = [split_levels(one.topic_filter) for one in reader.paused_subscriptions] if postponed else []
         return [
             offset
             for name, offset in postponed.items()
@@ -284,7 +284,7 @@ def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Fee
     Raises ProtocolError, before anything has changed, if it overlaps too many others.
     """
     is_behind = any(start > reader.position_in(feed) for feed, start in starts.items())
-    older = reader.overlapping(subscription.topic_filter) if is_behind or reader.paused else ()
+    older = reader.overlapping(subscription.topic_filter) if is_behind or reader.paused_subscriptions else ()
     if len(older) > MANY_SUBSCRIPTIONS:
         _check_overlaps(reader, len(older))
 
@@ -342,14 +342,14 @@ def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
     """Remove subscriptions. Their topics keep their offsets as far as other filters match them."""
     ended = list(ended)
     is_behind = reader.online is None or bool(reader.online.behind)
-    if reader.paused:
+    if reader.paused_subscriptions:
         for subscription in ended:
             _mark_passed(reader, subscription, reader.logs_of(subscription))
     for subscription in ended:
         reader.remove(subscription.name)
 
     changed: dict[bytes, None] = {}
-    comparisons_left = MAX_OVERLAPS if is_behind or reader.paused or reader.offsets.check_until else 0
+    comparisons_left = MAX_OVERLAPS if is_behind or reader.paused_subscriptions or reader.offsets.check_until else 0
     for subscription in ended:
         if comparisons_left <= 0:
             break
@@ -382,7 +382,7 @@ def _inherit(reader: SessionReader, heir: Subscription, ended: Subscription) -> 
 def start_over(reader: SessionReader) -> None:
     """Let all topics begin at the cursors, after an operator or a client has moved them."""
     reader.forget_offsets()
-    for subscription in reader.paused:
+    for subscription in reader.paused_subscriptions:
         cursors = {feed.log.name: cursor.next_offset for feed, cursor in reader.cursors.items()}
         reader.own_offsets().set_paused_at(subscription, cursors)
 

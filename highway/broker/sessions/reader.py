@@ -93,7 +93,7 @@ class SessionReader(Reader):
         "is_plain",
         "offsets",
         "online",
-        "paused",
+        "paused_subscriptions",
         "prefix",
         "replay_options",
         "router",
@@ -112,7 +112,7 @@ class SessionReader(Reader):
         self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
         self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
         self.offsets = NO_OFFSETS  # of the topics that don't continue at the cursors
-        self.paused: dict[Subscription, None] = NO_ITEMS  # see `delivery.paused_subscriptions`
+        self.paused_subscriptions: dict[Subscription, None] = NO_ITEMS  # see `delivery.paused_subscriptions`
         # The rest is for replays.
         self.prefix = b""  # see `Subscription.topic_prefix`
         self.is_plain = False  # see `plain_replays`
@@ -202,12 +202,12 @@ class SessionReader(Reader):
         """Add a subscription, or replace the one with the same filter. [MQTT-3.8.4-3], 5.0 [MQTT-3.8.4-4]"""
         before = self.subscriptions.get(subscription.name)
         if before is not None:
-            self.paused.pop(before, None)
+            self.paused_subscriptions.pop(before, None)
         else:
             self.session.subscriptions.count_added(subscription.name)
         if subscription.is_paused:
-            self.paused = self.paused or {}
-            self.paused[subscription] = None
+            self.paused_subscriptions = self.paused_subscriptions or {}
+            self.paused_subscriptions[subscription] = None
         self.router.add(self, subscription)  # first, because this may replace its name by an equal one
         self.subscriptions = with_item(self.subscriptions, subscription.name, subscription)
         if subscription.no_local:
@@ -224,7 +224,7 @@ class SessionReader(Reader):
             self.subscriptions = without(self.subscriptions, name)
             self.session.subscriptions.count_removed(name)
             self.router.remove(self, subscription)
-            self.paused.pop(subscription, None)
+            self.paused_subscriptions.pop(subscription, None)
             self.changed()
 
     def changed(self) -> None:
@@ -344,7 +344,11 @@ class SessionReader(Reader):
     def matching(self, topic_name: bytes) -> Sequence[Subscription]:
         """Return the subscriptions that match a topic, without paused ones."""
         selecting = self.selecting(topic_name)
-        return [subscription for subscription in selecting if not subscription.is_paused] if self.paused else selecting
+        return (
+            [subscription for subscription in selecting if not subscription.is_paused]
+            if self.paused_subscriptions
+            else selecting
+        )
 
     def reading(self, feed: Feed | None = None) -> Collection[Subscription]:
         return self.selecting(feed.topic_name) if feed is not None and feed.topic_name else self.subscriptions.values()

@@ -58,7 +58,11 @@ class History:
         steps = [self.publish] * 4 + [self.change_filter] * 3 + [self.change_rights] * 2
         steps += [self.move_topics, self.stall, self.read, self.wait, self.check_return]
         step = self.random.choice(steps)
-        self.steps.append(f"{step.__name__}: {step()}")
+        result = step()
+        reader = self.harness.broker.sessions["sensor"].subscriptions.ordinary
+        cursors = {feed.log.name: cursor.next_offset for feed, cursor in reader.cursors.items()}
+        paused = {one.name.decode(): dict(reader.offsets.paused_at(one)) for one in reader.paused_subscriptions}
+        self.steps.append(f"{step.__name__}: {result}; then {cursors=}, {paused=}")
 
     def is_matched(self, topic):
         return any(matches(name.encode(), topic.encode()) for name in self.filters)
