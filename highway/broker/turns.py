@@ -10,8 +10,8 @@ from the read until the batch was used or dropped, which also bounds the memory 
 
 `Lookups` runs requests to the logs that may take long, such as the start of a replay, `$fetch` and `$range`. A lookup
 is an `async def` that awaits its reads with `answer_to`, and `let_others_run` during long computations. Each client has one
-active lookup, and its other lookups wait. Clients take turns after each read. So a search through a whole log delays the lookups of other
-clients only by single reads. The search ends when its client disconnects.
+active lookup, and its other lookups wait. Clients take turns after each read. So a search through a whole log
+delays the lookups of other clients only by single reads. The search ends when its client disconnects.
 """
 
 from collections import OrderedDict, deque

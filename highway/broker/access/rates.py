@@ -21,7 +21,7 @@ MAX_WAIT_S = 1.0
 
 
 def rate_key(client_id: str, identity: Identity) -> str:
-    """Return the key of a client's rates. Another user that knows its client id has another key, and can't leave it a debt."""
+    """Return the key of a client's rates. It names the user too, so that no other user can leave it a debt."""
     owner = identity.owner
     return client_id if owner == client_id else f"{client_id}\0{owner}\0{identity.listener}"
 

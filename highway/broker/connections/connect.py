@@ -301,7 +301,7 @@ class ConnectHandler:
         return self._wills.set_puts(client.client_id, will, client.identity)
 
     async def _wait_until_stored(self, client: Client, packet: ConnectPacket) -> bool:
-        """Have the stored changes written, and wait for that. Return False if the session has gone on at another node of a cluster."""
+        """Wait until the stored changes are written. Return False if another node of a cluster has the session now."""
         login = client.login  # the broker's own clients have none
         if login is not None:
             login.begin_queueing()  # a time-out would publish the will of every client that connects to a frozen disk

@@ -319,7 +319,7 @@ class Publisher:
             self._client.end_because(error, error.reason_code, packet.topic_name)
 
     def _requests_of(self, packet: PublishPacket) -> Requests:
-        """Return the requests of a message, and remove those that a bridge has added. Raises ProtocolError or StorageError."""
+        """Return the requests of a message, and remove those of a bridge. Raises ProtocolError or StorageError."""
         if not self._recipient.bridge:
             requests = requests_of(packet.properties) if packet.properties else NO_REQUESTS
             if requests.durability == SAFE:

@@ -187,7 +187,7 @@ class Turn:
         self._budget = TURN_BYTES if rate is None else min(TURN_BYTES, rate.amount)
 
     def run(self, stop_order: int) -> bool:
-        """Send the messages whose order of arrival is below `stop_order`; return True if more can be sent in the next turn."""
+        """Send the messages whose order is below `stop_order`; return True if more can be sent in the next turn."""
         online, reader = self._online, self._reader
         if reader.paused_subscriptions and len(reader.paused_subscriptions) == len(reader.subscriptions):
             return False

@@ -2,8 +2,8 @@
 
 An access rule may be wrong for a minute, or a plugin may fail. This must not cost a session its messages:
 
-    a message is denied    `decide_options` finds that the client may not subscribe to the filter any more. The message waits in
-                           the log, and the subscription is added to `Recipient.lost_rights`
+    a message is denied    `decide_options` finds that the client may not subscribe to the filter any more. The message
+                           waits in the log, and the subscription is added to `Recipient.lost_rights`
     the next delivery      all subscriptions without a right are paused, with their position in each log. The others
                            continue
     the rights change      the reader steps back to that position, and sends what it hasn't sent: see `positions`

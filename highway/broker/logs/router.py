@@ -51,7 +51,7 @@ NODE_ITEMS = 3
 # which take RESOLVE_S each.
 MATCHING_S = 0.01
 RESOLVE_S = 3e-6
-# When slow searches for the topics of changed filters have cost as much as matching all topics again, all results are dropped.
+# When slow searches for the topics of changed filters have cost as much as matching all topics again, all results go.
 SLOW_SEARCH_S = 50e-6
 # Matching one topic takes this long only if hundreds of filters match, also on a small machine.
 SLOW_RESOLVE_S = 200e-6

@@ -39,7 +39,9 @@
                                              with QoS bit 7, client id length u16 and client id of the publisher;
                                              properties, payload
 
-`upgrades` has the keys and fields that only earlier releases have stored. Client ids, log names, filters and sources can't contain a NUL. Each subscription has its own key, so that the cost of a
+`upgrades` has the keys and fields that only earlier releases have stored.
+
+Client ids, log names, filters and sources can't contain a NUL. Each subscription has its own key, so that the cost of a
 SUBSCRIBE does not depend on the number of existing subscriptions.
 
 Methods and functions with names that end in `puts` return changes, and the caller decides what they are stored with.
