@@ -1,10 +1,13 @@
 """Take the messages of one client, and acknowledge them when they are stored. Read this file from top to bottom.
 
-A message comes in one of three ways, which share the next two sections:
+A message comes in one of three ways:
 
     1. plain       its topic is known and it asks for nothing special (`mqtt/plain_messages.py`)
     2. checked     any other PUBLISH. After the checks of its topic, that topic is known
     3. bundled     a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
+
+The other sections serve all three:
+
     4. limits      `_admit` counts the messages, and closes the connection if they are too many
     5. answers     `_acknowledge` makes their PUBACKs and PUBRECs
     6. PUBREL      ends the exchange of a QoS 2 message

@@ -437,7 +437,10 @@ def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -
 
 
 def _step_back(reader: SessionReader, offsets: Mapping[Feed, int]) -> list[bytes]:
-    """Move the cursors back to some offsets, or create them there. All topics keep their `next_offset`."""
+    """Move the cursors back to some offsets, or create them there. All topics keep their `next_offset`.
+
+    Returns the names of the subscriptions that have got marks for that, and must be stored.
+    """
     changed: dict[bytes, None] = {}
     for feed, offset in offsets.items():
         cursor = reader.cursors.get(feed)

@@ -151,14 +151,19 @@ class History:
         self.allowed = ["#"]
         self.reconfigure(acl=rules(self.allowed))
         self.sensor = self.harness.connect("sensor", clean=False)
-        assert sorted(self.read()) == sorted(predicted), "the delivery doesn't follow the rule"
+        got = self.read()
+        self.steps.append(f"  on its return: {predicted=}, {got=}")
+        assert sorted(got) == sorted(predicted), "the delivery doesn't follow the rule"
         self.check_account()
         return how
 
     def check_account(self):
-        assert [number for number, count in Counter(self.got).items() if count > 1] == [], "repeated"
-        assert self.owed - set(self.got) == set(), "lost"
-        assert set(self.got) - self.possible == set(), "never owed"
+        faults = {
+            "repeated": {number for number, count in Counter(self.got).items() if count > 1},
+            "lost": self.owed - set(self.got),
+            "never owed": set(self.got) - self.possible,
+        }
+        assert not [f"{number} on {self.topic_of[number]}: {what}" for what in faults for number in faults[what]]
         for topic in TOPICS:
             numbers = [number for number in self.got if self.topic_of[number] == topic]
             assert numbers == sorted(numbers), f"{topic} is out of order"
