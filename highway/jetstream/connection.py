@@ -78,7 +78,7 @@ class Connection:
         self._subscriptions: dict[str, Callable[[Msg], Awaitable[None]]] = {}
         self._deadlines: set[asyncio.Timeout] = set()  # of the requests without an answer
         self._ended = asyncio.Event()  # of the current connection
-        self._awaited: asyncio.Task[None] | None = None
+        self._keeper: asyncio.Task[None] | None = None
 
     @property
     def max_payload(self) -> int:
@@ -88,7 +88,7 @@ class Connection:
     async def open(self) -> None:
         """Connect. Raises UnavailableError if no server answers, and another StorageError if all of them refuse."""
         await self._connect_to_any()
-        self._awaited = asyncio.create_task(self._keep(), name="connection to the NATS servers")
+        self._keeper = asyncio.create_task(self._keep(), name="connection to the NATS servers")
 
     async def _connect_to_any(self) -> None:
         errors = []
@@ -255,7 +255,7 @@ class Connection:
             await client.subscribe(subject, cb=take)
 
     async def close(self) -> None:
-        while self._awaited is not None and not self._awaited.done():  # nats-py swallows some cancellations
-            self._awaited.cancel()
-            await asyncio.wait([self._awaited], timeout=_RETRY_S)
+        while self._keeper is not None and not self._keeper.done():  # nats-py swallows some cancellations
+            self._keeper.cancel()
+            await asyncio.wait([self._keeper], timeout=_RETRY_S)
         await _close(self._client)

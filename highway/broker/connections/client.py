@@ -220,7 +220,11 @@ class Client:
         if self.recipient is not None:
             self.recipient.failed(error)
         else:
-            logger.error("internal error after the disconnection", extra=about(client=self.client_id), exc_info=error)
+            logger.error(
+                "internal error before the login or after the disconnection",
+                extra=about(client=self.client_id),
+                exc_info=error,
+            )
 
     def _ended(self) -> None:
         if self.is_logging_in and self.login is not None:
