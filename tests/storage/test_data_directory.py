@@ -69,9 +69,8 @@ def test_releases_that_lock_only_the_file_and_this_one_exclude_each_other(tmp_pa
 
 
 def test_this_release_writes_its_own_format_and_no_earlier_one_has_a_higher() -> None:
-    assert (
-        format_of(with_a_message())["min_reader"] == FORMAT_OF_RELEASE[__version__] == max(FORMAT_OF_RELEASE.values())
-    )
+    own = FORMAT_OF_RELEASE[__version__]
+    assert format_of(with_a_message())["min_reader"] == own == max(FORMAT_OF_RELEASE.values())
 
 
 def left_by_the_last_release(monkeypatch: pytest.MonkeyPatch) -> StorageHarness:

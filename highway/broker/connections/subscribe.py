@@ -67,16 +67,14 @@ class SubscribeHandler:
         if self._changes_nothing(client, recipient, packet):
             # An earlier SUBSCRIBE for these filters may not be stored yet.
             recipient.pause(ANSWER)
-            core.after(
-                BALANCED if recipient.session.persistent else FAST, client, partial(_grant_again, client, packet)
-            )
+            durability = BALANCED if recipient.session.persistent else FAST
+            core.after(durability, client, partial(_grant_again, client, packet))
             return
 
         resumption = None
         if recipient.bridge is BridgeKind.BOOKMARKING:
-            resumption = Resumption(
-                recipient, packet, accepts_anonymous=self._admission.authenticator.accepts_anonymous
-            )
+            accepts_anonymous = self._admission.authenticator.accepts_anonymous
+            resumption = Resumption(recipient, packet, accepts_anonymous=accepts_anonymous)
         operation = SubscribeOperation(client, recipient, packet, core, self._router, self._sessions, resumption)
         for feed in self._unknown_logs(recipient.session, packet):
             if not feed.is_known:
