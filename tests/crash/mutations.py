@@ -150,7 +150,7 @@ MUTANTS = (
     Mutant(
         "no sync of the directory of a snapshot that a killed process left",
         "highway/storage/recovery/recovery.py",
-        "filesystem.sync_dir(epoch.meta)",
+        "filesystem.sync_dir(layout.meta)",
         "pass",
         ("tests/storage/test_recovery.py::test_a_snapshot_that_a_killed_process_left_survives_a_later_power_cut",),
     ),
@@ -370,8 +370,8 @@ DELIVERY_MUTANTS = (
     Mutant(
         "an empty search also covers later messages",
         "highway/broker/logs/loader.py",
-        "Searched(offset, self.feed.visible_end)",
-        "Searched(offset, 1 << 64)",
+        "EmptyRange(offset, self.feed.visible_end)",
+        "EmptyRange(offset, 1 << 64)",
         (MODEL,),
     ),
     Mutant(
@@ -386,14 +386,14 @@ DELIVERY_MUTANTS = (
         "highway/storage/segment/segment.py",
         "self._rebuilt = postings, entry\n",
         "self._rebuilt = postings, len(index) - 1\n",
-        (MODEL,),
+        ("tests/storage/test_indexed.py::test_several_frames_appended_during_one_step_of_a_rebuild_are_included",),
     ),
     Mutant(
         "readers share packets whichever right they need",
         "highway/broker/sessions/online_reader.py",
         "right=reader.right,",
         "right=Right.SUBSCRIBE,",
-        (MODEL,),
+        ("tests/broker/test_authorisation.py",),
     ),
     Mutant(
         "the end of a pause schedules no delivery",

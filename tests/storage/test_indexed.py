@@ -178,8 +178,9 @@ def test_several_frames_appended_during_one_step_of_a_rebuild_are_included(fs, m
     topics_of = segment._topics_of
 
     def append_meanwhile(index, entry):
-        for number in range(len(index), 33):
-            append(segment, number)
+        if entry == len(index) - 1:  # the step that would have been the last
+            for number in range(len(index), 33):
+                append(segment, number)
         return topics_of(index, entry)
 
     monkeypatch.setattr(segment, "_topics_of", append_meanwhile)
