@@ -112,12 +112,14 @@ class SubscribeHandler:
         logs, now_ms = self._router.logs, self._core.clock.now_ms()
         if not logs.has_unknown_ends:
             return []
-        found = []
+        found: list[Feed] = []
         for request in packet.subscriptions:
             with suppress(ProtocolError):  # the filter will be refused
                 _, _, question = parse_filter(session, request.topic_filter, NO_OPTIONS, None, now_ms)
-                found += [feed for feed in logs.holding([question.topic]) if not feed.is_known]
-        return found
+                found += logs.holding([question.topic])
+            if reader := session.subscriptions.reader_of(request.topic_filter):  # it may read logs that its topics left
+                found += logs.read_by(reader.subscriptions[request.topic_filter])
+        return [feed for feed in found if not feed.is_known]
 
 
 def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, now_ms: int) -> list[Question]:

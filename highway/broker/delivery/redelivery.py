@@ -138,7 +138,8 @@ def _resend(
     """Resend a message; drop it if it is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
     _, where, state = entry
     if options.qos < 0 and isinstance(where, int):  # the subscription has ended, but a replay still knows its options
-        options = options._replace(with_offset=online.reader.replay_options.with_offset)
+        with_offset = online.reader.replay_options.with_offset
+        options = options._replace(with_offset=with_offset, identifiers=_inherited_identifier(online.reader))
     outlet = Outlet(recipient)
     if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one
@@ -147,6 +148,13 @@ def _resend(
     else:
         _skip_first(recipient, "too_large", record)
     outlet.flush()
+
+
+def _inherited_identifier(ended: SessionReader) -> bytes:
+    """Return the Subscription Identifier of the ordinary subscription that has replaced a replay. 5.0 [MQTT-3.3.4-3]"""
+    ordinary = ended.session.subscriptions.ordinary
+    heir = ordinary.subscriptions.get(ended.source.removeprefix(b"$replay/"))  # see `source_of`
+    return b"" if heir is None or ended.prefix else heir.options.identifiers
 
 
 def _skip_first(recipient: Recipient, reason: str, record: Record) -> None:

@@ -587,3 +587,36 @@ def test_a_crash_may_bring_back_a_denied_message_together_with_the_later_ones():
         ("crash",),
         ("balance",),
     )
+
+
+def test_a_subscribe_right_after_a_crash_waits_for_a_delayed_log_that_its_topics_have_passed():
+    repeat(
+        {},
+        ("begin", "monitor", 4),
+        ("subscribe", "monitor", "fleet/+/cmd", 2),
+        ("publish", ["$aws/0/cmd", "own/2", "fleet/1/cmd", "fleet/0/cmd", "own/1", "fleet/0/set"], 0),
+        ("move", "reload", ("fleet/2/cmd", "late")),
+        ("move", "reload", ("late/0", "commands")),
+        ("publish", ["fleet/2/cmd"], 1),
+        ("move", "reload"),
+        ("connect", "monitor"),
+        ("send_subscribe", "monitor", "fleet/+/cmd", 0, None),
+        ("crash",),
+        ("connect", "monitor"),
+        ("balance",),
+    )
+
+
+@pytest.mark.parametrize("stop", ["restart", "crash"])
+def test_a_resent_message_of_a_replay_has_the_identifier_of_the_subscription_that_replaced_it(stop):
+    repeat(
+        {},
+        ("begin", "viewer", 5),
+        ("subscribe", "viewer", "fleet/#", 2, "replay-from"),
+        ("publish", ["fleet/0/cmd", "fleet/1/cmd", "fleet/2/cmd"], 2, 6),
+        ("subscribe", "viewer", "fleet/#", 1, "replay-from-time"),
+        ("settle",),
+        ("subscribe", "viewer", "fleet/#", 2, None),
+        (stop,),
+        ("balance",),
+    )
