@@ -50,17 +50,21 @@ class Refusals:
         """Let a refused message wait, or set it aside. Return whether one more message is set aside."""
         reason = reason[:MAX_REASON_CHARS]
         if self.action_for(offset, topic_name, failure) is Action.SET_ASIDE:
-            is_new = offset not in self.aside
-            self.done(offset, topic_name)
-            self.aside.add(offset, reason)
             logger.warning("message set aside: offset %d: %s", offset, reason, extra=about(log=self._log))
-            return is_new
+            return self.set_aside(offset, topic_name, reason)
         self.aside.discard(offset)
         self.waiting.add(offset, reason)
         self.block(offset, topic_name, reason)
         if failure is Failure.UNEXPLAINED and self.blocked.get(topic_name) == offset:
             self._unexplained[topic_name] = self._unexplained.get(topic_name, 0) + 1
         return False
+
+    def set_aside(self, offset: int, topic_name: bytes, reason: str) -> bool:
+        """Set a message aside; return whether it wasn't before."""
+        is_new = offset not in self.aside
+        self.done(offset, topic_name)
+        self.aside.add(offset, reason)
+        return is_new
 
     def block(self, offset: int, topic_name: bytes, reason: str) -> None:
         """Let the messages of a topic wait, from an offset on."""

@@ -5,7 +5,7 @@ So a few messages take one write per second, and many take large ones. After a w
 as large, and then grow again.
 
 If the database refuses a batch, the sink writes its halves, and so on, until the refused messages are alone. For them,
-`highway.forwarding.policy` decides.
+`highway.forwarding.policy` decides. No halves are needed if the answer shows which rows are unfit.
 
 Owner: the event loop.
 """
@@ -18,7 +18,6 @@ from collections.abc import AsyncIterator, Container, Sequence
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.policy import Failure
 from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
 from highway.forwarding.window import Window
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
@@ -148,7 +147,7 @@ class DatabaseSink(Sink):
         incomplete: list[tuple[str, int]] = []
         async for portion in self._portions(waiting):
             await self._put(progress, by_message(portion.rows))
-            tried.update((row.log, row.record[OFFSET]) for row in portion.rows)
+            tried.update(row.place for row in portion.rows)
             incomplete += portion.incomplete
         self._forget_rowless(batch, tried)
         await self._set_aside(incomplete)
@@ -203,6 +202,9 @@ class DatabaseSink(Sink):
             self.counters.acknowledged += len(messages)
             for row, *_ in messages if troubled else ():
                 self._tracks[row.log].refusals.accepted(row.record[OFFSET], row.record[TOPIC])
+        elif refusal.unfit:
+            unfit = self._set_unfit_aside(progress, refusal)
+            await self._put(progress, [rows for rows in messages if rows[0].place not in unfit])
         elif len(messages) > 1:
             half = len(messages) // 2
             await self._put(progress, messages[:half])
@@ -211,16 +213,25 @@ class DatabaseSink(Sink):
             row = messages[0][0]
             progress.refuse(row)
             self.counters.skipped += self._tracks[row.log].refusals.refuse(
-                row.record[OFFSET], row.record[TOPIC], *refusal
+                row.record[OFFSET], row.record[TOPIC], refusal.failure, str(refusal)
             )
 
+    def _set_unfit_aside(self, progress: Progress, refusal: RefusedError) -> Container[tuple[str, int]]:
+        """Set the messages of the unfit rows aside, with one line in the broker's log. Return their places."""
+        unfit = {row.place: row for row in refusal.unfit}
+        for (log, offset), row in unfit.items():
+            progress.refuse(row)
+            self.counters.skipped += self._tracks[log].refusals.set_aside(offset, row.record[TOPIC], str(refusal))
+        logger.warning("sink %s: messages are set aside: %s", self.name, refusal)
+        return unfit
+
     @staticmethod
-    async def _try(progress: Progress, rows: Sequence[Row]) -> tuple[Failure, str] | None:
+    async def _try(progress: Progress, rows: Sequence[Row]) -> RefusedError | None:
         """Write rows; return why the database refuses them, or None."""
         try:
             await progress.write(rows)
         except RefusedError as error:
-            return error.failure, str(error)
+            return error.with_traceback(None)  # which would keep the rows in a cycle
         return None
 
     def _holds_back(self, progress: Progress, row: Row) -> bool:

@@ -10,6 +10,7 @@ import asyncio
 import re
 from base64 import b64encode
 from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any
@@ -17,6 +18,7 @@ from urllib.parse import urlsplit
 
 from highway.config.sinks import SinkSection
 from highway.forwarding.policy import Failure
+from highway.record_fields import COMMIT_MS
 
 from .rows import Row
 from .sink import RefusedError, TargetError
@@ -27,6 +29,11 @@ from .written_offsets import Change, Key
 _ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)
 _ABOUT_REQUEST = re.compile(r"database|bucket|\borg|\bdb\b|precision|header|https|<html", re.IGNORECASE)
 _CORRECTABLE = re.compile("type conflict|schema conflict|invalid column type|limit exceeded|exceed limit")
+# InfluxDB 1 and 2 count the points that are too old. The cloud editions of InfluxDB 3 name the oldest time that they take.
+_OLD_COUNT = re.compile(r"(?:beyond retention policy dropped=|dropped (?=\d+ points outside retention policy))(\d+)")
+_OLDEST_TIME = re.compile(
+    r"(?:minimum acceptable timestamp is|Write Window Lower Bound at) (\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d))"
+)
 _MAX_ANSWER_BYTES = 4096
 _MAX_REASON = 200
 # Its multiples modulo a million are all different, and the first ones are far apart, so they avoid neighbouring offsets.
@@ -90,6 +97,8 @@ class InfluxdbTarget:
             hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
         reason = _QUOTED.sub("'...'", body.decode(errors="replace").strip())
+        if old := too_old(rows, reason):  # the status is 400, 403, 422 or 500, depending on the version
+            raise RefusedError("the points are older than InfluxDB's retention allows", Failure.UNFIT, old)
         text = f"InfluxDB answers {answer.status}: {reason[:_MAX_REASON] or answer.reason}"
         failure = failure_of(answer.status, reason)
         raise TargetError(text) if failure is Failure.UNAVAILABLE else RefusedError(text, failure)
@@ -104,6 +113,16 @@ def _authorization(path: str, token: str) -> str:
     if "/api/" not in path and ":" in token:  # InfluxDB 1 accepts "Token USER:PASSWORD" only from version 1.8 on
         return f"Basic {b64encode(token.encode()).decode()}"
     return f"{'Bearer' if '/api/v3/' in path else 'Token'} {token}"
+
+
+def too_old(rows: Sequence[Row], reason: str) -> list[Row]:
+    """Return the rows that an error calls too old."""
+    if (found := _OLD_COUNT.search(reason)) and (count := int(found[1])):
+        return sorted(rows, key=lambda row: row.record[COMMIT_MS])[:count]
+    if found := _OLDEST_TIME.search(reason):
+        oldest_ms = datetime.fromisoformat(found[1]).timestamp() * 1000
+        return [row for row in rows if row.record[COMMIT_MS] < oldest_ms]
+    return []
 
 
 def failure_of(status: int, reason: str) -> Failure:

@@ -28,6 +28,11 @@ class Row(NamedTuple):
     values: list[Any]
     commit_ms: int = 0
 
+    @property
+    def place(self) -> tuple[str, int]:
+        """The log and the offset of the message."""
+        return self.log, self.record[OFFSET]
+
 
 class Portion(NamedTuple):
     """The rows of some whole messages, and (log, offset) of those that lack a required value."""

@@ -11,7 +11,7 @@ from highway.forwarding.policy import Failure
 from highway.log_lines import about
 from highway.mqtt import matches
 
-from .rows import RowMaker
+from .rows import Row, RowMaker
 
 logger = logging.getLogger("highway.bridge")
 
@@ -23,11 +23,15 @@ class TargetError(HighwayError):
 
 
 class RefusedError(HighwayError):
-    """The database refused some of the rows, so it wrote none of them, or not all."""
+    """The database refused some of the rows, so it wrote none of them, or not all.
 
-    def __init__(self, detail: str, failure: Failure) -> None:
+    `unfit` has the rows that it can never take, if its answer shows which these are.
+    """
+
+    def __init__(self, detail: str, failure: Failure, unfit: Sequence[Row] = ()) -> None:
         super().__init__(detail)
         self.failure = failure
+        self.unfit = unfit
 
 
 class Sink(Forwarder):

@@ -15,7 +15,7 @@ from aiohttp.test_utils import RawTestServer
 
 from highway.config.sinks import SinkSection
 from highway.forwarding.policy import Failure
-from highway.sinks.influxdb import InfluxdbTarget, failure_of
+from highway.sinks.influxdb import InfluxdbTarget, failure_of, too_old
 from highway.sinks.rows import Row
 from highway.sinks.sink import TargetError
 from tests.bridge.campaign import publish_readings
@@ -138,6 +138,44 @@ def test_only_204_is_a_success(status):
 )
 def test_an_error_is_about_the_points_or_about_the_request(status, reason, expected):
     assert failure_of(status, reason) is expected
+
+
+@pytest.mark.parametrize(
+    ("reason", "offsets"),
+    [
+        ("partial write: points beyond retention policy dropped=2", [1, 3]),
+        ("partial write: dropped 1 points outside retention policy of duration 24h0m0s - oldest point m", [1]),
+        (
+            (
+                "dropped 0 points outside retention policy of duration 168h0m0s and 2 points outside write window - oldest "
+                "point m dropped because it violates a Write Window Lower Bound at 1970-01-01T00:00:02.5Z, newest point"
+            ),
+            [1, 3],
+        ),
+        ("minimum acceptable timestamp is 1970-01-01T00:00:02.178479165+00:00, but observed timestamp", [1, 3]),
+        ("partial write: field type conflict: input field is type float dropped=2", []),
+    ],
+)
+def test_each_version_shows_which_points_are_too_old(reason, offsets):
+    rows = [Row("plant", (offset, 1, at, b"a", b"", b""), []) for offset, at in enumerate([4000, 1000, 3000, 2000])]
+    assert [row.place[1] for row in too_old(rows, reason)] == offsets
+
+
+def test_old_points_are_set_aside_together_and_written_by_a_retry(new_sink, database, target):
+    database.query("CREATE RETENTION POLICY week ON plant DURATION 7d REPLICATION 1 DEFAULT")
+    sink = new_sink(**target, time_field="t")
+    sink.command("pause", "up")
+    now_ms = int(time.time() * 1000)
+    sink.publish("plant/a", *({"gear": n, "t": now_ms - (10 * 86_400_000 if n % 50 else 0)} for n in range(200)))
+    sink.command("resume", "up")
+    status = sink.wait_until_sent()
+    assert (status["acknowledged"], status["set_aside"]) == (4, 196)
+    assert [row[1] for row in database.query('SELECT gear FROM "plant"')] == [0, 50, 100, 150]
+    assert sum("set aside" in line for line in sink.process.stderr) == 1
+    database.query("ALTER RETENTION POLICY week ON plant DURATION 30d")
+    sink.command("retry", "up")
+    assert sink.wait_until_sent()["set_aside"] == 0
+    assert len(database.query('SELECT gear FROM "plant"')) == 200
 
 
 def test_points_have_fields_and_tags(new_sink: Callable[..., Sinking], database: Influxdb, target: dict[str, Any]):
