@@ -29,6 +29,10 @@ from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.checking.verification import directory_bytes
 
 _path = click.Path(path_type=Path)
+_SINKS_NOTE = (
+    "note: if gateways send their readings since the backup again, sinks write them twice. "
+    'Before you start the broker, see "After a restore of a centre" in docs/sinks.md.'
+)
 
 
 @click.group(cls=Noun, listing=None)
@@ -137,7 +141,7 @@ def restore(
         "findings": [finding_fields(finding) for finding in restored.findings],
     }
     manifest = restored.manifest
-    lines = [*_log_lines(manifest), *finding_lines(restored.findings), f"{data_dir}: {_size(manifest)}"]
+    lines = [*_log_lines(manifest), *finding_lines(restored.findings), _SINKS_NOTE, f"{data_dir}: {_size(manifest)}"]
     print_object(fields, lines)
     return Exit.DAMAGED if restored.findings else Exit.SUCCESS
 
