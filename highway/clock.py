@@ -5,12 +5,14 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from highway import kernel_clock
+
 
 class Clock(Protocol):
     """The interface through which all other modules get the time.
 
     A clock may have an attribute `boot`: a text that stays the same for as long as `monotonic` counts on, also in other
-    processes.
+    processes. It may also have a method `synchronised_ms`, like the function in `kernel_clock`.
     """
 
     def now_ms(self) -> int:
@@ -41,6 +43,9 @@ class SystemClock:
 
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000
+
+    def synchronised_ms(self) -> int | None:
+        return kernel_clock.synchronised_ms()
 
     # Each message reads this clock several times, and a method in Python would double the cost.
     monotonic = staticmethod(partial(time.clock_gettime, _ELAPSED))

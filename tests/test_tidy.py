@@ -43,6 +43,7 @@ RANKS = {
     "storage": 2,
     "matching": 1,
     "metrics": 1,
+    "kernel_clock": 0,
     "clock": 1,
     "coroutines": 1,
     "compression": 1,

@@ -14,7 +14,7 @@ from typing import Any
 from highway.broker import Broker
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.extensions.ages import CLOCK
-from highway.broker.extensions.bridge_properties import VERSION, number_in
+from highway.broker.extensions.bridge_properties import TIME_TOPIC, VERSION, WANTS_TIME, number_in
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
@@ -251,6 +251,7 @@ class Bridge(Forwarder):
             packet.will = Will(self._remote_state_topic, b"0", 1, retain=True)
         if version == V5:
             packet.properties.add_user_property("bridge", VERSION)
+            packet.properties.add_user_property(WANTS_TIME, "1")
             packet.properties.receive_maximum = min(section.max_inflight, self._broker.core.settings.receive_maximum)
             if self._subscriptions.wanted:
                 self._bookmarks.introduce(packet.properties)
@@ -310,6 +311,8 @@ class Bridge(Forwarder):
                 self._subscriptions.answered(packet, _at_once if inbound is None else inbound.when_stored)
                 if inbound is not None and (clock := packet.properties.first_user_property(CLOCK)):
                     inbound.set_clock(number_in(clock))
+            elif isinstance(packet, PublishPacket) and packet.topic_name == TIME_TOPIC and not packet.qos:
+                self._broker.core.time.compare(number_in(packet.payload.decode("ascii", "replace")))
             elif isinstance(packet, PublishPacket) and inbound is not None:
                 self._subscriptions.received(packet)
                 inbound.publish(packet)

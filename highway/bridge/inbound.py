@@ -227,7 +227,7 @@ class Inbound:
         if age is not None:
             clock_ms = self._clock_ms + int((core.clock.monotonic() - self._clock_at) * 1000 * SLOWEST_CLOCK)
             return age.age_ms + max(0, clock_ms - age.clock_ms)
-        if origin is not None and not core.time.doubt:  # an earlier release tells only the time of its wall clock
+        if origin is not None:  # an earlier release tells only the time of its wall clock
             return max(0, core.clock.now_ms() - origin.time_ms)
         return 0
 

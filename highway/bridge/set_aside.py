@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 
 from highway.broker import Broker
 from highway.broker.extensions.bridge_properties import RESTORING, identity
-from highway.broker.message import remaining
 from highway.config.bridges import TopicRule, rule_for
 from highway.errors import ProtocolError
 from highway.forwarding.forwarder import Counters
@@ -180,8 +179,8 @@ class SetAside:
         rule = rule_for(rules, command.remote_name)
         if rule is None:
             return None
-        properties = remaining(command.properties, copy.commit_ms, time.age_ms)
-        if properties is None or rule.is_too_old(command.age_ms + time.age_ms(copy.commit_ms)):
+        properties = self._core.unexpired(command.properties, copy.commit_ms)
+        if properties is None or rule.is_too_old(command.age_ms + time.older_age_ms(copy.commit_ms)):
             self._counters.expired += 1
             return None
         topic_name = rule.rename(command.remote_name)

@@ -19,6 +19,7 @@ from .connections.all_sessions import Sessions
 from .connections.client import Client
 from .connections.connect import ConnectHandler
 from .connections.connected_clients import ConnectedClients
+from .connections.gateway_clocks import CHECK_INTERVAL_S
 from .connections.packet_handlers import PacketHandlers
 from .connections.subscribe import SubscribeHandler
 from .connections.unsubscribe import UnsubscribeHandler
@@ -112,6 +113,7 @@ class Broker:
         self._timers: dict[str, TimerHandle] = {}  # the next one of each regular task
         self._set_timer("expiry", EXPIRY_INTERVAL_S, self._expire)
         self._set_timer("sys", 0, self._publish_sys)
+        self._tell_time()
         run(self._store_positions())
         wills.start(self.sessions)
 
@@ -193,6 +195,10 @@ class Broker:
         self.sessions.expire()
         self._awaited.tidy()
         run(remove_empty_logs(self.core, self.router, self.dispatcher.buffer))
+
+    def _tell_time(self) -> None:
+        self._set_timer("time", CHECK_INTERVAL_S, self._tell_time)
+        self.clients.gateway_clocks.tell()
 
     def _publish_sys(self) -> None:
         core = self.core

@@ -18,7 +18,7 @@ from .descriptions import Description
 from .devices import Devices, Refusal
 from .extensions.generations import Generations
 from .memory_budget import MemoryBudget
-from .message import Message
+from .message import Message, remaining
 from .peers import Peers
 from .session_syncs import Puts as Puts, SessionSyncs  # noqa: PLC0414  all parts import it from here
 from .settings import BrokerSettings
@@ -99,6 +99,13 @@ class Core:
             self.storage.put(puts, durability)
         except StorageError as error:
             logger.error("session state could not be stored: %s", error)
+
+    def unexpired(self, properties: bytes, stored_ms: int, *, is_resent: bool = False) -> bytes | None:
+        """Return the properties with which a client gets a message now; None if it has expired. See `remaining`.
+
+        A command that comes late does harm, so the older age counts while the clock is doubted.
+        """
+        return remaining(properties, stored_ms, self.time.older_age_ms, is_resent=is_resent)
 
     def note_refusal(self, client_id: str, peer: str, reason: str) -> None:
         """Note for the list of devices why a client was refused something; `client_id` is "" if it isn't known."""

@@ -114,7 +114,8 @@ def remaining(block: bytes, stored_ms: int, age_of: AgeOf, *, is_resent: bool = 
     """Return the block with the remaining seconds, or None if the message has expired.
 
     5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]. `stored_ms` is the commit time at which the broker accepted the message, and
-    `age_of` the storage's `time.age_ms`. A message that is resent does not expire any more. 5.0 [MQTT-4.3.3-7]
+    `age_of` one of the storage's two ages. For a client, call `Core.unexpired`, which chooses it.
+    A message that is resent does not expire any more. 5.0 [MQTT-4.3.3-7]
     """
     position = _positions[block]
     if position < 0:

@@ -15,6 +15,9 @@ class WallTime:
     def age_ms(self, commit_ms: int) -> int:
         return max(0, self.now_ms() - commit_ms)
 
+    def older_age_ms(self, commit_ms: int) -> int:
+        return self.age_ms(commit_ms)
+
     def wall_ms(self, commit_ms: int) -> int:
         return commit_ms
 

@@ -116,6 +116,8 @@ disk_free_bytes: gauge, bytes
     Free space for the broker on the file system of the data directory.
 read_only: gauge, 0 or 1
     1 while the disk accepts no writes and the broker refuses messages.
+clock_doubted: gauge, 0 or 1
+    1 while the broker doubts the clock of its machine; `highway status` says why. A cluster never doubts its clocks.
 nats_server_up{server}: gauge, 0 or 1
     1 if a server in storage.monitors answers; absent with the embedded engine.
 nats_reconnects_total: counter, times

@@ -43,10 +43,16 @@ class Times(Protocol):
         """Return the current commit time."""
 
     def age_ms(self, commit_ms: int) -> int:
-        """Return the time that can be trusted to have passed since a commit time.
+        """Return the younger age: the time that can be trusted to have passed since a commit time.
 
-        A stop that only a doubted clock tells of doesn't count. Whatever deletes, expires or gives up by age must use
+        A stop that only a doubted clock tells of doesn't count. Whatever deletes or gives up a reading by age must use
         this, or `Log.offset_younger_than`: the difference of two commit times is an age only within one run.
+        """
+
+    def older_age_ms(self, commit_ms: int) -> int:
+        """Return `age_ms`, or the age by the dates if that is more, even if they are doubted.
+
+        It is for what must not arrive late. Nothing may be deleted from a log by it.
         """
 
     def wall_ms(self, commit_ms: int) -> int:

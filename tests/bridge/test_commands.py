@@ -391,3 +391,16 @@ def test_a_key_without_effect_in_a_direction_gets_a_warning(tmp_path, settings, 
     file = tmp_path / "highway.yaml"
     file.write_text(f"bridges:\n  up: {{addresses: ['centre:1'], {settings}}}\n")
     assert sum("has no effect" in str(warning) for warning in Source(file).load().warnings) == warned
+
+
+@in_loop
+async def test_a_centre_in_doubt_tells_the_older_age_of_a_command(gateway, centre):
+    await fetch(gateway, centre, FRESH)
+    command(centre, "door", b"friday")
+    centre.restart()
+    centre.clock.step(63 * 3600)
+    centre.restart()
+    assert centre.storage.time.doubt
+    command(centre, "door", b"monday")
+    bridge = await fetch(gateway, centre, FRESH)
+    assert (stored(gateway), bridge.counters.expired) == ([b"monday"], 1)

@@ -130,7 +130,11 @@ class Gateway:
             assert abs(time.wall_ms(one.commit_ms) - one.true_ms) < 100, f"the date of run {one.name} has moved"
             age_s = (self.true_ms() - one.true_ms) / 1000
             for limit, names in young.items():
-                if age_s < LIMIT_S - 1:
+                is_for_client = limit.startswith("expiry")  # so the age by the clock counts, if that is the older one
+                by_clock_s = age_s + self.error_s if is_for_client else 0
+                if by_clock_s > LIMIT_S + 1:
+                    assert one.name not in names, f"{limit}: run {one.name} comes {by_clock_s} s late by the clock"
+                elif max(age_s, by_clock_s) < LIMIT_S - 1:
                     assert one.name in names, f"{limit}: run {one.name} counts as old after {age_s} s"
                 elif is_sure and age_s > LIMIT_S + 1 and limit not in ("retention", "delay"):  # these go in order
                     assert one.name not in names, f"{limit}: run {one.name} counts as young after {age_s} s"

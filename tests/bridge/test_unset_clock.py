@@ -10,6 +10,7 @@ import pytest
 
 from highway.bridge.bridge import Bridge
 from highway.config.bridges import BridgeSection
+from tests.bridge.in_process import Fetching, new_bridge
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
@@ -50,3 +51,42 @@ def test_a_centre_tells_its_time_only_if_it_does_not_doubt_it(tmp_path: Path, er
     connack = harness.connect5("up", user_property=[("bridge", "2")]).connack
     last = connack.properties["user_property"]
     assert last == (("bridge", "2") if error_s else ("time", str(harness.clock.now_ms())))
+
+
+@pytest.mark.parametrize("saved_s", [0, 63 * 3600], ids=["centre with a battery", "centre without"])
+def test_a_connected_gateway_learns_the_time_when_its_centre_knows_it(tmp_path: Path, saved_s: int) -> None:
+    """Both were off for a weekend. The clock of the centre is `saved_s` behind until NTP answers."""
+    centre, gateway = BrokerHarness(tmp_path / "centre"), BrokerHarness(tmp_path / "gateway")
+    centre.clock.step(63 * 3600 - saved_s)
+    for harness in (centre, gateway):
+        harness.kill()
+
+    async def stay_connected() -> None:
+        bridge = await new_bridge(gateway, topics=["commands/# in 1"])
+        connection = Fetching(gateway, bridge, centre)
+        gateway.storage.time.compare(connection.peer.time_ms)
+        await connection.begin()
+        for harness in (centre, gateway):
+            harness.advance(30)
+        await connection.flow()
+        assert gateway.broker.core.clock.now_ms() == gateway.clock.now_ms()
+        centre.clock.step(saved_s)
+        centre.clock.is_synchronised = True
+        for harness in (centre, gateway):
+            harness.advance(1)
+        await connection.flow()
+        assert (bridge.counters.received, bridge.counters.skipped) == (0, 0)
+
+    asyncio.run(stay_connected())
+    times = gateway.storage.time
+    assert times.original_ms(times.now_ms()) == centre.clock.now_ms()
+
+
+def test_a_centre_repeats_its_time_each_hour_to_the_gateways_that_ask(tmp_path: Path) -> None:
+    harness = BrokerHarness(tmp_path)
+    earlier = harness.connect5("0.3.0", user_property=[("bridge", "2")])
+    asking = harness.connect5("up", user_property=[("bridge", "2"), ("bridge-time", "1")])
+    for seconds, is_told in ((3590, False), (10, True), (10, False)):
+        harness.advance(seconds)
+        assert asking.payloads() == [b"%d" % harness.clock.now_ms()] * is_told
+    assert earlier.payloads() == []

@@ -221,3 +221,62 @@ def test_a_run_that_is_killed_at_once_leaves_no_trace_of_its_clock(tmp_path: Pat
     harness.kill()
     assert not harness.storage.time.doubt
     assert harness.broker.sessions.find("s") is not None
+
+
+def _weekend(harness: BrokerHarness) -> None:
+    """Switch the machine off for 63 hours. Its clock stays right, but nothing confirms that."""
+    harness.clock.step(63 * HOUR)
+    harness.kill()
+    assert harness.storage.time.doubt
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+@pytest.mark.parametrize("topic_filter", ["t/#", "$share/doors/t/#"])
+def test_in_doubt_no_client_gets_what_has_expired_by_the_older_age(
+    tmp_path: Path, topic_filter: str, restarts: int
+) -> None:
+    harness = BrokerHarness(tmp_path)
+    session = {"clean_start": False, "session_expiry_interval": 3600}
+    door = harness.connect5("door", **session)
+    door.subscribe((topic_filter, 1))
+    door.drop()
+    for topic, expiry_s in (("t/open", 300), ("t/setting", 64 * 3600)):
+        message = packets5.publish(topic, b"1", qos=1, packet_id=1, retain=True, message_expiry_interval=expiry_s)
+        harness.connect5("app").send(message).drop()
+    harness.restart()
+    _weekend(harness)
+    for _ in range(restarts):
+        harness.restart()
+    readers = [harness.connect5("door", **session)]  # the session goes by the younger age
+    for other_filter in ("t/#", "$replay/earliest/t/#"):
+        readers.append(harness.connect5(other_filter))
+        readers[-1].subscribe((other_filter, 0))
+    for reader in readers:
+        assert [message.all("message_expiry_interval") for message in reader.messages()] == [[3600]]
+
+
+def test_in_doubt_nothing_is_deleted_or_shown_early_by_the_older_age(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, 0.0, "while it runs")
+    harness = scenario.harness
+    scenario.publish("t", b"state", retain=True, message_expiry_interval=300)
+    scenario.publish("late/t", b"delayed")
+    _weekend(harness)
+    harness.advance(20.0)
+    assert scenario.read("t") == scenario.read("$replay/earliest/late/t") == []
+    harness.clock.step(-63 * HOUR)  # the clock was wrong after all
+    assert scenario.read("t") == [b"state"]
+
+
+def test_the_messages_before_and_after_a_step_of_a_believed_clock_have_its_dates(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, 0.0, "while it runs")
+    harness, dates = scenario.harness, []
+    for step_s in (0.0, 14 * HOUR):
+        harness.advance(DAY)
+        harness.clock.step(step_s)
+        scenario.publish("t", b"1")
+        dates.append(str(harness.clock.now_ms()))
+    for _ in range(2):
+        reader = harness.connect5("r")
+        reader.subscribe(("$replay/earliest/t", 0), user_property=[("with-offset", "1")])
+        assert [dict(message.all("user_property"))["timestamp"] for message in reader.messages()] == dates
+        harness.restart()

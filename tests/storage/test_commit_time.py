@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import random
 import struct
 
 import pytest
@@ -262,12 +263,137 @@ def test_the_time_of_another_broker_dates_all_that_was_stored_since_the_boot(dev
     assert (device.time.original_ms(before_ms), device.time.original_ms(taken_ms)) == (NOW_MS, true_ms)
 
 
-@pytest.mark.parametrize(("behind_days", "moved_days"), [(3, 0), (200, 200)])
-def test_another_broker_dates_a_first_run_only_if_it_may_have_the_date_of_a_firmware(device, behind_days, moved_days):
+@pytest.mark.parametrize("behind_days", [3, 200])
+@pytest.mark.parametrize("is_synchronised", [False, True])
+def test_another_broker_dates_a_clock_that_is_behind_unless_it_is_synchronised(device, behind_days, is_synchronised):
+    device.clock.is_synchronised = is_synchronised
+    device.start()
     first_ms = device.commit()
     device.time.compare(NOW_MS + behind_days * DAY_MS)
-    assert device.time.original_ms(first_ms) == NOW_MS + moved_days * DAY_MS
+    assert device.time.original_ms(first_ms) == NOW_MS + (0 if is_synchronised else behind_days * DAY_MS)
+    assert bool(device.time.doubt) != is_synchronised
+
+
+@pytest.mark.parametrize("synchronised_after_s", [0, 30])
+def test_a_synchronised_clock_is_believed_at_once(device, synchronised_after_s):
+    first_ms = device.commit()
+    device.clock.is_synchronised = not synchronised_after_s
+    device.restart(63 * 3600, boot="second")
+    assert bool(device.time.doubt) == bool(synchronised_after_s)
+    device.clock.advance(synchronised_after_s)
+    device.clock.is_synchronised = True
+    for _ in range(2):
+        assert not device.time.doubt
+        assert device.time.age_ms(first_ms) == device.clock.now_ms() - NOW_MS
+        device.clock.is_synchronised = False
+        device.restart(1)
+
+
+def test_the_kernel_confirms_no_clock_that_differs_from_its_own_time():
+    class Faked(ManualClock):
+        def synchronised_ms(self):
+            return NOW_MS
+
+    time = CommitTime(Faked(NOW_MS + 400 * DAY_MS), NOW_MS)
+    assert time.doubt
+    assert time.age_ms(NOW_MS) == 0
+
+
+def test_a_synchronised_clock_before_2025_is_not_believed():
+    clock = ManualClock(60_000)
+    clock.is_synchronised = True
+    assert CommitTime(clock).doubt == "it is not set"
+
+
+@pytest.mark.parametrize("step_s", [5, -5, 3600, -3600, 14 * 3600, 3650 * 86_400])
+def test_a_step_moves_no_date_that_was_believed_for_a_day(device, step_s):
+    device.restart(1, boot="first")
+    dates = {}
+    for seconds in (0, 86_400):
+        device.clock.advance(seconds)
+        dates[device.commit()] = device.clock.now_ms()
+    device.clock.step(step_s)
+    assert bool(device.time.doubt) == (abs(step_s) > 60)
+    dates[device.commit()] = device.clock.now_ms()
+    first_ms = min(dates)
+    assert device.time.age_ms(first_ms) == DAY_MS + 1
+    assert device.time.older_age_ms(first_ms) == DAY_MS + max(1, step_s * 1000)
+    for _ in range(3):
+        assert {commit_ms: device.time.wall_ms(commit_ms) for commit_ms in dates} == dates
+        device.clock.advance(86_400)
+        device.restart(1)
+    assert device.time.age_ms(first_ms) < 4 * DAY_MS + 5000, "a step deletes nothing, even once it is believed"
+
+
+def test_a_mistake_that_is_undone_leaves_all_dates_right(device):
+    device.clock.advance(30 * 86_400)
+    device.clock.step(3600)
     assert device.time.doubt
+    wrong_ms = device.commit()
+    device.clock.step(-3600)
+    assert not device.time.doubt
+    assert (device.time.wall_ms(NOW_MS), device.time.wall_ms(wrong_ms)) == (NOW_MS, NOW_MS + 30 * DAY_MS)
+
+
+def test_a_synchronised_machine_that_is_paused_keeps_its_dates_and_counts_the_pause_for_clients(device):
+    device.clock.is_synchronised = True
+    device.start()
+    first_ms = device.commit()
+    device.clock.step(14 * 3600)
+    device.clock.is_synchronised = True
+    device.time.compare(device.clock.now_ms())
+    assert not device.time.doubt
+    assert device.time.wall_ms(first_ms) == device.time.original_ms(first_ms) == NOW_MS
+    assert (device.time.age_ms(first_ms), device.time.older_age_ms(first_ms)) == (1, 14 * HOUR_MS)
+
+
+def test_a_synchronised_clock_that_is_stepped_all_the_time_begins_one_run_a_day(device):
+    for _ in range(3 * 24 + 12):
+        device.clock.advance(3600)
+        device.clock.step(0.5)
+        device.clock.is_synchronised = True
+        assert not device.time.doubt
+    assert len(device.time.runs) == 4
+
+
+def test_the_time_of_another_broker_gives_an_old_backlog_its_original_time(device):
+    first_ms = device.commit()
+    device.clock.advance(3 * 86_400)
+    device.time.compare(device.clock.now_ms() + 63 * HOUR_MS)
+    assert device.time.wall_ms(first_ms) == NOW_MS
+    assert device.time.original_ms(first_ms) == pytest.approx(NOW_MS + 63 * HOUR_MS, abs=1)
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_no_history_of_clocks_moves_a_final_date(device, seed):
+    rng, clock = random.Random(seed), device.clock
+    errors_s = [5, -5, 3600, -3600, 63 * 3600, -63 * 3600]
+    believed, final = {}, {}  # by commit time: the date, and since when it has been believed; the date
+    for turn in range(40):
+        action = rng.choice(["wait", "wait", "step", "restart", "boot", "synchronise", "hear"])
+        if action == "wait":
+            clock.advance(rng.choice([1, 3600, 90_000]))
+        elif action == "step":
+            clock.step(rng.choice(errors_s))
+        elif action == "synchronise":
+            clock.is_synchronised = True
+            clock.advance(1)
+        elif action == "hear":
+            device.time.compare(clock.now_ms() + rng.choice([0, *errors_s]) * 1000)
+        else:
+            clock.is_synchronised &= action == "restart"
+            device.restart(rng.choice([1, 200_000]), boot=str(turn) if action == "boot" else None)
+        time = device.time
+        is_believed = not time.doubt
+        assert is_believed or not clock.is_synchronised
+        assert {commit_ms: time.wall_ms(commit_ms) for commit_ms in final} == final
+        assert all(time.age_ms(commit_ms) <= time.older_age_ms(commit_ms) for commit_ms in final)
+        believed = {
+            at: (date, since) for at, (date, since) in believed.items() if is_believed and time.wall_ms(at) == date
+        }
+        final |= {at: date for at, (date, since) in believed.items() if clock.monotonic() - since >= 86_400}
+        if is_believed:
+            believed[device.commit()] = clock.now_ms(), clock.monotonic()
 
 
 def test_the_runs_that_release_0_2_0_stored_keep_their_dates():

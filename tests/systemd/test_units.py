@@ -148,7 +148,7 @@ def allowed_system_calls() -> set[str]:
 
     allowed, denied, added = values("highway.service", "SystemCallFilter")
     taken = set[str]().union(*map(expand, denied.removeprefix("~").split()))
-    return (expand(allowed) | expand("@default")) - taken | {added}
+    return (expand(allowed) | expand("@default")) - taken | set(added.split())
 
 
 @needs_systemd
@@ -169,3 +169,12 @@ def test_the_broker_needs_no_system_call_that_its_unit_forbids(tmp_path: Path) -
     used = {line.split()[-1] for line in counts.read_text().splitlines() if re.match(r"\s*\d", line)} - {"total"}
     assert "fdatasync" in used
     assert used - allowed_system_calls() == set()
+
+
+@needs_systemd
+def test_the_broker_may_ask_whether_the_clock_is_synchronised_but_not_set_it() -> None:
+    allowed = allowed_system_calls()
+    assert {"adjtimex", "clock_adjtime", "clock_adjtime64"} <= allowed
+    assert not {"clock_settime", "settimeofday"} & allowed
+    assert values("highway.service", "ProtectClock") == []  # it has a filter of its own
+    assert values("highway.service", "CapabilityBoundingSet") == [""]

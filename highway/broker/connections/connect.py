@@ -23,7 +23,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.delivery.catch_up import attach
 from highway.broker.delivery.groups.registry import groups_in_flight
 from highway.broker.extensions.ages import CLOCK, clock_ms
-from highway.broker.extensions.bridge_properties import VERSION, BridgeKind, bridge_kind
+from highway.broker.extensions.bridge_properties import VERSION, WANTS_TIME, BridgeKind, bridge_kind
 from highway.broker.logs.router import Router
 from highway.broker.memory_budget import why_refused
 from highway.broker.message import check_properties
@@ -324,7 +324,7 @@ class ConnectHandler:
         if client.version != V5:
             return _connack_before_5(client.version, is_present)
         granted = self._granted(client, packet, expiry_s)
-        self._add_bridge_properties(granted, packet, recipient.bridge)
+        self._add_bridge_properties(granted, packet, recipient)
         return encode_within(ConnackPacket(is_present, 0, granted), V5, recipient.max_packet_bytes)
 
     def _granted(self, client: Client, packet: ConnectPacket, expiry_s: int) -> Properties:
@@ -347,15 +347,18 @@ class ConnectHandler:
             granted.session_expiry_interval = expiry_s
         return granted
 
-    def _add_bridge_properties(self, granted: Properties, packet: ConnectPacket, bridge: BridgeKind) -> None:
-        core = self._core
+    def _add_bridge_properties(self, granted: Properties, packet: ConnectPacket, recipient: Recipient) -> None:
+        core, bridge = self._core, recipient.bridge
         if packet.properties.first_user_property("bridge") is not None:
             # The bridge of another Highway may rely on sequences, and identifies the logs of this broker by the name.
             granted.add_user_property("highway", core.generation)
         if bridge >= BridgeKind.HIGHWAY_2:
             granted.add_user_property("bridge", VERSION)
-            if not core.time.doubt:
-                granted.add_user_property("time", str(core.clock.now_ms()))
+            time_ms = 0 if core.time.doubt else core.clock.now_ms()
+            if time_ms:
+                granted.add_user_property("time", str(time_ms))
+            if packet.properties.first_user_property(WANTS_TIME):
+                self._clients.gateway_clocks.add(recipient, time_ms)
         if bridge is BridgeKind.BOOKMARKING:
             granted.add_user_property(CLOCK, str(clock_ms(core)))
 

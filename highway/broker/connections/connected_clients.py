@@ -18,6 +18,7 @@ from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions
 from .client import Client
+from .gateway_clocks import GatewayClocks
 
 logger = logging.getLogger("highway.broker")
 
@@ -29,6 +30,7 @@ class ConnectedClients(dict[str, Client]):
 
     def __init__(self, core: Core, router: Router, dispatcher: Dispatcher, sessions: Sessions, wills: Wills) -> None:
         super().__init__()
+        self.gateway_clocks = GatewayClocks(core)
         self._core = core
         self._router = router
         self._dispatcher = dispatcher

@@ -15,7 +15,7 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, POSTPONED, UNDECIDED, DeliveryOptions
 from highway.broker.memory_budget import why_refused
-from highway.broker.message import Message, remaining, split_publisher
+from highway.broker.message import Message, split_publisher
 from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import postpone
@@ -107,7 +107,7 @@ class Outlet:
             return False
         qos = min(flags & FLAG_QOS_MASK, options.qos)  # 5.0 [MQTT-4.8.2-3]
         packet_id = recipient.inflight.free_id() if qos else 0
-        properties = stored and remaining(stored, stored_ms, recipient.core.time.age_ms)
+        properties = stored and recipient.core.unexpired(stored, stored_ms)
         if properties is None:
             recipient.skip("expired", topic_name, cursor.feed.log.name, offset)
             if packet_id and not self.count:
@@ -198,7 +198,7 @@ class Outlet:
     ) -> bool:
         """Resend an unacknowledged message; return False if it is larger than this connection accepts."""
         options, stored = self._without_publisher(options, record)
-        properties = remaining(stored, record[COMMIT_MS], self.recipient.core.time.age_ms, is_resent=True) or b""
+        properties = self.recipient.core.unexpired(stored, record[COMMIT_MS], is_resent=True) or b""
         # [MQTT-3.3.1-1] DUP tells the client that it may have received the message before.
         packet = encode_packet(online, options, record, properties, qos, packet_id, dup=True)
         if packet:
@@ -212,7 +212,7 @@ class Outlet:
             options = options.own  # 5.0 [MQTT-3.8.3-3]
         if options.qos < 0:
             return True
-        left = remaining(message.properties, message.stored_ms, recipient.core.time.age_ms)
+        left = recipient.core.unexpired(message.properties, message.stored_ms)
         if left is None:
             recipient.skip("expired", message.topic_name, message.log, message.offset)
             return True

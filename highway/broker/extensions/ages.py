@@ -24,5 +24,5 @@ def age(kind: BridgeKind, core: Core, commit_ms: int) -> bytes:
     """Return the user property for a message that is sent now; b"" for a client that knows none."""
     if kind is not BridgeKind.BOOKMARKING:
         return b""
-    age_ms = core.time.age_ms(commit_ms) if commit_ms else 0
+    age_ms = core.time.older_age_ms(commit_ms) if commit_ms else 0
     return user_property(AGE, f"{age_ms} {clock_ms(core)}")

@@ -3,6 +3,7 @@
 All of it is in user properties. Those of a PUBLISH follow the publisher's, which may have the same names.
 
     CONNECT   bridge: 2               a Highway's bridge, and the version of these conventions
+              bridge-time: 1          it also takes the time later: in a PUBLISH with QoS 0 on TIME_TOPIC, as the payload
     CONNACK   highway: <name>         the answer of a Highway
               bridge: 2               missing with version 1
               time: <Unix time in ms> its clock, unless it doubts it; missing with version 1
@@ -41,6 +42,8 @@ from .replay_requests import user_property
 
 VERSION = "2"
 ORIGIN = "highway-origin"
+WANTS_TIME = "bridge-time"
+TIME_TOPIC = b"$SYS/highway/time"  # no client can publish there
 FLAG_COPIED_TRAIL = 0b0010_0000
 # The producer of a retained message that a bridge sends again, because the other broker may have lost it.
 RESTORING = "$retained"

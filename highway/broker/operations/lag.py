@@ -16,7 +16,7 @@ from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.next_messages import filters_in, merged, tails_of
 from highway.broker.logs.router import Router
-from highway.broker.message import FLAG_PUBLISHER, expires, remaining, split_publisher
+from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.record_fields import OFFSET, TOPIC
@@ -152,8 +152,7 @@ def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Re
     _, flags, commit_ms, topic_name, stored, _ = record
     publisher, properties = split_publisher(flags, stored)
     if expires(properties):
-        age_ms = reader.session.core.time.age_ms
-        return False if remaining(properties, commit_ms, age_ms) is None else None
+        return False if reader.session.core.unexpired(properties, commit_ms) is None else None
     if publisher == reader.session.client_id:
         return None  # No Local may exclude it
     verdicts = {_is_allowed(reader, one, topic_name) for one in rights}

@@ -7,7 +7,7 @@ from functools import partial
 
 from aiohttp import web
 
-from highway.broker.message import Message, remaining
+from highway.broker.message import Message
 from highway.broker.publishing.denials import Denial, note_denied
 from highway.callbacks import result_of
 from highway.errors import MqttError, StorageError
@@ -90,7 +90,7 @@ async def _retained(api: Api, topic_filter: bytes) -> list[Message]:
         message
         async for message in in_turns(list(core.retained.values()))
         if matches(topic_filter, message.topic_name)
-        and remaining(message.properties, message.stored_ms, core.storage.time.age_ms) is not None
+        and core.unexpired(message.properties, message.stored_ms) is not None
     ]
 
 

@@ -116,6 +116,7 @@ def _storage(broker: Broker, free_bytes: int) -> dict[str, Any]:
         "state_damaged": int(bool(storage.report.lost_state)),
         "disk_free_bytes": free_bytes,
         "read_only": int(storage.fault is not None),
+        "clock_doubted": int(bool(storage.time.doubt)),
     }
 
 

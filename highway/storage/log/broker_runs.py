@@ -31,7 +31,7 @@ _MAX_RUNS = 1000
 
 
 class Run(NamedTuple):
-    """One run of the broker. All times are commit times."""
+    """One run of the broker, or its part before or after a step of the wall clock. All times are commit times."""
 
     began_ms: int
     last_ms: int  # the last commit time of the run before
@@ -101,8 +101,8 @@ class Calendar:
                 shifts[at] = shifts[at + 1] + runs[at + 1].skipped_ms
         for at in range(last_dated + 1, len(runs)):
             shifts[at] = shifts[at - 1] - runs[at].skipped_ms
+        self._shifts = shifts  # first, so that another thread never finds a new run without its shift
         self._begins = [run.began_ms for run in runs[1:]]  # the first run has all earlier times
-        self._shifts = shifts
         self._has_shifts = any(shifts)
 
     def _is_possible(self, at: int) -> bool:

@@ -1,22 +1,23 @@
-"""The clock for commit times, and the judgement of the wall clock.
+"""The clock for commit times, and the judgement of the wall clock. Three rules apply:
 
-The wall clock can be wrong, and it can be set at any time. Commit times come from a clock of their own, which advances
-by elapsed time. While the machine stays up, it also runs on between two runs of the broker. After a boot it is set to
-the time of the wall clock. If that is before the last commit time, it uses the shift of the run before, and if that
-isn't possible either, it continues at the last commit time. So commit times never decrease.
+1. A wall clock that the kernel calls synchronised is believed at once.
+2. In doubt, take the age that does less harm: `age_ms` to delete a message, and `older_age_ms` to deliver one.
+3. A step of the wall clock never moves dates that have been believed for a day, or were confirmed: it begins a new run.
+   A later run never moves the dates of a believed one, see `broker_runs`.
 
-When the wall clock is set during a run, the shift changes for the whole run, because the messages stored earlier in
-that run were dated by the same wrong clock. But a run keeps a shift that another broker agrees with.
+Commit times come from a clock of their own, which advances by elapsed time. While the machine stays up, it also runs on
+between two runs of the broker. After a boot it is set to the time of the wall clock. If that is before the last commit
+time, it uses the shift of the run before, and if that isn't possible either, it continues at the last commit time. So
+commit times never decrease.
 
-The wall clock is believed if it fits the last run whose clock was believed: it has advanced by the time that was
-measured since then, and by at most a day more if the machine was off. Otherwise it is doubted, until it is set right,
-another broker confirms it, or it has advanced by a day. `age_ms` leaves out what only a doubted clock says.
-
-There are two limitations. After a boot, a clock that is less than a day ahead looks like a longer stop. And a virtual
-machine doesn't count the time for which it was paused, so this looks like a wall clock that was wrong until then.
+Without the kernel's word, the wall clock is believed if it fits the last run whose clock was believed: it has advanced
+by the time that was measured since then, and by at most a day more if the machine was off. Otherwise it is doubted,
+until it is set right, another broker confirms it, or it has advanced by a day.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from highway.clock import Clock
 from highway.log_lines import rfc3339
@@ -28,7 +29,7 @@ LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored st
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
 _PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
-_FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000  # the least age of a firmware at the first start of its machine
+_ASK_KERNEL_MS = 1000  # the interval, because each age would otherwise cost a system call
 _HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
 
 
@@ -54,7 +55,10 @@ class CommitTime(Calendar):
         self._zero_ms = began_ms - monotonic_ms
         self._first_shift = self._own_shift = shift  # by the clock of this machine: at the start, and now
         self._heard_shift: int | None = None  # by the clock of another broker
-        self._is_set = False  # the clock was set or confirmed during this run
+        self._synchronised_ms: Callable[[], int | None] = getattr(clock, "synchronised_ms", lambda: None)
+        self._is_synchronised = False
+        self._is_confirmed = False  # the kernel or another broker has agreed with the dates of this run
+        self._believed_ms = began_ms  # since when they are believed, if they are
         self.overrules_clock = False  # this run is not dated by the clock of this machine
         self._stored_ms = last_ms
         self._heartbeat_ms = began_ms + _HEARTBEAT_MS
@@ -62,6 +66,7 @@ class CommitTime(Calendar):
         boot = Boot(boot_name, self._zero_ms, calendar.boot.first_ms if is_measured else began_ms)
         super().__init__([*earlier, Run(began_ms, last_ms, shift, 0, is_measured)], boot)
         self._adopt(shift, self._judge(shift))
+        self._ask_kernel()
         # A run that only continues the one before needs no record, so a broker that keeps crashing writes nothing.
         until_ms = self.runs[-1].doubted_until_ms
         is_alike = (shift, until_ms) == (before.shift_ms, before.doubted_until_ms if last_ms else 0)
@@ -81,7 +86,36 @@ class CommitTime(Calendar):
     def now_ms(self) -> int:
         return self._zero_ms + round(self._clock.monotonic() * 1000)
 
-    # Ages.
+    def look(self) -> None:
+        """Notice that the wall clock was set or synchronised, or that the doubt about it has ended."""
+        run, now_ms = self.runs[-1], self.now_ms()
+        if 0 < run.doubted_until_ms <= now_ms:
+            self._adopt(run.shift_ms, 0)
+        has_stepped = abs(self._clock.now_ms() - now_ms - self._own_shift) >= _STEP_MS
+        if has_stepped:
+            self._follow_step()
+        if has_stepped or now_ms >= self._ask_kernel_ms:
+            self._ask_kernel()
+
+    # Rule 1: a synchronised clock is believed.
+
+    def _ask_kernel(self) -> None:
+        now_ms, kernel_ms = self.now_ms(), self._synchronised_ms() or 0
+        self._ask_kernel_ms = now_ms + _ASK_KERNEL_MS
+        # The kernel's word is only about its own time. The clock may have just been set, or the process may see another.
+        self._is_synchronised = kernel_ms >= FIRST_MS and _agree(kernel_ms - now_ms, self._own_shift)
+        if self._is_synchronised:
+            self._confirm()
+
+    def _confirm(self) -> None:
+        """Believe the clock of this machine."""
+        run = self.runs[-1]
+        if run.doubted_until_ms or run.shift_ms != self._own_shift:
+            self._date_by(self._own_shift)
+            self._adopt(self._own_shift, 0)
+        self._is_confirmed = True
+
+    # Rule 2: the two ages.
 
     def age_ms(self, commit_ms: int) -> int:
         age_ms = self.now_ms() - commit_ms
@@ -90,35 +124,67 @@ class CommitTime(Calendar):
             age_ms += self._corrections[self.run_at(commit_ms)]
         return max(0, age_ms)
 
+    def older_age_ms(self, commit_ms: int) -> int:
+        self.look()  # a step may have ended the run of the message
+        now_ms = self.now_ms()
+        if commit_ms >= self.runs[-1].began_ms:
+            return max(0, now_ms - commit_ms)
+        return max(self.age_ms(commit_ms), self.wall_ms(now_ms) - self.wall_ms(commit_ms))
+
     def younger_than(self, age_ms: int) -> int:
         """Return the first commit time whose `age_ms` is less than this one."""
         self.look()
         bound_ms = self.now_ms() - age_ms + 1
         return self.first_from([bound_ms + correction for correction in self._corrections])
 
-    # The wall clock.
+    # Rule 3: which dates a step moves.
 
-    def look(self) -> None:
-        """Notice that the wall clock was set, or that the doubt about it has ended."""
-        run, now_ms = self.runs[-1], self.now_ms()
-        if 0 < run.doubted_until_ms <= now_ms:
-            self._adopt(run.shift_ms, 0)
-        if abs(self._clock.now_ms() - now_ms - self._own_shift) < _STEP_MS:
-            return
+    def _follow_step(self) -> None:
         now_ms = self.now_ms()
         shift = self._clock.now_ms() - now_ms
         if self.now_ms() - now_ms >= _STEP_MS or abs(shift - self._own_shift) < _STEP_MS:
             return  # the process was interrupted between reading the two clocks: the next call decides
         self._own_shift = shift
-        self._is_set = now_ms + shift >= FIRST_MS
+        dated_shift = self.runs[-1].shift_ms
+        knows_better = now_ms + shift < FIRST_MS or self._was_heard(dated_shift)
         if self._was_heard(shift):
-            self._adopt(shift, 0)
-        elif _agree(shift, run.shift_ms):
-            self._adopt(shift, self.runs[-1].doubted_until_ms)
-        elif self._is_set and not self._was_heard(run.shift_ms):
-            self._adopt(shift, self._judge(shift))
+            self._confirm()
+        elif knows_better and not _agree(shift, dated_shift):
+            self.overrules_clock = True
         else:
-            self.overrules_clock = True  # the dates of this run stay: they are confirmed, or the new time is impossible
+            self._date_by(shift)
+
+    def _date_by(self, shift: int) -> None:
+        """Date new messages by a clock with this shift.
+
+        The earlier messages of the run move too, because the same wrong clock has dated them, unless their dates are final.
+        """
+        run = self.runs[-1]
+        is_same_clock = _agree(shift, run.shift_ms)
+        is_long_believed = not run.doubted_until_ms and self.now_ms() - self._believed_ms >= _PROBATION_MS
+        is_contradicted = self._is_confirmed and not is_same_clock
+        if is_contradicted:
+            # If both clocks are right, a virtual machine was paused, and the monotonic clock has missed that time.
+            self.boot = self.boot._replace(first_ms=self.now_ms() + 1)
+            self._is_confirmed = False
+        if is_contradicted or (is_long_believed and shift != run.shift_ms):
+            self._begin_run()
+            shift -= 1
+        self._adopt(shift, run.doubted_until_ms if is_same_clock else self._judge(shift))
+
+    def _begin_run(self) -> None:
+        """End this run, and begin the next. Commit times skip 1 ms so that none is in both, and shifts get 1 ms less."""
+        last_ms = self.now_ms()
+        self._zero_ms += 1
+        self._own_shift -= 1
+        if self._heard_shift is not None:
+            self._heard_shift -= 1
+        self._believed_ms = last_ms + 1
+        self.boot = self.boot._replace(zero_ms=self._zero_ms)
+        self.runs.append(Run(last_ms + 1, last_ms, self.runs[-1].shift_ms - 1, is_measured=True))
+        self._is_saved = False
+
+    # The clock of another broker.
 
     def _was_heard(self, shift: int) -> bool:
         """Return whether the clock of another broker has this shift."""
@@ -131,31 +197,29 @@ class CommitTime(Calendar):
 
     def compare(self, wall_ms: int) -> None:
         self.look()
-        own, run = self._own_shift, self.runs[-1]
-        heard = self._heard_shift = wall_ms - self.now_ms()
-        is_believed = (_agree(own, run.shift_ms) and not run.doubted_until_ms) or not self._judge(own)
-        # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
-        is_first_run = len(self.runs) == 1
-        least_lag_ms = _FIRMWARE_MS if is_first_run else 0
-        is_behind = not self._is_set and heard - own > least_lag_ms
         if not FIRST_MS <= wall_ms < _LAST_MS:
             self._heard_shift = None
-        elif _agree(heard, own):
-            self._is_set = True
-            self._adopt(own, 0)
-        elif _agree(heard, run.shift_ms):
-            pass  # the delay of the link must not move the dates at each connection
-        elif not is_believed or is_behind:
-            self._adopt(heard, self._judge(heard))
-        else:
-            self._adopt(own, 0)
+            return
+        own, run = self._own_shift, self.runs[-1]
+        heard = self._heard_shift = wall_ms - self.now_ms()
+        if self._is_synchronised or _agree(heard, own):
+            self._confirm()
+        elif not _agree(heard, run.shift_ms):  # the delay of the link must not move the dates each time
+            is_believed = (_agree(own, run.shift_ms) and not run.doubted_until_ms) or not self._judge(own)
+            # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
+            is_behind = heard > own
+            self._date_by(heard if is_behind or not is_believed else own)
 
     def corrected(self, clock: Clock) -> Clock:
         return _CorrectedClock(clock, self)
 
+    # The doubt.
+
     @property
     def doubt(self) -> str:
         self.look()
+        if self._is_synchronised:
+            return ""
         now_ms, heard = self.now_ms(), self._heard_shift
         if now_ms + self._own_shift < FIRST_MS:
             return "it is not set"
@@ -193,6 +257,8 @@ class CommitTime(Calendar):
         return -TOLERANCE_MS <= unexplained_ms <= longest_ms + TOLERANCE_MS
 
     def _adopt(self, shift: int, doubted_until_ms: int) -> None:
+        if was_doubted_until_ms := self.runs[-1].doubted_until_ms:
+            self._believed_ms = min(was_doubted_until_ms, self.now_ms())
         run = self.runs[-1]._replace(shift_ms=shift, doubted_until_ms=doubted_until_ms)
         if run != self.runs[-1]:
             self.runs[-1] = run

@@ -13,6 +13,7 @@ import pytest
 from highway.broker import Broker
 from highway.errors import StorageError
 from highway.server.http.attention import FAR_BEHIND, attention
+from highway.server.http.metrics import _storage
 from highway.server.http.sampler import Sampler
 from highway.server.reloader import Reloader, ReloadFailure
 from tests.broker.harness import HARNESSES, BrokerHarness
@@ -144,8 +145,10 @@ def test_a_doubted_clock_is_reported_until_it_is_right(harness: BrokerHarness, e
     for _ in range(2):
         harness.kill()
         assert kinds(harness.broker) == [("warning", "clock")]
+        assert _storage(harness.broker, 0)["clock_doubted"] == 1
     harness.clock.step(-error_s)
     assert kinds(harness.broker) == []
+    assert _storage(harness.broker, 0)["clock_doubted"] == 0
 
 
 def test_an_unreadable_log_is_reported_until_it_can_be_read(harness: BrokerHarness) -> None:

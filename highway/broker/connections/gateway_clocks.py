@@ -1,0 +1,38 @@
+"""Tell the time to gateways that stay connected. `extensions.bridge_properties` has the packets."""
+
+from highway.broker.core import Core
+from highway.broker.extensions.bridge_properties import TIME_TOPIC
+from highway.broker.sessions.recipient import ENDED, Recipient
+from highway.mqtt import V5, encode_publish
+
+CHECK_INTERVAL_S = 1.0
+_REPEAT_S = 3600.0  # the clock of a gateway drifts
+_JUMP_S = 10.0  # a gateway ignores smaller differences anyway
+
+
+class GatewayClocks:
+    """The connected bridges that have asked for the time."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._told: dict[Recipient, tuple[int, float]] = {}  # the last time that each has got, and the monotonic time
+
+    def add(self, recipient: Recipient, told_ms: int) -> None:
+        """Add a bridge. `told_ms` is the time in its CONNACK; 0 if that has none."""
+        self._told[recipient] = told_ms, self._core.clock.monotonic() if told_ms else -_REPEAT_S
+
+    def tell(self) -> None:
+        """Send the time to the bridges that lack it, or have an old one. A doubted clock tells nothing."""
+        core = self._core
+        is_doubted = bool(core.time.doubt)
+        now_ms, now = core.clock.now_ms(), core.clock.monotonic()
+        for recipient, (told_ms, told_at) in list(self._told.items()):
+            elapsed_s = now - told_at
+            has_jumped = abs((now_ms - told_ms) / 1000 - elapsed_s) > _JUMP_S
+            is_due = (has_jumped or elapsed_s >= _REPEAT_S) and not is_doubted
+            if ENDED in recipient.paused:
+                del self._told[recipient]
+            elif is_due and not recipient.paused:  # behind a backlog, the time would arrive late
+                payload = b"%d" % now_ms
+                recipient.send(encode_publish(V5, TIME_TOPIC, payload), 1, len(payload))
+                self._told[recipient] = now_ms, now
