@@ -257,11 +257,12 @@ sinks: {}
 #     start: earliest # or latest: a new sink starts with the next message
 #     backoff: 1s..1m # pause before the next attempt: the first and the longest
 #     timeout: 1m # if a database makes no progress for this long, try again with a smaller batch
-#     postgresql: # or one of the two below
+#     postgresql: # or one of those below
 #       url: postgresql://highway@db.example/plant?sslmode=require
 #       password: {file: db.password}
 #       table: readings
 #     influxdb: {url: "http://influx.example:8086/write?db=plant", token: {file: influx.token}, measurement: plant, tags: [site]}
+#     http: {url: "https://app.example/readings", token: {file: app.token}, cafile: ca.pem} # influxdb takes cafile too
 #     parquet: {directory: /srv/readings, period: hour} # or day
 
 # Settings for the whole data directory. The defaults suit a machine with its own disk.

@@ -494,7 +494,7 @@ class ConfigFile(Section):
     bridges: dict[Annotated[str, Field(pattern=NAME_PATTERN)], BridgeSection] = Field(default_factory=dict)
     """Connections to other brokers, by name."""
     sinks: dict[Annotated[str, Field(pattern=NAME_PATTERN)], SinkSection] = Field(default_factory=dict)
-    """Databases and directories that get the messages of some topics, by name."""
+    """Databases, directories, web servers and people that get the messages of some topics, by name."""
     storage: StorageSection = Field(default_factory=StorageSection)
 
 

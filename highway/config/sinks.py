@@ -1,7 +1,9 @@
-"""`sinks:` of the configuration: databases and files that get the messages of some topics."""
+"""`sinks:` of the configuration: databases, files, servers and people that get the messages of some topics."""
 
 import re
+import ssl
 from collections.abc import Container, Mapping, Sequence
+from importlib.util import find_spec
 from typing import Annotated, Literal, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
@@ -9,15 +11,19 @@ from pydantic import AfterValidator, Field
 
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.descriptions import Description
+from highway.config.bridges import BridgeTlsSection, client_context
 from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
 from highway.config.problems import KeyPath
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
 from highway.config.topic_entries import Coverage
 from highway.config.yaml_loader import Document
+from highway.errors import CertificateError
 from highway.exporting.rows import RESERVED_NAMES
+from highway.extras import install_command
 from highway.mqtt.topics import intersection
 
-TARGETS = ("parquet", "postgresql", "influxdb")
+TARGETS = ("parquet", "postgresql", "influxdb", "http")
+_LIBRARIES = {"parquet": "pyarrow", "postgresql": "asyncpg"}  # by target, whose extra has the same name
 _TABLE = rf"{NAME}(\.{NAME})?"
 
 
@@ -86,7 +92,29 @@ class PostgresqlSection(Section):
     """TABLE or SCHEMA.TABLE. The sink creates the table if it doesn't exist."""
 
 
-class InfluxdbSection(Section):
+class PostedSection(Section):
+    """A server that gets rows by HTTP."""
+
+    url: str
+    """Where to post."""
+    token: SecretFileSection | None = None
+    """Token for the header `Authorization: Bearer`. It is read again at every connect."""
+    cafile: FilePath | None = None
+    """Authorities that the server's certificate comes from, in PEM form. Default: the system's."""
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Return the context that trusts `cafile`, if there is one. Raises CertificateError."""
+        return None if self.cafile is None else client_context(BridgeTlsSection.model_construct(cafile=self.cafile))
+
+
+class HttpSinkSection(PostedSection):
+    """A web server, which gets lists of rows in JSON: in order, and each at least once."""
+
+    url: Annotated[str, _url("https://app.example/readings", "http", "https")]
+    """Where to post, such as https://app.example/readings. The sink follows no redirect."""
+
+
+class InfluxdbSection(PostedSection):
     """InfluxDB, or another database that accepts its line protocol over HTTP. It gets each message at least once."""
 
     url: Annotated[str, _url("http://influx.example:8086/api/v2/write?org=plant&bucket=readings", "http", "https")]
@@ -100,7 +128,7 @@ class InfluxdbSection(Section):
 
 
 class SinkSection(Section):
-    """A target for the messages of some topics. It needs exactly one of `parquet`, `postgresql` and `influxdb`."""
+    """A target for the messages of some topics. It needs exactly one of `parquet`, `postgresql`, `influxdb` and `http`."""
 
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
@@ -115,10 +143,11 @@ class SinkSection(Section):
     backoff: Backoff = (1000, 60_000)
     """Pause before another attempt after a failure: the first and the longest."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
-    """If a database makes no progress for this long, the sink tries again with a smaller batch and twice the time."""
+    """If a server makes no progress for this long, the sink tries again with a smaller batch and twice the time."""
     parquet: ParquetSection | None = None
     postgresql: PostgresqlSection | None = None
     influxdb: InfluxdbSection | None = None
+    http: HttpSinkSection | None = None
 
     @property
     def has_payload(self) -> bool:
@@ -180,6 +209,8 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
             document.add(
                 path, f"exactly one of {', '.join(TARGETS)} is expected, not {' and '.join(targets) or 'none'}"
             )
+        for target in targets:
+            _check_target(document, (*path, target), getattr(section, target))
         if section.influxdb is not None and (section.influxdb.measurement or "").startswith("#"):
             document.add((*path, "influxdb", "measurement"), "InfluxDB ignores lines that begin with '#': remove it")
         if section.parquet is not None and "timeout" in section.model_fields_set:
@@ -192,3 +223,19 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
         for number, tag in enumerate(section.influxdb.tags if section.influxdb is not None else ()):
             if tag not in section.columns:
                 document.add((*path, "influxdb", "tags", number), f"{tag!r} is not in `columns`")
+
+
+def _check_target(document: Document, path: KeyPath, target: Section) -> None:
+    """Check the library and the certificates that a target needs."""
+    kind = str(path[-1])
+    if kind in _LIBRARIES and find_spec(_LIBRARIES[kind]) is None:
+        # This is no error, because the broker works without the sink, and the messages wait.
+        what = f"the extra `{kind}` is missing, so this sink can't work; install it with: {install_command(kind)}"
+        document.warn(path, what)
+    if isinstance(target, PostedSection) and target.cafile is not None:
+        if urlsplit(target.url).scheme != "https":
+            document.add((*path, "cafile"), "this needs a `url` that begins with https://")
+        try:
+            target.tls_context()
+        except CertificateError as error:
+            document.add((*path, "cafile"), str(error))

@@ -41,7 +41,7 @@ def shown_tree(settings: Settings) -> dict[str, Any]:
     for key in ("servers", "monitors"):
         tree["storage"][key] = [hide_credentials(address) for address in tree["storage"][key]]
     for sink in tree["sinks"].values():
-        for target in sink.keys() & {"postgresql", "influxdb"}:
+        for target in sink.keys() & {"postgresql", "influxdb", "http"}:
             sink[target]["url"] = hide_credentials(sink[target]["url"])
     return tree
 

@@ -84,6 +84,7 @@ class Forwarder(ABC):
         self._oldest_ms: int | None = None  # commit time of the oldest unsent message
         self._wake = asyncio.Event()
         self._is_reachable = False  # `_serve` sets it when the target has only failed because of one message
+        self._least_pause_s = 0.0  # `_serve` sets it when the target asks for a pause
         self._probes = Backoff(*section.backoff)
         self._unblocked = 0  # topics up to the last tick
         self._is_closed = False
@@ -173,6 +174,7 @@ class Forwarder(ABC):
                     number, fruitless = (number + 1) % len(self._addresses), 0
             if has_failed:
                 delay_s = backoff.pause_s(grows=was_connected or number == 0)  # after all addresses had their turn
+                delay_s = max(delay_s, self._least_pause_s)
                 self.state = "waiting"
                 where = f"{self.kind} {self.name}: {self.address}"
                 logger.warning("%s: %s; next attempt in %.1f s", where, self.error, delay_s)
@@ -182,6 +184,7 @@ class Forwarder(ABC):
         """Serve one connection; return whether it has failed, so that another one must follow."""
         self.state = "connecting"
         self._is_reachable = False
+        self._least_pause_s = 0.0
         try:
             await self._serve()
         except StoppedError as error:

@@ -13,6 +13,7 @@ from highway.config.bridges import BridgeSection
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.sinks.database import DatabaseSink
+from highway.sinks.http import HttpTarget
 from highway.sinks.influxdb import InfluxdbTarget
 from highway.sinks.parquet import ParquetSink
 from highway.sinks.postgresql import PostgresqlTarget
@@ -67,6 +68,8 @@ class Bridges:
             return Bridge(self._broker, name, section, client_id, self._is_sent_out)
         if section.parquet is not None:
             return ParquetSink(self._broker, name, section, client_id)
+        if section.http is not None:
+            return DatabaseSink(self._broker, name, section, client_id, HttpTarget(section))
         if section.influxdb is not None:
             return DatabaseSink(self._broker, name, section, client_id, InfluxdbTarget(section))
         assert section.postgresql is not None  # the configuration was checked

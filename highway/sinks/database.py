@@ -1,4 +1,4 @@
-"""Write the messages of some topics to a database, continuously.
+"""Write the messages of some topics to a database or a web server, continuously.
 
 The sink reads all logs in turns, and writes what it finds as one batch. When it has caught up, it waits for a second.
 So a few messages take one write per second, and many take large ones. After a write has failed, the batches are half
@@ -59,7 +59,8 @@ class DatabaseSink(Sink):
                 is_full = weight >= self._window.size
                 try:
                     await (self._write(progress, batch) if batch else progress.check())
-                except TargetError:
+                except TargetError as error:
+                    self._least_pause_s = error.retry_after_s
                     if batch:
                         self._window.shrink(weight)
                     raise

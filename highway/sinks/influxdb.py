@@ -6,10 +6,9 @@ last six digits of the time in nanoseconds are those of the offset. Further read
 a large step to them.
 """
 
-import asyncio
 import re
 from base64 import b64encode
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from functools import lru_cache
 from http import HTTPStatus
@@ -20,10 +19,9 @@ from highway.config.sinks import SinkSection
 from highway.forwarding.policy import Failure
 from highway.record_fields import COMMIT_MS
 
+from .posting import Answer, PostingTarget
 from .rows import Row
 from .sink import RefusedError, TargetError
-from .timeouts import Patience
-from .written_offsets import Change, Key
 
 # InfluxDB answers 400 both to bad points and to a bad URL. Only the text tells them apart.
 _ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)
@@ -34,7 +32,6 @@ _OLD_COUNT = re.compile(r"(?:beyond retention policy dropped=|dropped (?=\d+ poi
 _OLDEST_TIME = re.compile(
     r"(?:minimum acceptable timestamp is|Write Window Lower Bound at) (\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d))"
 )
-_MAX_ANSWER_BYTES = 4096
 _MAX_REASON = 200
 # Its multiples modulo a million are all different, and the first ones are far apart, so they avoid neighbouring offsets.
 _READING_STEP_NS = 618_033
@@ -42,77 +39,39 @@ _READING_STEP_NS = 618_033
 _QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
 
 
-class InfluxdbTarget:
+class InfluxdbTarget(PostingTarget):
     """An HTTP connection to InfluxDB."""
 
-    has_marks = False
+    content_type = "text/plain; charset=utf-8"
 
     def __init__(self, section: SinkSection) -> None:
         assert section.influxdb is not None
-        self._section = section
-        self._influxdb = section.influxdb
-        self.address = section.influxdb.url
-        url = urlsplit(self.address)
+        url = urlsplit(section.influxdb.url)
         # The times are in nanoseconds, which is the default. URLs that are copied from examples often say seconds.
         parameters = [each for each in url.query.split("&") if not each.startswith("precision=")]
-        self._url = url._replace(query="&".join(parameters)).geturl()
+        super().__init__(section, section.influxdb, url._replace(query="&".join(parameters)).geturl())
         self._path = url.path
-        self._session: Any = None
-        self._patience = Patience(section.timeout)
 
-    async def connect(self) -> None:
-        """Read the token. InfluxDB is asked at the first write."""
-        import aiohttp  # noqa: PLC0415  takes memory that a broker without sinks doesn't need
+    def _authorization(self, token: str) -> str:
+        if "/api/" not in self._path and ":" in token:  # InfluxDB 1 accepts "Token USER:PASSWORD" only from 1.8 on
+            return f"Basic {b64encode(token.encode()).decode()}"
+        return f"{'Bearer' if '/api/v3/' in self._path else 'Token'} {token}"
 
-        token = self._influxdb.token
-        headers = {"Content-Type": "text/plain; charset=utf-8"}
-        if token is not None:
-            headers["Authorization"] = _authorization(self._path, await asyncio.to_thread(token.read))
-        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=None))
+    def _encode(self, rows: Sequence[Row]) -> bytes:
+        return encode_lines(rows, self._section)
 
-    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  it keeps none
-        return {}
-
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:  # noqa: ARG002  see above
-        import aiohttp  # noqa: PLC0415  see `connect`
-
-        if not rows:
+    def _check(self, answer: Answer, rows: Sequence[Row]) -> None:
+        if answer.status == HTTPStatus.NO_CONTENT:
             return
-        data = await asyncio.to_thread(encode_lines, rows, self._section)
-        pieces, length = self._patience.pieces(data), {"Content-Length": str(len(data))}
-        try:
-            async with (
-                self._patience.watch(is_write=True),
-                self._session.post(self._url, data=pieces, headers=length, allow_redirects=False) as answer,
-            ):
-                # Any other success comes from a web page or a proxy, which has written nothing.
-                if answer.status == HTTPStatus.NO_CONTENT:
-                    return
-                body = b""
-                while part := await answer.content.read(_MAX_ANSWER_BYTES - len(body)):
-                    body += part
-        except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise TargetError(str(error) or "InfluxDB doesn't answer") from error
-        if answer.ok:
+        if answer.status < HTTPStatus.BAD_REQUEST:  # from a web page or a proxy, which has written nothing
             hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
-        reason = _QUOTED.sub("'...'", body.decode(errors="replace").strip())
+        reason = _QUOTED.sub("'...'", answer.text)
         if old := too_old(rows, reason):  # the status is 400, 403, 422 or 500, depending on the version
             raise RefusedError("the points are older than InfluxDB's retention allows", Failure.UNFIT, old)
-        text = f"InfluxDB answers {answer.status}: {reason[:_MAX_REASON] or answer.reason}"
+        text = f"InfluxDB answers {answer.status}: {reason[:_MAX_REASON] or answer.phrase}"
         failure = failure_of(answer.status, reason)
         raise TargetError(text) if failure is Failure.UNAVAILABLE else RefusedError(text, failure)
-
-    async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
-
-
-def _authorization(path: str, token: str) -> str:
-    """Return the value of the header Authorization for a write to `path`."""
-    if "/api/" not in path and ":" in token:  # InfluxDB 1 accepts "Token USER:PASSWORD" only from version 1.8 on
-        return f"Basic {b64encode(token.encode()).decode()}"
-    return f"{'Bearer' if '/api/v3/' in path else 'Token'} {token}"
 
 
 def too_old(rows: Sequence[Row], reason: str) -> list[Row]:

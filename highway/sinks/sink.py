@@ -21,6 +21,8 @@ INCOMPLETE = "a required value is missing"
 class TargetError(HighwayError):
     """The database or the directory can't take any messages now, so all of them wait for the next connection."""
 
+    retry_after_s = 0.0  # the pause that the target has asked for
+
 
 class RefusedError(HighwayError):
     """The database refused some of the rows, so it wrote none of them, or not all.

@@ -28,7 +28,7 @@ class Patience:
         except TimeoutError as error:
             waited_s = self.seconds
             self.seconds = min(2 * waited_s, MAX_FACTOR * self._least_s)
-            raise TargetError(f"the database has made no progress for {waited_s:g} s") from error
+            raise TargetError(f"the server has made no progress for {waited_s:g} s") from error
         finally:
             self._deadline = None
         if is_write and clock() - began < self.seconds / 4:

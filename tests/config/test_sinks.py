@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 
 import pytest
 
@@ -60,11 +61,16 @@ def test_every_option_arrives_and_is_written_back(load, tmp_path):
     [
         ("parquet: {directory: a, perod: day}", "5:29: sinks.up.parquet.perod: unknown key; did you mean 'period'?"),
         ("parquet: {directory: a, period: week}", "5:37: sinks.up.parquet.period: 'week' is not a valid value"),
-        ("payload: true", "4:5: sinks.up: exactly one of parquet, postgresql, influxdb is expected, not none"),
+        ("payload: true", "4:5: sinks.up: exactly one of parquet, postgresql, influxdb, http"),
         (
             "influxdb: {url: 'http://a/write', tags: [site]}",
             "5:46: sinks.up.influxdb.tags[0]: 'site' is not in `columns`",
         ),
+        (
+            "http: {url: 'http://a/in', cafile: secret}",
+            "sinks.up.http.cafile: this needs a `url` that begins with https",
+        ),
+        ("influxdb: {url: 'https://a/write', cafile: secret}", "secret can't be used"),
         ("influxdb: {url: 'influx:8086'}", "5:21: sinks.up.influxdb.url: this is not a URL such as http://"),
         ("influxdb: {url: 'http://a/write?u=x&p=y'}", "5:21: sinks.up.influxdb.url: a URL must not contain a password"),
         ("postgresql: {url: 'postgresql://a:b@c/d', table: t}", "a URL must not contain a password: put the password"),
@@ -85,6 +91,14 @@ def test_a_mistake_is_refused_with_its_place(load, tmp_path, sink, expected):
         load(f"# a sink\nsinks:\n  up:\n    topics: ['#']\n    {sink}\n")
     problems = [line.removeprefix(f"{tmp_path}{os.sep}c.yaml:") for line in error.value.problems]
     assert any(expected in line for line in problems), problems
+
+
+def test_a_missing_extra_is_named_with_its_command(load, monkeypatch):
+    assert not [warning for warning in load(EVERY_OPTION).warnings if "extra" in warning]
+    monkeypatch.setitem(sys.modules, "asyncpg", None)
+    (warning,) = (warning for warning in load(EVERY_OPTION).warnings if "extra" in warning)
+    assert "sinks.warehouse.postgresql: the extra `postgresql` is missing" in warning
+    assert warning.endswith("'asyncpg>=0.30'")
 
 
 def test_a_bridge_and_a_sink_need_different_names(load):

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.bridge.conftest import QUICK, TOPICS, Forwarding
+from tests.sinks.servers import WebServer
 
 
 class Sinking(Forwarding):
@@ -30,6 +31,19 @@ class Sinking(Forwarding):
         self.sink |= settings
         self.process.write_config({"topics": TOPICS, "sinks": {"up": self.sink}})
         self.command("reload", group=())
+
+
+def secret_file(path: Path, text: str) -> dict[str, str]:
+    """Write a secret, and return the setting that names its file."""
+    path.write_text(text)
+    path.chmod(0o600)
+    return {"file": str(path)}
+
+
+@pytest.fixture
+def web() -> Iterator[WebServer]:
+    with WebServer() as server:
+        yield server
 
 
 @pytest.fixture

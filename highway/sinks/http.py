@@ -1,0 +1,62 @@
+"""Post rows to a web server, as a list in JSON."""
+
+import json
+from base64 import b64encode
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
+
+from highway.config.sinks import SinkSection
+from highway.forwarding.policy import Failure
+from highway.log_lines import rfc3339
+
+from .posting import Answer, PostingTarget
+from .rows import Row
+from .sink import RefusedError, TargetError
+
+# Any other error concerns all rows. Servers answer 400 to one bad row, but also to a request of another form.
+_FAILURES: dict[int, Failure] = {
+    HTTPStatus.BAD_REQUEST: Failure.UNEXPLAINED,
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: Failure.UNFIT,
+    HTTPStatus.UNPROCESSABLE_ENTITY: Failure.UNFIT,
+}
+
+
+class HttpTarget(PostingTarget):
+    """A web server."""
+
+    content_type = "application/json"
+
+    def __init__(self, section: SinkSection) -> None:
+        assert section.http is not None
+        super().__init__(section, section.http, section.http.url)
+
+    def _authorization(self, token: str) -> str:
+        return f"Bearer {token}"
+
+    def _encode(self, rows: Sequence[Row]) -> bytes:
+        # One call for all rows would keep the event loop from running.
+        items = (json.dumps(self._item(row), ensure_ascii=False) for row in rows)
+        return f"[{','.join(items)}]".encode(errors="replace")
+
+    def _item(self, row: Row) -> dict[str, Any]:
+        offset, _, time_ms, topic, _, payload = row.record
+        item = {"topic": topic.decode(errors="replace"), "time": rfc3339(time_ms), "log": row.log, "offset": offset}
+        item.update(zip(self._section.columns, row.values, strict=True))
+        if self._section.has_payload:
+            try:
+                item["payload"] = payload.decode()
+            except UnicodeDecodeError:
+                item["payload_bytes"] = b64encode(payload).decode()
+        return item
+
+    def _check(self, answer: Answer, rows: Sequence[Row]) -> None:  # noqa: ARG002  the answer names no rows
+        if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
+            return
+        # The body may quote payloads, which the broker doesn't log.
+        text = f"the server answers {answer.status} {answer.phrase}".strip()
+        if answer.status < HTTPStatus.BAD_REQUEST:
+            raise TargetError(text, "the sink follows no redirect, so `url` must be the final address")
+        if answer.status in _FAILURES:
+            raise RefusedError(text, _FAILURES[answer.status])
+        raise TargetError(text)

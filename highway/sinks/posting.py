@@ -1,0 +1,128 @@
+"""What the targets that get their rows by HTTP have in common. Owner: the event loop."""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from email.utils import mktime_tz, parsedate_tz
+from time import time
+from typing import Any, NamedTuple
+
+from highway.config.sinks import PostedSection, SinkSection
+from highway.log_lines import hide_credentials
+
+from .rows import Row
+from .sink import TargetError
+from .timeouts import Patience
+from .written_offsets import Change, Key
+
+MAX_RETRY_AFTER_S = 3600  # a wrong header must not stop a sink for days
+_MAX_ANSWER_BYTES = 4096
+
+
+class Answer(NamedTuple):
+    """What the server says to a request."""
+
+    status: int
+    phrase: str  # such as "Not Found"
+    text: str  # the beginning of the body; only after an error
+    retry_after_s: float
+
+
+class PostingTarget(ABC):
+    """A server that takes rows in POST requests. It keeps no marks, so it gets each message at least once."""
+
+    has_marks = False
+    content_type: str
+
+    def __init__(self, section: SinkSection, server: PostedSection, url: str) -> None:
+        self.address = hide_credentials(server.url)
+        self._section = section
+        self._server = server
+        self._url = url
+        self._session: Any = None
+        self._patience = Patience(section.timeout)
+
+    @abstractmethod
+    def _authorization(self, token: str) -> str:
+        """Return the value of the header Authorization."""
+
+    @abstractmethod
+    def _encode(self, rows: Sequence[Row]) -> bytes:
+        """Return the body of a request. It runs in a thread."""
+
+    @abstractmethod
+    def _check(self, answer: Answer, rows: Sequence[Row]) -> None:
+        """Raise TargetError or RefusedError unless the server has taken the rows."""
+
+    async def connect(self) -> None:
+        """Read the token and the certificates. The server is asked at the first write."""
+        import aiohttp  # noqa: PLC0415  takes memory that a broker without sinks doesn't need
+
+        headers = {"Content-Type": self.content_type}
+        if self._server.token is not None:
+            headers["Authorization"] = self._authorization(await asyncio.to_thread(self._server.token.read))
+        context = await asyncio.to_thread(self._server.tls_context)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=context or True),
+            headers=headers,
+            timeout=aiohttp.ClientTimeout(total=None),
+        )
+
+    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  it keeps none
+        return {}
+
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:  # noqa: ARG002  see above
+        if rows:
+            await self.post(rows)
+
+    async def post(self, rows: Sequence[Row]) -> None:
+        """Send one request. Raises TargetError and RefusedError."""
+        answer = await self._request(await asyncio.to_thread(self._encode, rows))
+        try:
+            self._check(answer, rows)
+        except TargetError as error:
+            error.retry_after_s = answer.retry_after_s
+            raise
+
+    async def _request(self, data: bytes) -> Answer:
+        import aiohttp  # noqa: PLC0415  see `connect`
+
+        pieces, length = self._patience.pieces(data), {"Content-Length": str(len(data))}
+        body = b""
+        try:
+            async with (
+                self._patience.watch(is_write=True),
+                # A redirect would take the token elsewhere, or lead to a login page that answers 200.
+                self._session.post(self._url, data=pieces, headers=length, allow_redirects=False) as response,
+            ):
+                while not response.ok and (part := await response.content.read(_MAX_ANSWER_BYTES - len(body))):
+                    body += part
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise TargetError(str(error), "`cafile` names the authority of the server's certificate") from error
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise TargetError(hide_credentials(str(error)) or "the server doesn't answer") from error
+        text = body.decode(errors="replace").strip()
+        return Answer(response.status, response.reason or "", text, retry_after_s(response.headers))
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+def retry_after_s(headers: Mapping[str, str]) -> float:
+    """Return the pause that a server asks for, in seconds or as a date (RFC 9110, 10.2.3); 0 if there is none."""
+    value = headers.get("Retry-After", "").strip()
+    if value.isdecimal():
+        return min(float(value), MAX_RETRY_AFTER_S)
+    # The server's own date makes the pause independent of the clock here.
+    now = _seconds_of(headers.get("Date", "")) or time()
+    return min(max(_seconds_of(value) - now, 0), MAX_RETRY_AFTER_S)
+
+
+def _seconds_of(date: str) -> float:
+    """Return an HTTP date as a Unix time; 0 if it is invalid."""
+    try:
+        parts = parsedate_tz(date)
+        return 0 if parts is None else mktime_tz(parts)
+    except (ValueError, OverflowError):
+        return 0
