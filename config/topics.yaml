@@ -43,7 +43,8 @@
 # Keys that `defaults:` doesn't have:
 #
 #   fields              the values in the payloads: {speed: {path: speed_kmh, type: float, unit: km/h}}. Charts,
-#                       exports, queries and sinks use this and the next four keys.
+#                       exports, queries and sinks use this and the next four keys. A field may have an alarm:
+#                       {temp: {alarm: {above: -15, for: 10m}}}, also with `below` or `equals`.
 #   time_field          field of the payload with the time of the reading: ts.                  Default: when stored
 #   time_format         s, ms, us, ns, iso8601, or a pattern such as "%d.%m.%Y %H:%M:%S".       Default: all but a pattern
 #   time_zone           of a time that names none: Europe/Berlin.                               Default: UTC

@@ -2,6 +2,26 @@
 groups:
   - name: highway
     rules:
+      - alert: HighwayDown
+        # A broker that is down has no metrics, so no other rule fires. The second part is for a job of another name.
+        expr: >-
+          up{job=~"(?i).*highway.*"} == 0
+          or (up == 0 and on (job, instance) last_over_time(highway_read_only[7d]))
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+          description: The broker is down, or Prometheus can't read its metrics. While it is down, no sensor raises an alarm.
+
+      - alert: HighwayAbsent
+        # Service discovery removes the target of a stopped broker, and with it the metric `up`.
+        expr: absent(highway_read_only)
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: Prometheus gets metrics from no broker
+          description: All brokers are down, or none is a target of Prometheus.
+
       - alert: HighwayReadOnly
         expr: highway_read_only == 1
         for: 1m
@@ -96,6 +116,14 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} sensors of log {{ $labels.log }} are silent"
           description: They have sent nothing for their `silent_after`. `highway devices --silent` lists them.
+
+      - alert: HighwayValueAlarm
+        # Each node of a cluster counts all alarms. The broker has waited for the `for` of the field already.
+        expr: max by (job, log, field) (highway_value_alarms) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value | humanize }} sensors of log {{ $labels.log }} have an alarm on {{ $labels.field }}"
+          description: The value is beyond its limit. `highway devices` lists them.
 
       - alert: HighwayNatsServerDown
         expr: highway_nats_server_up == 0

@@ -40,5 +40,8 @@ class Peers:
     def watch(self, close_connections: Callable[[], None]) -> None:
         """Call `close_connections` whenever clients have to use other nodes, or may do so already."""
 
+    def follow(self, prefix: bytes, changed: Callable[[bytes], None]) -> None:
+        """Call `changed` with each stored key that begins with `prefix` when another node has changed it."""
+
     def before_reads(self) -> None:
         """Check what `watch` does before received packets are handled."""

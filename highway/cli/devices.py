@@ -1,5 +1,6 @@
-"""`highway devices`: which topics are silent, and which clients were refused."""
+"""`highway devices`: which topics are silent or have an alarm, and which clients were refused."""
 
+from functools import partial
 from pathlib import Path
 
 import click
@@ -9,6 +10,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.output import Row, age, json_option, number, print_object, print_objects, span, wants_json
 from highway.cli.terminal import say
+from highway.config.alarms import describe_alarm
 from highway.log_lines import counted
 
 _TABLE_ROWS = 100
@@ -26,7 +28,8 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
     """List the topics and clients of the running broker, silent ones first. SEARCH is in a topic, client id or refusal.
 
     A topic is `silent` after the `silent_after` of its topic entry. Without that key, a topic with a steady rhythm is
-    `overdue` after three of its usual intervals. The client of a topic is its last publisher, which may be a gateway.
+    `overdue` after three of its usual intervals. `alarm` says that a value is wrong. The client of a topic is its last
+    publisher, which may be a gateway.
     """
     if forget is not None:
         if search or silent or limit:
@@ -41,7 +44,8 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
         rows += page["devices"]
         if len(rows) >= min(limit, page["total"]):
             break
-    print_objects(rows, _row, "no topic is silent" if silent else "no device found")
+    has_alarms = any(row.get("alarms") for row in rows)  # the running broker may be of an earlier release
+    print_objects(rows, partial(_row, has_alarms=has_alarms), "no topic is silent" if silent else "no device found")
     if len(rows) < page["total"]:
         say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
     if not page["complete"]:
@@ -56,11 +60,13 @@ def _forget(data_dir: Path, topic_filter: str) -> None:
     print_object(found, [f"{counted(found['deleted'], 'topic')} forgotten"])
 
 
-def _row(device: Row) -> dict[str, str]:
+def _row(device: Row, *, has_alarms: bool) -> dict[str, str]:
     refusal = device["refusal"]
+    alarms = [f"{describe_alarm(alarm)} for {age(alarm['since'])}" for alarm in device.get("alarms", ())]
     return {
         "STATE": device["state"],
         "TOPIC": device["topic"] or "-",
+        **({"ALARMS": ", ".join(alarms) or "-"} if has_alarms else {}),
         "LAST": age(device["last_ms"]),
         "EVERY": "-" if device["interval_ms"] is None else span(device["interval_ms"] / 1000),
         "CLIENT": device["client"] or "-",

@@ -3,11 +3,12 @@
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from highway.broker.descriptions import SENML, SENML_TIME, DescribedField, Description
+from highway.config.alarms import AlarmSection
 from highway.config.problems import KeyPath
 from highway.config.sections import Section, matching
 from highway.config.yaml_loader import Document
@@ -67,13 +68,30 @@ class FieldSection(Section):
     """A value that doesn't convert is left empty, and counted."""
     unit: str | None = Field(None, min_length=1, max_length=32)
     """Shown with the value, such as km/h. Nothing is converted."""
+    alarm: AlarmSection | None = None
+    """When the value is wrong, such as {above: -15, for: 10m}."""
+
+    @model_validator(mode="after")
+    def _check_alarm(self) -> Self:
+        if self.alarm is not None:
+            self.alarm.check_type(self.type)
+        return self
+
+
+def _allow_names_alone(schema: dict[str, Any]) -> None:
+    """Allow a list of names, and a name without a value, in the JSON schema; `spelling` rewrites both."""
+    by_name = {key: schema.pop(key) for key in ("additionalProperties", "type")}
+    by_name["additionalProperties"] = {"anyOf": [by_name["additionalProperties"], {"type": "null"}]}
+    schema["anyOf"] = [by_name, {"type": "array", "items": {"type": ["string", "object"]}}]
 
 
 class DescriptionKeys(Section):
     """What the topics of an entry send."""
 
-    fields: dict[Annotated[str, AfterValidator(_check_name)], FieldSection] | None = None
-    """The values in the payloads, by name. A chart shows the first number by default."""
+    fields: dict[Annotated[str, AfterValidator(_check_name)], FieldSection] | None = Field(
+        None, json_schema_extra=_allow_names_alone
+    )
+    """The values in the payloads, by name, or a list of names. A chart shows the first number by default."""
     time_field: PayloadField | None = None
     """Field of the payload with the time of the reading. Default: when it was first stored."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
@@ -84,6 +102,10 @@ class DescriptionKeys(Section):
     readings: PayloadField | None = None
     """Where a message with several readings has them: the name of the field with their list, `.` if the payload is the
     list, or `senml`."""
+
+    def alarms(self) -> dict[str, AlarmSection]:
+        """Return the alarms by the name of their field."""
+        return {name: field.alarm for name, field in (self.fields or {}).items() if field.alarm is not None}
 
     def description(self) -> Description:
         """Return the keys as the readers of payloads take them."""

@@ -41,7 +41,7 @@ def dollar_entry(complete: ConfigFile) -> TopicSection | None:
 
 def alarms_entry(complete: ConfigFile) -> TopicSection | None:
     """Return the entry of the log for alarms; None if no sensor is watched. The logs of clients get only their messages."""
-    if not any(entry.silent_after for entry in complete.topics):
+    if not any(entry.silent_after or entry.alarms() for entry in complete.topics):
         return None
     own = {"topic": f"{ALARMS.decode()}#", "log": ALARMS_LOG, "retention": 30 * DAY_MS}
     return other_entry(LogKeys()).model_copy(update=own)

@@ -8,10 +8,10 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from highway.config.schema import ConfigFile, HttpSection, ListenerSection
+from highway.config.schema import ConfigFile, HttpSection, ListenerSection, TopicSection
 from highway.config.sections import Section
 from highway.config.units import parse_address
-from highway.config.yaml_loader import Node, resolve_plain
+from highway.config.yaml_loader import MISSING_VALUE, Node, resolve_plain
 
 _SWITCH = {"yes": True, "on": True, "true": True, "no": False, "off": False, "false": False}
 
@@ -34,6 +34,8 @@ def respell(node: Node, types: tuple[Any, ...] = (ConfigFile,)) -> None:
 
 def _respell_section(node: Node, section: type[Section]) -> None:
     types = _types_by_key(section)
+    if section is TopicSection and "fields" in node.value:
+        _name_fields(node.value["fields"])
     for key, child in node.value.items():
         respell(child, types.get(key, ()))
     if section in (ListenerSection, HttpSection):
@@ -68,6 +70,28 @@ def _scalar(node: Node, kind: Any) -> Any:
         typed = resolve_plain(str(node.value))
         return node.value if typed is None else typed
     return node.value
+
+
+def _name_fields(fields: Node) -> None:
+    """Turn `fields: [temp]` and a bare `temp:` into `fields: {temp: {}}`. An item of the list may have keys too."""
+    if isinstance(fields.value, list):
+        items, fields.value = fields.value, {}
+        for item in items:
+            fields.problems += item.problems
+            if isinstance(item.value, str):
+                named = {item.value: Node({}, item.mark, item.mark)}
+            else:
+                named = item.value if isinstance(item.value, dict) else {}
+            if not named and not item.problems:
+                fields.add("the name of a field is expected here, such as temp", item.mark)
+            for name, field in named.items():
+                if fields.value.setdefault(name, field) is not field:
+                    fields.add(f"the field {name!r} is given twice", field.key_mark)
+    elif isinstance(fields.value, str) and not fields.problems:
+        fields.add("write the names as a list, such as [temp, humidity]")
+    for _, field in fields.children():
+        if field.value is None and all(text == MISSING_VALUE for _, text in field.problems):
+            field.value, field.problems = {}, ()
 
 
 def _split_address(section: dict[str, Node]) -> None:

@@ -34,6 +34,8 @@ MAX_VALUES = 600_000
 # Characters that are read again after syntax errors were corrected, so that a large wrong file is read only once.
 _MAX_REREAD = 500_000
 
+MISSING_VALUE = "the value is missing"
+
 _MAX_KEY_LENGTH = 64
 _INTEGER = re.compile(r"-?(?:0|[1-9][0-9]{0,17})", re.ASCII)
 _COMMENT_ONLY = re.compile(r"[ ]*(#[^\r\n]*)")
@@ -310,7 +312,5 @@ def plain_scalar(text: str, mark: Mark) -> Node:
     """Return the node of a value without quotes. A missing value is a problem."""
     node = Node(resolve_plain(text), mark, raw=text)
     if node.value is None:
-        node.add(
-            f"{text} is not a valid value here; write a value, or leave the key out" if text else "the value is missing"
-        )
+        node.add(f"{text} is not a valid value here; write a value, or leave the key out" if text else MISSING_VALUE)
     return node

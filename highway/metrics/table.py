@@ -131,6 +131,8 @@ plugin_decision_seconds: histogram, seconds
 silent_topics{log}: gauge, topics
     Topics that have had no message for the time in silent_after of their entry. Only entries with that key have this
     metric.
+value_alarms{log, field}: gauge, alarms
+    Alarms on a value that have begun and not ended. Only fields with an alarm have this metric.
 bridge_lag_records{bridge}: gauge, records
     Records that a bridge or sink has not sent yet.
 bridge_lag_seconds{bridge}: gauge, seconds

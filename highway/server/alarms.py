@@ -9,6 +9,7 @@ from functools import cache, partial
 from itertools import islice
 
 from highway.broker import Broker
+from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.operations.alarms import Alarms, Change
 from highway.broker.operations.broker_uptime import Uptime
@@ -17,6 +18,12 @@ from highway.storage import Durability
 
 _TASK = "=alarms"  # no bridge or sink can have this name
 STEP_ALARMS = 200  # in one turn of the event loop, about 20 us each
+
+
+async def is_in_charge(core: Core) -> bool:
+    """Return whether this node sends all alarms. If so, it now has all that the others have stored."""
+    cluster = core.storage.cluster
+    return cluster is None or await cluster.claim(_TASK)
 
 
 class AlarmSender:
@@ -34,11 +41,6 @@ class AlarmSender:
         silent_before_ms = cache(partial(self.listening.silent_before_ms, until_ms=noted_ms))
         return lambda device, limit_ms: self._alarms.change_of(device, limit_ms, now_ms, silent_before_ms(limit_ms))
 
-    async def is_in_charge(self) -> bool:
-        """Return whether this node sends the alarms. If so, it now has all that the others have stored."""
-        cluster = self._core.storage.cluster
-        return cluster is None or await cluster.claim(_TASK)
-
     async def send(self, names: Sequence[bytes], change_of: Callable[[bytes], Change | None], now_ms: int) -> None:
         """Send the alarms of some topics. Each is decided in the turn in which it is stored."""
         for start in range(0, len(names), STEP_ALARMS):
@@ -51,7 +53,7 @@ class AlarmSender:
     async def end(self, is_unwatched: Callable[[bytes], bool]) -> bool:
         """End the alarms of silent topics that are no longer watched; return whether there were any."""
         names = await _select(self._alarms.raised(), is_unwatched)
-        if names and await self.is_in_charge():
+        if names and await is_in_charge(self._core):
             await self.send(names, self._alarms.end_of, self._core.clock.now_ms())
         return bool(names)
 

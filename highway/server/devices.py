@@ -27,7 +27,7 @@ from highway.errors import StorageError
 from highway.mqtt.topics import matches
 from highway.storage import Log
 
-from .alarms import AlarmSender
+from .alarms import AlarmSender, is_in_charge
 from .device_file import DEVICES, StoredDevices, read_devices, write_devices
 from .reloader import Reloader
 
@@ -227,7 +227,7 @@ class DeviceWatch:
     async def _send_alarms(self, due: _Due) -> None:
         """Send those alarms that are still due when the list has the messages of gateways, other nodes and the logs."""
         now_ms = self._core.clock.now_ms()
-        if not await self._alarms.is_in_charge():
+        if not await is_in_charge(self._core):
             return
         await result_of(self._reloader.broker.dispatcher.note_bundles)
         self._add_other_nodes()

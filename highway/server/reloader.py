@@ -88,6 +88,7 @@ class Reloader:
     failure: ReloadFailure | None = None  # of the last reload
     needs_restart: list[str] = field(default_factory=list)  # keys whose new value takes effect after a restart
     on_new_tokens: Callable[[], None] | None = None  # of the HTTP API
+    on_new_entries: Callable[[], None] | None = None  # called before a message is stored under the new topic entries
     shared_topics: SharedTopics | None = None  # of a cluster
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -203,6 +204,7 @@ class Reloader:
         if settings.http_tokens != self.settings.http_tokens and self.on_new_tokens is not None:
             self.on_new_tokens()
         self.settings = settings
+        self._announce_entries()
         self._warn_of_removed_backlogs(settings)
         await self.listeners.disconnect_untrusted()
         await self.bridges.configure(settings.file.bridges, settings.file.sinks)
@@ -213,6 +215,10 @@ class Reloader:
         descriptions = descriptions_after(self.broker.core.settings.descriptions, settings)
         checks_names = self.authenticator.checks_names
         self.broker.reconfigure(replace(settings.broker, checks_names=checks_names, descriptions=descriptions))
+
+    def _announce_entries(self) -> None:
+        if self.on_new_entries is not None:
+            self.on_new_entries()
 
     def _warn_of_removed_backlogs(self, settings: Settings) -> None:
         """Positions belong to a name, so a renamed bridge doesn't send the backlog of its old one."""
@@ -240,6 +246,7 @@ class Reloader:
         removed = {log.name for log in before.logs} - {log.name for log in self.settings.logs}
         core.storage.change_logs(self.settings.logs, removed)
         self._reconfigure_broker(self.settings)
+        self._announce_entries()
         logger.info("reload: the topic entries of another node are in force")
 
     def _log_changes(self, plan: Plan) -> None:

@@ -84,6 +84,7 @@ class ClusterPeers(Peers):
         self._close_connections: Callable[[], None] = lambda: None
         self._ticked_at = math.inf
         self._had_lease = True  # at the last tick
+        self._followers: dict[bytes, Callable[[bytes], None]] = {}  # by the prefix of their keys
         self._loading = 0  # the number of runs of `_continue_sessions` that haven't ended
 
     def start(
@@ -212,6 +213,9 @@ class ClusterPeers(Peers):
 
     # What other nodes have stored.
 
+    def follow(self, prefix: bytes, changed: Callable[[bytes], None]) -> None:
+        self._followers[prefix] = changed
+
     def _apply_changes(self, puts: Sequence[tuple[bytes, bytes | None]]) -> None:
         """Apply what other nodes have stored."""
         for key, value in puts:
@@ -230,6 +234,9 @@ class ClusterPeers(Peers):
                 feed = self._router.logs.feeds.get(log_of(key))
                 if group is not None and feed in group.cursors:
                     group.cursors[feed].wake()
+            for prefix, changed in self._followers.items():
+                if key.startswith(prefix):
+                    changed(key)
 
     def nodes_changed(self) -> None:
         run(self._continue_sessions(self._core.scheduler.call_soon))

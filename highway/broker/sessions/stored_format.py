@@ -34,6 +34,7 @@
     G/                                       see `generations`
     T/                                       see `extensions.bookmarks`
     A/, L/                                   silent sensors: see `operations.alarms` and `operations.broker_uptime`
+    V/                                       alarms on values: see `highway.server.value_alarms`
     m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;
                                              with QoS bit 7, client id length u16 and client id of the publisher;
@@ -209,6 +210,7 @@ _NAMES = {
     b"n/": "end of the logs that were removed",
     b"N/": "record of a removed log",
     b"A/": "alarm of a silent sensor",
+    b"V/": "state of the alarms on values",
     b"L/": "times at which sensors could be heard",
     b"c/": "shared {} of log {}",
     b"j/": "settled messages of a group",

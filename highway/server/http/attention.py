@@ -5,13 +5,16 @@ log.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 from highway.broker import Broker
 from highway.broker.sessions.stored_format import warning
+from highway.config.alarms import describe_alarm
 from highway.log_lines import counted, printable, rfc3339
 from highway.server.devices import DeviceWatch
 from highway.server.reloader import Reloader
+from highway.server.value_alarms.check import ValueAlarms
 
 _DAY_S = 86_400.0
 CERTIFICATE_WARNING_S = 14 * _DAY_S
@@ -151,6 +154,19 @@ def silent_topics(watch: DeviceWatch) -> Iterator[dict[str, Any]]:
         yield _item(WARNING, "silent", text, when_ms=last_ms)
     if watch.silent.total() > len(watch.named):
         yield _item(WARNING, "silent", f"{watch.silent.total():,} topics are silent; see: highway devices --silent")
+
+
+def wrong_values(alarms: ValueAlarms) -> Iterator[dict[str, Any]]:
+    """Yield the warnings about open alarms on values, and about readings that aren't checked."""
+    every = ((topic, alarm) for topic, of_topic in alarms.open.items() for alarm in of_topic)
+    for topic, alarm in islice(every, _MAX_NAMED):
+        what = printable(describe_alarm(alarm._asdict()))
+        text = f"Topic {_name(topic.decode())} has an alarm since {rfc3339(alarm.since)}: {what}"
+        yield _item(WARNING, "alarm", text, when_ms=alarm.since)
+    if (total := alarms.open.counts.total()) > _MAX_NAMED:
+        yield _item(WARNING, "alarm", f"{total:,} alarms on values are open; see: highway devices")
+    for problem in alarms.problems():
+        yield _item(WARNING, "unchecked", problem)
 
 
 def _name(name: str) -> str:

@@ -8,6 +8,7 @@ from aiohttp import web
 
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
+from highway.server.value_alarms.open_alarms import OpenAlarm
 
 from . import models
 from .api import Api, topic_filter_in
@@ -20,8 +21,8 @@ from .turns import in_turns
 
 logger = logging.getLogger("highway.server")
 
-STATES = ("silent", "overdue", "refused", "ok")
-_SILENT, _OVERDUE, _REFUSED, _OK = range(len(STATES))
+STATES = ("silent", "alarm", "overdue", "refused", "ok")
+_SILENT, _ALARM, _OVERDUE, _REFUSED, _OK = range(len(STATES))
 MAX_ROWS = 5000
 _RECENT_REFUSAL_MS = (
     3_600_000  # an older one is still shown, but isn't the state of a client that has got through since
@@ -43,7 +44,7 @@ class _Clients(NamedTuple):
     users: dict[bytes | str, str | None]  # of the last publishers, by topic
 
 
-def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms: int) -> int:
+def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms: int, *, has_alarm: bool) -> int:
     age_ms = now_ms - device.last_ms
     if limit_ms is not None:
         if age_ms > limit_ms:
@@ -52,6 +53,8 @@ def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms
         overdue_ms = device.overdue_after_ms
         if overdue_ms is not None and age_ms > overdue_ms:
             return _OVERDUE
+    if has_alarm:
+        return _ALARM
     return _REFUSED if refusal is not None and _is_current(refusal, device.last_ms, now_ms) else _OK
 
 
@@ -79,7 +82,7 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
     """Return the rows of each state whose topic, client id or last refusal contains a text."""
     watch, sessions, core = api.sampler.devices, api.broker.sessions, api.broker.core
     active_elsewhere = dict(await api.sampler.ask_nodes("active_times", list(refusals)))
-    rules, now_ms = watch.rules(), core.clock.now_ms()
+    rules, alarms, now_ms = watch.rules(), api.sampler.value_alarms.open, core.clock.now_ms()
     found = [_Rows([], []) for _ in STATES]
     listed = set()
     async for step in watch.in_steps():
@@ -88,7 +91,7 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
             refusal = refusals.get(device.client_id)
             if not search or search in name.decode().casefold() or search in _text_of(device.client_id, refusal):
                 limit_ms = None if rules is None else rules[name].silent_after_ms
-                found[_state(device, limit_ms, refusal, now_ms)].topics.append(name)
+                found[_state(device, limit_ms, refusal, now_ms, has_alarm=name in alarms)].topics.append(name)
     async for client_id in in_turns([*reversed(refusals), *sessions]):
         if client_id not in listed and search in _text_of(client_id, refusals.get(client_id)):
             listed.add(client_id)
@@ -106,7 +109,8 @@ def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]
     rules, device = api.sampler.devices.rules(), api.broker.core.devices.topics.get(topic)
     if device is not None:
         limit_ms = None if rules is None else rules[topic].silent_after_ms
-        state = _state(device, limit_ms, refusals.get(device.client_id), api.broker.core.clock.now_ms())
+        refusal, now_ms = refusals.get(device.client_id), api.broker.core.clock.now_ms()
+        state = _state(device, limit_ms, refusal, now_ms, has_alarm=topic in api.sampler.value_alarms.open)
         found[state].topics.append(topic)
     return found
 
@@ -126,6 +130,12 @@ async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     await lags_of(api.broker, {sessions[client_id] for client_id in ids.values() if client_id in sessions})
     absent = {client_id for client_id in ids.values() if client_id and client_id not in api.broker.sessions}
     return _Clients(ids, dict(await api.sampler.ask_nodes("summaries", list(absent))), users)
+
+
+def describe_open(alarm: OpenAlarm) -> models.OpenAlarm:
+    """Return an open alarm as the API shows it."""
+    field, state, value, limit, since, unit, _ = alarm
+    return {"field": field, "state": state, "value": value, "limit": limit, "since": since, "unit": unit}
 
 
 def _describe(
@@ -150,6 +160,7 @@ def _describe(
         "last_ms": None if device is None else device.last_ms,
         "interval_ms": None if device is None else device.interval_ms,
         "silent_after_ms": rules[topic].silent_after_ms if topic and rules is not None else None,
+        "alarms": list(map(describe_open, api.sampler.value_alarms.open.get(topic, ()))),
         "client": client_id or None,
         "user": publisher or summary.get("user"),
         "online": summary.get("online", False) if client_id else None,
@@ -215,6 +226,7 @@ async def forget_devices(api: Api, request: web.Request) -> web.Response:
     if "topic" in request.query or "client" not in request.query:
         topic_filter = topic_filter_in(request)
         count = await watch.forget(topic_filter)
+        await api.sampler.value_alarms.forget(topic_filter)
         logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)
     if known.forget_refusal(request.query.get("client", "")):
         count += 1

@@ -232,8 +232,22 @@ class BanSubject(TypedDict):
     name: str
 
 
+class OpenAlarm(TypedDict):
+    """An alarm on a value. `state` is above, below or equals.
+
+    `value` has raised it, and `since` is the Unix time in ms of the first wrong reading.
+    """
+
+    field: str
+    state: str
+    value: Any
+    limit: Any
+    since: int
+    unit: str | None
+
+
 class Device(TypedDict):
-    """A topic with its last publisher, or a client without a topic. `state` is silent, overdue, refused or ok.
+    """A topic with its last publisher, or a client without a topic. `state` is silent, alarm, overdue, refused or ok.
 
     `ban` is what stops the device, if anything is known that does.
     """
@@ -244,6 +258,7 @@ class Device(TypedDict):
     last_ms: int | None
     interval_ms: int | None
     silent_after_ms: int | None
+    alarms: list[OpenAlarm]
     client: str | None
     user: str | None
     online: bool | None

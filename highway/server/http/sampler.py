@@ -16,9 +16,10 @@ from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
 from highway.server.devices import DeviceWatch
 from highway.server.reloader import Reloader
+from highway.server.value_alarms.check import ValueAlarms
 from highway.storage import LogTotals
 
-from .attention import FAR_BEHIND, attention, silent_topics
+from .attention import FAR_BEHIND, attention, silent_topics, wrong_values
 from .mean_rates import Meter
 
 COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # of the charts
@@ -45,6 +46,7 @@ class Sampler:
         self._reloader = reloader
         self._loop = loop
         self.devices = DeviceWatch(broker, reloader)
+        self.value_alarms = ValueAlarms(broker, reloader)
         # Points of the charts: time in ms, messages received, sent and dropped since the start.
         self.samples: deque[tuple[int, int, int, int]] = deque(maxlen=HISTORY)
         self._ends: deque[tuple[float, dict[str, int]]] = deque(maxlen=RATES + 1)  # (monotonic time, end of each log)
@@ -164,7 +166,8 @@ class Sampler:
             and not (reader["replays"] and reader["state"] == "CATCHUP")
             and reader["next_offset"] < minute_ago.get(reader["log"], reader["high_watermark"])
         ]
-        return attention(self._broker, self._reloader, self.days_left, far_behind) + list(silent_topics(self.devices))
+        of_broker = attention(self._broker, self._reloader, self.days_left, far_behind)
+        return [*of_broker, *wrong_values(self.value_alarms), *silent_topics(self.devices)]
 
     async def state(self) -> dict[str, Any]:
         """Return the overview for the dashboard. It is computed once a second, however many dashboards are open."""

@@ -62,6 +62,7 @@ class HttpServer:
         """Listen on the unix socket, and over TCP if there are `settings` for it. Raises HighwayError if that fails."""
         self._sampler.start()
         await self._sampler.devices.start()
+        self._sampler.value_alarms.start()
         if isinstance(self._reloader.broker.core.storage.fault, ReadOnlyError):
             logger.warning(
                 "the highway command can't reach this broker: can't create %s on a read-only disk", socket_path
@@ -115,6 +116,7 @@ class HttpServer:
         if self._application is not None:
             await self._application.cleanup()
         await self._sampler.devices.close()
+        await self._sampler.value_alarms.close()
 
 
 def _listen_unix(path: Path) -> socket.socket:

@@ -1,0 +1,80 @@
+"""The key `alarm` of a field."""
+
+import json
+from collections.abc import Mapping
+from typing import Annotated, Any, Self
+
+from pydantic import Field, PlainValidator, WithJsonSchema, model_validator
+
+from highway.config.sections import Section, duration
+from highway.exporting.values import CONVERTERS, to_number
+
+MAX_TEXT_CHARS = 200  # of a value in an alarm
+
+
+def describe_alarm(alarm: Mapping[str, Any]) -> str:
+    """Return the rule of an open alarm in the words of the configuration, such as `temp above -15 °C`."""
+    limit = json.dumps(alarm["limit"], ensure_ascii=False).removesuffix(".0")
+    return " ".join(filter(None, (alarm["field"], alarm["state"], limit, alarm["unit"])))
+
+
+def _to_limit(written: object) -> int | float:
+    """The loader leaves a number with a fraction as text."""
+    number = to_number(written)
+    if number is None:
+        shown = "this" if isinstance(written, dict | list) else repr(written)
+        raise ValueError(f"{shown} is not a number: write it as -15 or 0.5, without a unit")
+    return number
+
+
+def _to_single_value(written: Any) -> Any:
+    if not isinstance(written, bool | int | float | str):
+        raise ValueError("a single value is expected here, such as true, 3 or open")  # noqa: TRY004  for pydantic
+    if not 0 < len(str(written)) <= MAX_TEXT_CHARS:
+        raise ValueError(f"a value of 1 to {MAX_TEXT_CHARS} characters is expected here")
+    return written
+
+
+_Number = Annotated[Any, PlainValidator(_to_limit), WithJsonSchema({"type": "number"})]
+_Value = Annotated[Any, PlainValidator(_to_single_value), WithJsonSchema({"type": ["boolean", "number", "string"]})]
+
+
+class AlarmSection(Section):
+    """When a value is wrong. Each change is a message on `$highway/alarms/<topic>`."""
+
+    above: _Number = None
+    """A higher value raises the alarm."""
+    below: _Number = None
+    """A lower value raises the alarm."""
+    equals: _Value = None
+    """This value raises the alarm."""
+    for_ms: Annotated[int, duration("0s", "365d")] = Field(0, alias="for")
+    """How long the value must be wrong before the alarm begins, and right before it ends, by the times of the readings."""
+    margin: _Number = None
+    """How far the value must be back from `above` or `below` to end the alarm. Default: 2% of the limit."""
+
+    @model_validator(mode="after")
+    def _check_limits(self) -> Self:
+        if self.above is None and self.below is None:
+            if self.equals is None:
+                raise ValueError("say when the value is wrong, with `above`, `below` or `equals`")
+            if self.margin is not None:
+                raise ValueError("`margin` is for `above` and `below`: remove it")
+        if self.margin is not None and self.margin < 0:
+            raise ValueError("`margin` is a distance from the limit: write it without a minus")
+        if self.above is not None and self.below is not None:
+            if self.below > self.above:
+                raise ValueError(f"every value is above {self.above} or below {self.below}: swap the two limits")
+            if self.margin and self.margin >= self.above - self.below:
+                raise ValueError("`margin` reaches the other limit, so no alarm could end: make it smaller")
+        return self
+
+    def check_type(self, kind: str) -> None:
+        """Raise ValueError unless the values of a field of this type can be compared with the limits."""
+        if kind in ("boolean", "text") and (self.above is not None or self.below is not None):
+            raise ValueError(f"`above` and `below` need a number, but the type is {kind}: use `equals`")
+        if self.equals is not None and CONVERTERS[kind](self.equals) is None:
+            fitting = next(
+                other for other in ("float", "boolean", "text") if CONVERTERS[other](self.equals) is not None
+            )
+            raise ValueError(f"no value of the type {kind} equals this: give the field `type: {fitting}`")

@@ -1,0 +1,1 @@
+"""Alarms on a value. `check.py` reads the logs, and says how the other modules work together."""

@@ -1,0 +1,285 @@
+"""Read the logs of the entries with alarms, behind the publishers: at one node of a cluster, and a little in each turn.
+
+`epochs` says which rules apply to a message, `sensors` checks its readings and stores the alarms, and `open_alarms` has
+those that haven't ended.
+
+    V/p NUL    JSON: by log, the offset below which all messages are checked, and all that they changed is stored
+
+The positions are stored rarely, because reading a message again does no harm.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from typing import TypeVar
+
+from highway.broker import Broker
+from highway.broker.descriptions import entry_of
+from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
+from highway.broker.logs.feed import NO_LIMIT, Feed
+from highway.broker.turns import MAX_TURNS, TURN_S
+from highway.callbacks import result_of
+from highway.errors import StorageError
+from highway.forwarding.sources import LogSource
+from highway.log_lines import printable
+from highway.mqtt.topics import matches
+from highway.record_fields import PAYLOAD
+from highway.server.alarms import STEP_ALARMS, is_in_charge
+from highway.server.reloader import Reloader
+from highway.storage import Durability, Record
+
+from .epochs import Epoch, Epochs
+from .open_alarms import OpenAlarms
+from .rules import EntryRules
+from .sensors import SENSORS, Sensors, readings_of
+
+T = TypeVar("T")
+
+logger = logging.getLogger("highway.server")
+
+_POSITIONS = b"V/p\0"
+# Looking at the logs in intervals adds no work to the way of a message.
+CHECK_S, _CHECK_S_PER_LOG = 0.1, 0.00003
+RETRY_S = 2.0  # after a fault, and at a node that isn't in charge
+_ROUND_RECORDS = 10_000  # of one log, before the others have their turn
+_STEP_RECORDS, _STEP_BYTES = 500, 64 * 1024  # decoded at once
+_THREAD_BYTES = 4 * _STEP_BYTES  # so much is decoded in a thread
+# Storing costs time for each topic. These bound that share, and what is read again after a crash.
+STORE_S, _STORE_S_PER_TOPIC = 60.0, 0.003
+_STORE_RECORDS, _STORE_RECORDS_PER_TOPIC = 100_000, 10
+_CROWDED_TOPICS = MAX_TOPICS * 3 // 4
+
+
+class ValueAlarms:
+    """The alarms on values of one broker. Create it before clients connect."""
+
+    def __init__(self, broker: Broker, reloader: Reloader) -> None:
+        self._broker = broker
+        self._core = broker.core
+        self._reloader = reloader
+        self.open = OpenAlarms(broker.core)
+        self._epochs = Epochs(broker.core)
+        self._sensors: Sensors | None = None  # None unless this node is in charge
+        self._positions: dict[str, int] = {}  # by log
+        self._unstored_records = 0
+        self._stored_at = self._turn_ends = 0.0
+        self._faults: list[str] = []  # of the last round
+        self._lock = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        self._has_new_entries = asyncio.Event()
+        reloader.on_new_entries = self._use_entries
+        self._use_entries()
+
+    def _use_entries(self) -> None:
+        self._epochs.begin(self._reloader.settings.file.topics)
+        self._has_new_entries.set()
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="check the values")
+
+    async def close(self) -> None:
+        """Stop checking, and store how far the check has come."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        if self._sensors is not None and not self._sensors.unsynced_alarms and self._core.storage.fault is None:
+            with suppress(StorageError):  # the next start reads the messages again
+                await self._store(self._sensors)
+
+    def counts(self) -> dict[tuple[str, str], int]:
+        """Return the number of open alarms by log and field, also of the rules that have none."""
+        entries = self._epochs.all[-1].entries if self._epochs.all else {}
+        return {(log, field): 0 for log, entry in entries.items() for field in entry.rules} | +self.open.counts
+
+    def problems(self) -> list[str]:
+        """Return why some readings aren't checked now; a sentence for each reason."""
+        problems = [f"Alarms on values are held up: {fault}" for fault in self._faults[:1]]
+        if self._sensors is not None and (refused := self._sensors.refused) is not None:
+            limits = f"the check takes {MAX_TOPICS:,} topics of up to {MAX_TOPIC_BYTES} bytes"
+            problems.append(f"Topic {printable(refused.decode()[:60])} raises no alarms on values: {limits}")
+        return problems
+
+    async def forget(self, topic_filter: bytes) -> None:
+        """End the alarms of sensors that are out of service, if this node is in charge. Raises StorageError."""
+        async with self._lock:
+            if not self.open or (sensors := await self._take_charge()) is None:
+                return
+            try:
+                async for names in self._in_steps(list(sensors.topics)):
+                    sensors.keep_only(filter(partial(matches, topic_filter), names), lambda _: None)
+                    await self._sync(sensors, STEP_ALARMS)
+                await self._sync(sensors)
+            except StorageError:
+                self._sensors = None
+                raise
+
+    async def _run(self) -> None:
+        while True:
+            epochs = self._epochs.all
+            if len(epochs) <= 1 and not any(epoch.entries for epoch in epochs):
+                self._has_new_entries.clear()
+                await self._has_new_entries.wait()
+            elif not await self.check():
+                is_held_up = self._sensors is None
+                await asyncio.sleep(RETRY_S if is_held_up else CHECK_S + len(self._positions) * _CHECK_S_PER_LOG)
+
+    async def check(self) -> bool:
+        """Check new messages of all logs; return whether more are waiting."""
+        faults: list[str] = []
+        has_more = False
+        async with self._lock:
+            try:
+                # The storage reports its own fault.
+                if self._core.storage.fault is None and (sensors := await self._take_charge()) is not None:
+                    has_more = await self._check_epochs(sensors, faults)
+            except Exception as error:
+                if not isinstance(error, StorageError):
+                    logger.exception("the check of values has failed, and starts again")
+                self._sensors = None
+                faults.append(str(error))
+        self._faults = faults
+        return has_more
+
+    async def _take_charge(self) -> Sensors | None:
+        """Return the sensors, loaded if necessary; None if another node is in charge."""
+        if self._sensors is None and await is_in_charge(self._core):
+            meta, sensors = self._core.storage.meta, Sensors(self._broker, self.open)
+            async for stored in self._in_steps(list(meta.items(SENSORS))):
+                sensors.load(stored)
+            self._sensors, self._positions = sensors, json.loads(meta.get(_POSITIONS) or b"{}")
+            self._stored_at = self._core.clock.monotonic()
+        return self._sensors
+
+    async def _check_epochs(self, sensors: Sensors, faults: list[str]) -> bool:
+        epochs = self._epochs.all
+        if not epochs:
+            return False
+        has_more = is_old_left = False
+        for epoch, following in pairwise([*epochs, None]):
+            assert epoch is not None
+            for feed in self._feeds_of(epoch):
+                name = feed.log.name
+                position = max(self._positions.get(name, 0), epoch.starts.get(name, 0), feed.origin)
+                stop = NO_LIMIT if following is None else following.starts.get(name, 0)
+                end = min(feed.visible_end, stop)
+                if position < end and not any(fault.startswith(f"log {name} ") for fault in faults):
+                    most = _ROUND_RECORDS if following is None else NO_LIMIT
+                    position, fault = await self._check_log(sensors, feed, epoch, range(position, end), most)
+                    faults += [f"log {name} can't be read: {fault}"] if fault else []
+                    has_more |= position < end and not fault
+                is_old_left |= following is not None and position < stop
+                if self._epochs.all is not epochs:
+                    return True  # the next messages of the other logs may have other rules
+        await self._sync(sensors)
+        if len(epochs) > 1 and not is_old_left and self._epochs.is_newest(self._reloader.settings.file.topics):
+            await self._end_epochs(sensors, epochs)
+        elif self._is_time_to_store(sensors):
+            await self._store(sensors)
+            if len(sensors.topics) > _CROWDED_TOPICS and not has_more and not faults:
+                await self._drop_quiet(sensors, list(sensors.topics))
+        return has_more
+
+    def _feeds_of(self, epoch: Epoch) -> list[Feed]:
+        return [feed for name, feed in self._broker.logs.feeds.items() if entry_of(name) in epoch.entries]
+
+    async def _check_log(
+        self, sensors: Sensors, feed: Feed, epoch: Epoch, offsets: range, most: int
+    ) -> tuple[int, StorageError | None]:
+        """Check about `most` messages; return the position after them, and the error if the log can't be read."""
+        source, position, log = LogSource(feed), offsets.start, entry_of(feed.log.name)
+        entry = epoch.entries[log]
+        while position < offsets.stop and most > 0:
+            try:
+                records, size, following = await _read(source, position, offsets.stop)
+            except StorageError as error:
+                return position, error
+            for gap in source.losses(position, following):
+                what = "log %s: offsets %d to %d were gone before the check for alarms had read them: %s"
+                logger.warning(what, source.name, gap.from_offset, gap.to_offset - 1, gap.reason)
+            decode = partial(readings_of, records, entry, self._core.time.wall_ms)
+            async for readings in self._in_steps(decode() if size < _THREAD_BYTES else await asyncio.to_thread(decode)):
+                sensors.check(readings, log, entry)
+                await self._sync(sensors, STEP_ALARMS)
+            position = self._positions[source.name] = following
+            self._unstored_records += len(records)
+            most -= len(records)
+        return position, None
+
+    async def _end_epochs(self, sensors: Sensors, epochs: Sequence[Epoch]) -> None:
+        """End the alarms that have no rule in the newest epoch, and delete the others."""
+
+        def entry_for(topic_name: bytes) -> EntryRules | None:
+            found = self._broker.logs.find(topic_name)
+            name = "" if found is None else found.log.name if isinstance(found, Feed) else found.name
+            return epochs[-1].entries.get(entry_of(name))
+
+        unwatched: list[bytes] = []
+        async for names in self._in_steps(list(sensors.topics)):
+            if self._epochs.all is not epochs:
+                return  # another reload has changed the logs of the topics
+            sensors.keep_only(names, entry_for)
+            unwatched += [name for name in names if entry_for(name) is None]
+            await self._sync(sensors, STEP_ALARMS)
+        await self._store(sensors)
+        await self._drop_quiet(sensors, unwatched)
+        for epoch in epochs[:-1]:
+            self._epochs.delete(epoch)
+
+    async def _drop_quiet(self, sensors: Sensors, topic_names: Sequence[bytes]) -> None:
+        async for names in self._in_steps(topic_names):
+            sensors.drop_quiet(names)
+        sensors.refused = None
+        await self._store(sensors)
+
+    async def _sync(self, sensors: Sensors, least: int = 1) -> None:
+        """Wait until the alarms are durable, if there are so many. One sync must not show thousands to subscribers."""
+        if sensors.unsynced_alarms >= least:
+            await result_of(partial(self._core.storage.after, Durability.SAFE))
+            sensors.unsynced_alarms = 0
+
+    def _is_time_to_store(self, sensors: Sensors) -> bool:
+        topics, elapsed_s = len(sensors.unstored), self._core.clock.monotonic() - self._stored_at
+        if self._unstored_records >= _STORE_RECORDS + topics * _STORE_RECORDS_PER_TOPIC:
+            return True
+        return self._unstored_records > 0 and elapsed_s >= STORE_S + topics * _STORE_S_PER_TOPIC
+
+    async def _store(self, sensors: Sensors) -> None:
+        """Store the positions, after all that the messages below them have changed. Raises StorageError."""
+        await self._sync(sensors)
+        sync_ms = max(log.sync_interval_ms for log in self._reloader.settings.logs)  # a long one spares a memory card
+        async for names in self._in_steps(list(sensors.unstored)):
+            sensors.store(names, sync_ms)
+        logs = self._core.storage.logs
+        self._positions = {name: offset for name, offset in self._positions.items() if name in logs}
+        self._core.storage.put([(_POSITIONS, json.dumps(self._positions).encode())], sync_ms=sync_ms)
+        self._unstored_records, self._stored_at = 0, self._core.clock.monotonic()
+
+    async def _in_steps(self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+        """Yield the items in parts, and give the clients their turns in between.
+
+        Like deliveries, the check gets as long as the rest of the event loop has taken, within limits.
+        """
+        monotonic = self._core.clock.monotonic
+        for start in range(0, len(items), STEP_ALARMS):
+            if (paused_at := monotonic()) >= self._turn_ends:
+                await asyncio.sleep(0)
+                now = monotonic()
+                self._turn_ends = now + min(max(TURN_S, now - paused_at), MAX_TURNS * TURN_S)
+            yield items[start : start + STEP_ALARMS]
+
+
+async def _read(source: LogSource, position: int, end: int) -> tuple[list[Record], int, int]:
+    """Return the next messages, the size of their payloads, and the position after them. Raises StorageError."""
+    records: list[Record] = []
+    size = 0
+    while position < end and len(records) < _STEP_RECORDS and size < _STEP_BYTES:
+        found, position = await source.read(position, end, _STEP_RECORDS - len(records))
+        records += found
+        size += sum(len(record[PAYLOAD]) for record in found)
+    return records, size, position

@@ -1,0 +1,91 @@
+"""Which rules apply to which messages: those that were in force when a message was stored.
+
+Each change of the rules begins an epoch at the ends of the logs. The check reads the epochs in their order, which also
+keeps the order of a topic that moves to another log. Once it has read an epoch, it deletes it.
+
+    V/e NUL <number u64>    JSON: `entries` with alarms by log, a digest of the `routing`, and `starts` by log
+
+Any node of a cluster begins an epoch, because the one that checks may learn of a reload only after the next message.
+
+Owner: the event loop.
+"""
+
+import json
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from highway.broker.core import Core
+from highway.broker.descriptions import entry_of
+from highway.config.schema import TopicSection
+
+from .rules import EntryRules, rules_as_json
+
+EPOCHS = b"V/e\0"
+
+
+class Epoch(NamedTuple):
+    """The rules between two changes of the topic entries."""
+
+    key: bytes
+    entries: dict[str, EntryRules]  # by the log of the entry
+    starts: dict[str, int]  # of the logs with rules in this epoch or the one before, unless they were created later
+
+
+class Epochs:
+    """The stored epochs."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._stored = dict(core.storage.meta.items(EPOCHS))
+        self.all = self._decode()  # the oldest first
+        core.peers.follow(EPOCHS, self._refresh)
+
+    def _decode(self) -> list[Epoch]:
+        epochs = []
+        for key, value in sorted(self._stored.items()):
+            members = json.loads(value)
+            entries = {log: EntryRules.from_json(entry) for log, entry in members["entries"].items()}
+            epochs.append(Epoch(key, entries, members["starts"]))
+        return epochs
+
+    def _refresh(self, key: bytes) -> None:
+        value = self._core.storage.meta.get(key)
+        if value is None:
+            self._stored.pop(key, None)
+        else:
+            self._stored[key] = value
+        self.all = self._decode()
+
+    def is_newest(self, entries: Sequence[TopicSection]) -> bool:
+        """Return whether the newest epoch has the rules of these entries."""
+        wanted = _describe(entries)
+        if not self.all or not self.all[-1].entries:
+            return not wanted["entries"]
+        newest = json.loads(self._stored[self.all[-1].key])
+        return all(newest[key] == value for key, value in wanted.items())
+
+    def begin(self, entries: Sequence[TopicSection]) -> None:
+        """Apply the rules of these entries to the messages from now on, if they differ from the newest ones."""
+        if self.is_newest(entries):
+            return
+        last = self.all[-1] if self.all else Epoch(EPOCHS, {}, {})
+        names = {*last.entries, *(entry.log for entry in entries if entry.alarms())}
+        logs = self._core.storage.logs
+        starts = {name: log.log_end_offset for name, log in logs.items() if entry_of(name) in names}
+        number = int.from_bytes(last.key.removeprefix(EPOCHS), "big") + 1
+        key = EPOCHS + number.to_bytes(8, "big")
+        self._core.store([(key, json.dumps({**_describe(entries), "starts": starts}).encode())])
+        self._refresh(key)
+
+    def delete(self, epoch: Epoch) -> None:
+        """Delete an epoch whose messages are all checked. Raises StorageError."""
+        self._core.storage.put([(epoch.key, None)])
+        self._refresh(epoch.key)
+
+
+def _describe(entries: Sequence[TopicSection]) -> dict[str, object]:
+    """Return what makes an epoch, as it is after reading its JSON. Any entry may take a topic away from another one."""
+    rules = {entry.log: rules_as_json(entry) for entry in entries if entry.alarms()}
+    routing = json.dumps([(entry.topic, entry.log, entry.per_topic) for entry in entries])
+    return {"entries": json.loads(json.dumps(rules)), "routing": zlib.crc32(routing.encode())}

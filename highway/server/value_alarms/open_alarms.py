@@ -1,0 +1,72 @@
+"""The alarms that have begun and not ended, which every node of a cluster knows.
+
+    V/o NUL <topic> NUL <field>    JSON: the fields of `OpenAlarm`, in their order
+
+Owner: the event loop.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from pydantic_core import from_json
+
+from highway.broker.core import Core
+
+OPEN = b"V/o\0"
+
+
+class OpenAlarm(NamedTuple):
+    """What the message that began an alarm has said."""
+
+    field: str
+    state: str  # above, below or equals
+    value: Any
+    limit: Any
+    since: int  # Unix time in ms of the first wrong reading
+    unit: str | None
+    log: str  # of the topic entry
+
+
+def open_key(topic_name: bytes, field: str) -> bytes:
+    """Return the key that exists while a field of a topic has an alarm."""
+    return b"%b%b\0%b" % (OPEN, topic_name, field.encode())
+
+
+class OpenAlarms(Mapping[bytes, tuple[OpenAlarm, ...]]):
+    """The open alarms by topic name, as they are stored. A topic without any isn't a key."""
+
+    def __init__(self, core: Core) -> None:
+        self._meta = core.storage.meta
+        self._by_topic: dict[bytes, tuple[OpenAlarm, ...]] = {}
+        self.counts: Counter[tuple[str, str]] = Counter()  # by log and field
+        for key, _ in self._meta.items(OPEN):
+            self.refresh(key)
+        core.peers.follow(OPEN, self.refresh)
+
+    def __getitem__(self, topic_name: bytes) -> tuple[OpenAlarm, ...]:
+        return self._by_topic[topic_name]
+
+    def __contains__(self, topic_name: object) -> bool:
+        return topic_name in self._by_topic
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._by_topic)
+
+    def __len__(self) -> int:
+        return len(self._by_topic)
+
+    def refresh(self, key: bytes) -> None:
+        """Read a stored key that may have changed."""
+        _, topic_name, field = key.split(b"\0")
+        alarms = {alarm.field: alarm for alarm in self._by_topic.get(topic_name, ())}
+        if (ended := alarms.pop(field.decode(), None)) is not None:
+            self.counts[ended.log, ended.field] -= 1
+        if (stored := self._meta.get(key)) is not None:
+            begun = OpenAlarm(*from_json(stored))
+            alarms[begun.field] = begun
+            self.counts[begun.log, begun.field] += 1
+        if alarms:
+            self._by_topic[topic_name] = tuple(sorted(alarms.values()))
+        else:
+            self._by_topic.pop(topic_name, None)

@@ -1,0 +1,423 @@
+"""Each change of a value with an alarm is one stored message."""
+
+import asyncio
+import json
+import random
+from collections import defaultdict
+from types import SimpleNamespace
+
+import pytest
+
+from highway.broker.extensions.bridge_properties import Trail
+from highway.config.sources import Source
+from highway.errors import StorageError
+from highway.server.value_alarms import check, sensors
+from highway.server.value_alarms.check import ValueAlarms
+from tests.broker.harness import BrokerHarness
+from tests.harness import packets
+
+MINUTE_MS = 60_000
+
+
+def cold(log="cold", **alarm):
+    """Return an entry with an alarm on `temp`."""
+    return {"topic": "cold/+", "log": log, "time_field": "at", "fields": {"temp": {"alarm": alarm} if alarm else {}}}
+
+
+class Site:
+    """A broker with a manual clock, whose check runs only when the test says so, and a subscriber with a session."""
+
+    def __init__(self, directory, runner):
+        self.directory, self.runner = directory, runner
+        self.harness = BrokerHarness(directory)
+        self.clock = self.harness.clock
+        self.yesterday_ms = self.clock.now_ms() - 24 * 60 * MINUTE_MS
+        self.harness.connect("pager", clean=False).send(packets.subscribe(1, ("$highway/alarms/#", 1))).drop()
+        self._configure([])
+        self.kill()
+
+    def _configure(self, entries):
+        self.settings = Source(values={"topics": list(entries)}, environ={}).load()
+        self.harness.logs, self.harness.settings = list(self.settings.logs), self.settings.broker
+
+    def reload(self, *entries):
+        before = {log.name for log in self.settings.logs}
+        self._configure(entries)
+        self.harness.storage.change_logs(self.settings.logs, before - {log.name for log in self.settings.logs})
+        self.harness.broker.reconfigure(self.settings.broker)
+        self.reloader.settings = self.settings
+        self.reloader.on_new_entries()
+        self.harness.settle()
+
+    def kill(self, *entries):
+        """Start again, with other entries if there are any."""
+        if entries:
+            self._configure(entries)
+        self.harness.kill()
+        self.reloader = SimpleNamespace(settings=self.settings)
+        self.values = ValueAlarms(self.harness.broker, self.reloader)
+
+    def run(self, coroutine, turns=None):
+        """Run a coroutine, or abandon it after some turns, in the last of which the storage writes nothing."""
+
+        async def beside_the_broker():
+            task, turn = asyncio.ensure_future(coroutine), 0
+            while not task.done():
+                await asyncio.sleep(0)
+                turn += 1
+                if turn == turns and task.cancel():
+                    await asyncio.wait([task])
+                    return None
+                self.harness.settle()
+            return task.result()
+
+        return self.runner.run(beside_the_broker())
+
+    def send(self, topic, *payloads):
+        encoded = (one if isinstance(one, bytes) else json.dumps(one).encode() for one in payloads)
+        self.harness.connect("probe").send(b"".join(packets.publish(topic, one) for one in encoded)).drop()
+
+    def temps(self, *values, topic="cold/1", minute=0):
+        """Send a backlog of yesterday, with a reading for each minute."""
+        times = range(self.yesterday_ms + minute * MINUTE_MS, self.clock.now_ms(), MINUTE_MS)
+        self.send(topic, *({"temp": value, "at": time_ms} for value, time_ms in zip(values, times, strict=False)))
+
+    def alarms(self):
+        """Check all messages, and return the alarms that the subscriber hasn't got yet."""
+        while self.run(self.values.check()):
+            pass
+        pager = self.harness.connect("pager", clean=False)
+        messages = pager.drain()
+        pager.drop()
+        found = [json.loads(message.payload) for message in messages]
+        assert [message.topic for message in messages] == [f"$highway/alarms/{one['topic']}" for one in found]
+        return found
+
+    def changes(self):
+        return [(one["state"], one["value"]) for one in self.alarms()]
+
+
+@pytest.fixture
+def site(tmp_path):
+    with asyncio.Runner() as runner:
+        yield Site(tmp_path, runner)
+
+
+def test_a_backlog_gives_the_alarms_that_live_readings_would_have_given(site):
+    entry = cold(above=-15, **{"for": "2m"})
+    entry["fields"]["temp"]["unit"] = "°C"
+    site.reload(entry)
+    site.temps(-20, -8, -8, -20, -9, None, -7, -6, -20, -14, -20, -21, -22)
+    common = {"topic": "cold/1", "silent_after_ms": None, "field": "temp", "limit": -15, "unit": "°C"}
+
+    def at(since, minute):
+        time_ms = site.yesterday_ms + minute * MINUTE_MS
+        return {**common, "time_ms": time_ms, "last_ms": time_ms, "since_ms": site.yesterday_ms + since * MINUTE_MS}
+
+    assert site.alarms() == [{**at(4, 6), "state": "above", "value": -7}, {**at(10, 12), "state": "ok", "value": -22}]
+    assert site.harness.storage.logs["_alarms"].high_watermark == 2
+
+
+@pytest.mark.parametrize(
+    ("alarm", "values", "expected"),
+    [
+        ({"above": -15}, [-15, -14.9, -15.1, -14.9, -15.3, -15.4], [("above", -14.9), ("ok", -15.4)]),
+        ({"above": 5}, [5.1, 4.9, 5.1, 4.8], [("above", 5.1), ("ok", 4.8)]),
+        ({"below": 0}, [0, -0.1, 0, 0.1, -0.1, 0.3], [("below", -0.1), ("ok", 0.3)]),
+        ({"above": 0}, [0.1, -0.1, 3, 0], [("above", 0.1), ("ok", 0)]),
+        ({"below": 100, "margin": 0}, [99, 100], [("below", 99), ("ok", 100)]),
+        ({"above": 30, "margin": 5}, [31, 26, 24], [("above", 31), ("ok", 24)]),
+        ({"above": 1001, "below": 999}, [1002, 1000.6, 1000, 998], [("above", 1002), ("ok", 1000), ("below", 998)]),
+        ({"above": 8, "below": 2}, [9, 1, 5], [("above", 9), ("below", 1), ("ok", 5)]),
+        ({"above": 8, "below": 2, "for": "1m"}, [9, 9, 5, 1, 1], [("above", 9), ("ok", 1), ("below", 1)]),
+        ({"above": 8, "equals": 85}, [85, "9", "nan", "", "x", True, 1], [("equals", 85), ("above", 9), ("ok", 1)]),
+    ],
+)
+def test_values_begin_and_end_an_alarm(site, alarm, values, expected):
+    site.reload(cold(**alarm))
+    site.temps(*values)
+    assert site.changes() == expected
+
+
+HOT = {"alarm": {"above": 30}}
+
+
+@pytest.mark.parametrize(
+    ("keys", "payloads", "expected"),
+    [
+        ({"fields": {"t": {"path": "bme.t", **HOT}}}, [{"t": 40}, {"bme": {"t": 31}}], [("above", 31)]),
+        ({"fields": {"value": HOT}}, [b"31.5", {"value": 20}], [("above", 31.5), ("ok", 20)]),
+        ({"fields": {"t": {"path": ".", **HOT}}}, [b"31\0", b"\xff", b""], [("above", 31)]),
+        ({"fields": {"t": HOT}}, [[{"bn": "dev:", "n": "t", "v": 31}]], [("above", 31)]),
+        (
+            {"fields": {"t": HOT}, "readings": "senml"},
+            [[{"n": "t", "v": 20}, {"n": "t", "v": 31, "t": -60}]],
+            [("above", 31), ("ok", 20)],
+        ),
+        (
+            {"fields": {"leak": {"type": "boolean", "alarm": {"equals": "ON"}}}},
+            [{"leak": 1}, {"leak": "true"}, {"leak": None}, {"leak": "off"}],
+            [("equals", True), ("ok", False)],
+        ),
+        (
+            {"fields": {"door": {"type": "text", "alarm": {"equals": "open"}}}},
+            [{"door": "open"}, {"door": ""}, {"door": "x" * 300_000}],
+            [("equals", "open"), ("ok", "x" * 200)],
+        ),
+    ],
+)
+def test_a_value_is_what_charts_and_exports_take(site, keys, payloads, expected):
+    site.reload({"topic": "a/+", **keys})
+    site.send("a/1", *payloads)
+    assert site.changes() == expected
+
+
+def test_a_forwarded_reading_has_its_time_at_the_gateway(site):
+    site.reload({"topic": "a/+", "fields": {"value": {"alarm": {"above": 30, "for": "10m"}}}})
+    log = site.harness.storage.logs["a"]
+    times = [site.yesterday_ms + minute * MINUTE_MS for minute in (0, 9, 10)]
+    log.append([b"a/1"] * 3, [0] * 3, [Trail(1, time_ms).encode() for time_ms in times], [b"31", b"32", b"33"])
+    site.harness.settle()
+    site.kill()
+    assert [(one["value"], one["time_ms"]) for one in site.alarms()] == [(33, times[2])]
+
+
+def test_a_wrong_clock_of_a_sensor_does_not_end_its_alarms(site):
+    site.reload(cold(above=0))
+    site.send("cold/1", {"temp": -5, "at": "2150-01-01"}, {"temp": 1})
+    assert site.changes() == [("above", 1)]
+    site.temps(-1)
+    site.harness.advance(599)
+    site.temps(-2, minute=10)
+    assert site.changes() == []
+    site.harness.advance(1)
+    site.temps(-3, minute=11)
+    assert site.changes() == [("ok", -3)]
+
+
+def test_each_message_is_checked_by_the_rule_of_its_time(site):
+    site.reload(cold())
+    site.temps(50)
+    site.reload(cold(above=10))
+    site.temps(5, 11, 5, minute=1)
+    site.kill(cold(above=1))
+    site.temps(2, minute=5)
+    assert site.changes() == [("above", 11), ("ok", 5), ("above", 2)]
+
+
+@pytest.mark.parametrize(
+    "entries", [[cold()], [cold(below=0)], [], [{"topic": "cold/1", "log": "one"}, cold(above=10)]]
+)
+def test_an_alarm_ends_with_its_rule(site, entries):
+    site.reload(cold(above=10))
+    site.temps(11)
+    assert site.changes() == [("above", 11)]
+    site.reload(*entries)
+    assert [(one["state"], one["value"], one["limit"]) for one in site.alarms()] == [("ok", None, 10)]
+    site.kill()
+    assert (site.alarms(), dict(site.values.open)) == ([], {})
+
+
+def test_nothing_is_stored_without_rules_and_little_stays_after_them(site):
+    def stored():
+        return sorted(key[:3] for key, _ in site.harness.storage.meta.items(b"V/"))
+
+    site.reload(cold())
+    site.temps(11)
+    assert (site.alarms(), stored()) == ([], [])
+    site.reload(cold(above=10))
+    site.temps(11, minute=1)
+    site.reload(cold())
+    assert site.changes() == [("above", 11), ("ok", None)]
+    assert stored() == [b"V/e", b"V/p"]
+
+
+def test_a_forgotten_sensor_has_no_alarm_until_its_next_reading(site):
+    site.reload(cold(above=10))
+    site.temps(11)
+    site.temps(12, topic="cold/2")
+    site.alarms()
+    site.run(site.values.forget(b"cold/1"))
+    site.kill()
+    assert (site.changes(), list(site.values.open)) == ([("ok", None)], [b"cold/2"])
+    site.temps(13, minute=1)
+    assert site.changes() == [("above", 13)]
+
+
+def test_an_alarm_that_its_log_refuses_is_stored_later(site, monkeypatch):
+    site.reload(cold(above=10))
+    site.temps(11, 5)
+
+    def refuse(*_):
+        raise StorageError("no room")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(site.harness.broker.logs.feeds["_alarms"]), "append", refuse)
+        assert (site.changes(), dict(site.values.open)) == ([], {})
+        assert site.values.problems() == ["Alarms on values are held up: the log of the alarms has refused them"]
+    assert site.changes() == [("above", 11), ("ok", 5)]
+    assert site.values.problems() == []
+
+
+def test_a_log_that_cannot_be_read_holds_up_no_other(site, monkeypatch):
+    site.reload(cold(above=10), {"topic": "a", "fields": {"value": HOT}})
+    site.temps(11)
+    site.send("a", 31)
+    read = check.LogSource.read
+
+    async def read_or_fail(source, *arguments):
+        if source.name == "cold":
+            raise StorageError("input/output error")
+        return await read(source, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(check.LogSource, "read", read_or_fail)
+        assert site.changes() == [("above", 31)]
+        assert site.values.problems() == ["Alarms on values are held up: log cold can't be read: input/output error"]
+    assert site.changes() == [("above", 11)]
+
+
+def test_an_alarm_does_not_tell_a_delayed_value_early(site):
+    site.kill({**cold(above=10), "delay": "1m"})
+    site.temps(11)
+    assert site.changes() == []
+    site.harness.advance(61)
+    assert site.changes() == [("above", 11)]
+
+
+def test_the_check_goes_on_after_messages_that_retention_has_deleted(site, caplog):
+    site.reload({**cold(above=10), "retention": "1h"})
+    site.temps(11, 5)
+    for _ in range(10):
+        site.harness.advance(3600)
+    assert site.harness.storage.logs["cold"].log_start_offset == 2
+    site.temps(12, minute=2)
+    assert site.changes() == [("above", 12)]
+    assert "log cold: offsets 0 to 1 were gone before the check for alarms had read them" in caplog.text
+
+
+def test_a_rule_for_all_topics_does_not_check_alarms(site):
+    site.reload({"topic": "$highway/alarms/#", "fields": {"value": HOT}}, {"topic": "#", "fields": {"value": HOT}})
+    site.send("a", 31)
+    assert (site.changes(), site.changes()) == ([("above", 31)], [])
+
+
+def test_quiet_topics_make_room_for_new_ones(site, monkeypatch):
+    monkeypatch.setattr(sensors, "MAX_TOPICS", 3)
+    monkeypatch.setattr(check, "_CROWDED_TOPICS", 2)
+    site.reload(cold(above=10))
+    for number, value in enumerate([11, 5, 5, 12]):
+        site.temps(value, topic=f"cold/{number}")
+    assert site.changes() == [("above", 11)]
+    assert site.values.problems()[0].startswith("Topic cold/3 raises no alarms on values")
+    site.harness.advance(2 * check.STORE_S)
+    assert (site.changes(), site.values.problems()) == ([], [])
+    site.kill()
+    site.temps(13, topic="cold/0", minute=1)
+    site.temps(14, topic="cold/3", minute=1)
+    assert site.changes() == [("above", 14)]
+
+
+class Reference:
+    """The rules of the manual for one field of one topic. It keeps the readings, and looks back at them."""
+
+    def __init__(self):
+        self.state, self.rule, self.readings, self.newest_ms, self.alarms = "ok", None, [], 0, []
+
+    def add(self, rule, time_ms, value):
+        if value is None or (rule == self.rule and time_ms < self.newest_ms):
+            return
+        if rule != self.rule:
+            self.rule, self.readings = rule, []
+        self.newest_ms = time_ms
+        self.readings.append((time_ms, value))
+        below, above, for_s = rule
+
+        def state_of(value):
+            if value > above or (self.state == "above" and value >= above * 0.98):
+                return "above"
+            return "below" if value < below or (self.state == "below" and value <= below * 1.02) else "ok"
+
+        def has_lasted(holds):
+            broken = [index for index, (_, value) in enumerate(self.readings) if not holds(state_of(value))]
+            run = self.readings[broken[-1] + 1 if broken else 0 :]
+            return run and time_ms - run[0][0] >= for_s * 1000
+
+        target = state_of(value)
+        if target != self.state and has_lasted(lambda state: state == target):
+            self.state, self.readings = target, []
+        elif self.state != "ok" and has_lasted(lambda state: state != self.state):
+            self.state = "ok"
+        else:
+            return
+        self.alarms.append((self.state, value, time_ms))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_alarms_are_those_of_a_plain_reference(site, seed, monkeypatch):
+    # Small steps, so that kills fall into messages, and between an alarm and the position.
+    for name, size in {"STEP_ALARMS": 3, "_STEP_RECORDS": 4, "_ROUND_RECORDS": 8, "_STORE_RECORDS": 20}.items():
+        monkeypatch.setattr(check, name, size)
+    monkeypatch.setattr(check, "_STORE_RECORDS_PER_TOPIC", 0)
+    monkeypatch.setattr(check, "TURN_S", 0)
+    chance, topics = random.Random(seed), [f"cold/{number}" for number in range(3)]
+    references, got = defaultdict(Reference), defaultdict(list)
+    times, levels = dict.fromkeys(topics, site.yesterday_ms), defaultdict(lambda: 15)
+    rules, place = {}, {"log": "a"}
+
+    def entry():
+        alarms = {name: {"below": low, "above": high, "for": f"{for_s}s"} for name, (low, high, for_s) in rules.items()}
+        fields = {name: {"alarm": alarms[name]} if name in alarms else {} for name in "xy"}
+        return {"topic": "cold/+", **place, "time_field": "at", "readings": "all", "fields": fields}
+
+    def reading(topic):
+        times[topic] += chance.choice([0, 10, 10, 10, 20, 600]) * 1000
+        found = {"at": times[topic] - chance.choice([0] * 8 + [15_000, 100_000])}
+        for name in "xy":
+            if chance.random() < 0.3:
+                levels[topic, name] = chance.choice([5, 10, 15, 20, 25])
+            if chance.random() < 0.9:
+                found[name] = levels[topic, name] + chance.choice([-0.5, -0.1, 0, 0.1, 0.5])
+        return found
+
+    def collect():
+        for one in site.alarms():
+            got[one["topic"], one["field"]].append((one["state"], one["value"], one["value"] and one["time_ms"]))
+
+    site.reload(entry())
+    for _ in range(150):
+        event = chance.random()
+        if event < 0.6:
+            topic = chance.choice(topics)
+            batch = [reading(topic) for _ in range(chance.choice([1, 1, 2, 9]))]
+            chance.shuffle(batch)
+            site.send(topic, {"all": batch} if len(batch) > 1 else batch[0])
+            for one in sorted(batch, key=lambda one: one["at"]):
+                for name, rule in rules.items():
+                    references[topic, name].add(rule, one["at"], one.get(name))
+        elif event < 0.7:
+            site.run(site.values.check())
+        elif event < 0.82:
+            site.run(site.values.check(), turns=chance.randint(1, 12))
+            site.kill()
+        elif event < 0.84:
+            site.run(site.values.close())
+            site.kill()
+        elif event < 0.97:
+            if chance.random() < 0.6:
+                rules[chance.choice("xy")] = 10, chance.choice([20, 20, 24]), chance.choice([0, 20, 30])
+            if chance.random() < 0.4:
+                place = {"log": chance.choice("abc"), "per_topic": chance.random() < 0.3}
+                place["log"] += "-each" * place["per_topic"]
+            chance.choice([site.reload, site.reload, site.kill])(entry())
+        elif rules.pop(name := chance.choice("xy"), None):
+            site.reload(entry())
+            collect()
+            for topic in topics:
+                ended = references.pop((topic, name), Reference())
+                references[topic, name].alarms = ended.alarms + [("ok", None, None)] * (ended.state != "ok")
+    collect()
+    assert got == {key: one.alarms for key, one in references.items() if one.alarms}
+    assert sum(map(len, got.values())) > 10
+    is_open = {(topic.decode(), one.field): one.state for topic, found in site.values.open.items() for one in found}
+    assert is_open == {key: one.state for key, one in references.items() if one.state != "ok"}
