@@ -90,7 +90,7 @@ def _name_fields(fields: Node) -> None:
     elif isinstance(fields.value, str) and not fields.problems:
         fields.add("write the names as a list, such as [temp, humidity]")
     for _, field in fields.children():
-        if field.value is None and all(text == MISSING_VALUE for _, text in field.problems):
+        if field.value is None and all(text.startswith(MISSING_VALUE) for _, text in field.problems):
             field.value, field.problems = {}, ()
 
 

@@ -298,7 +298,7 @@ class _Reader:
                 "" if " " in text or is_after_secret_key(key) else f'; if {text} is meant, put it in quotes: "{text}"'
             )
             node.mark = Mark(self._file, node.mark.line, node.mark.column + comment.start(1) - at)
-            node.problems = ((node.mark, f"the value is missing, because '#' starts a comment in YAML{meant}"),)
+            node.problems = ((node.mark, f"{MISSING_VALUE}, because '#' starts a comment in YAML{meant}"),)
 
     def _mark(self, found: Any) -> Mark:
         return Mark(self._file, found.start_mark.line + 1, found.start_mark.column + 1)

@@ -72,3 +72,33 @@ def test_one_node_sends_each_alarm_and_another_one_goes_on(new_node):  # noqa: F
     with three.client("pager", clean=False) as pager:
         publish_all(three.port, "plant/pressure", [b"2"])
         assert [next_state(pager), next_state(pager)] == ["ok", "silent"]
+
+
+def test_one_node_checks_the_values_and_all_know_the_open_alarms(new_node):  # noqa: F811
+    def topics(**keys):
+        return [{"topic": "plant/#", "log": "plant", "silent_after": "1d", "fields": {"value": keys}}]
+
+    def next_change(pager):
+        alarm = json.loads(pager.message().payload)
+        return alarm["state"], alarm["value"]
+
+    def open_at(node):
+        return [alarm["value"] for row in ask(node, "devices")["devices"] for alarm in row["alarms"]]
+
+    one, two = (
+        new_node(topics=topics(alarm={"above": 50})).start(),
+        new_node(topics=topics(alarm={"above": 50})).start(),
+    )
+    with one.client("pager", clean=False) as pager:
+        pager.subscribe(("$highway/alarms/#", 1))
+        publish_all(two.port, "plant/pressure", [b"20"])
+        # The node in charge learns of this rule only after the next message.
+        two.reload(topics=topics(alarm={"above": 10}))
+        publish_all(two.port, "plant/pressure", [b"21", b"22"])
+        assert next_change(pager) == ("above", 21)
+        pager.disconnect()
+    wait_until(lambda: open_at(one) == open_at(two) == [21])
+    one.stop()
+    with two.client("pager", clean=False) as pager:
+        publish_all(two.port, "plant/pressure", [b"23", b"1"])
+        assert next_change(pager) == ("ok", 1)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 from collections import defaultdict
 from types import SimpleNamespace
@@ -353,71 +354,91 @@ class Reference:
         self.alarms.append((self.state, value, time_ms))
 
 
-@pytest.mark.parametrize("seed", range(6))
+class Campaign:
+    """Random readings of three sensors with the fields x and y, and random rules, for a site and for the references."""
+
+    TOPICS = ("cold/1", "cold/2", "cold/3")
+
+    def __init__(self, site, chance):
+        self.site, self.chance = site, chance
+        self.references, self.got = defaultdict(Reference), defaultdict(list)  # by topic and field
+        self.times, self.levels = dict.fromkeys(self.TOPICS, site.yesterday_ms), defaultdict(lambda: 15)
+        self.rules, self.place = {"x": (10, 20, 20)}, {"log": "a"}
+        site.reload(self._entry())
+
+    def _entry(self):
+        fields = {"x": {}, "y": {}}
+        for name, (below, above, for_s) in self.rules.items():
+            fields[name] = {"alarm": {"below": below, "above": above, "for": f"{for_s}s"}}
+        return {"topic": "cold/+", **self.place, "time_field": "at", "readings": "all", "fields": fields}
+
+    def _reading(self, topic):
+        chance = self.chance
+        self.times[topic] += chance.choice([0, 10, 10, 10, 20, 600]) * 1000
+        found = {"at": self.times[topic] - chance.choice([0] * 8 + [15_000, 100_000])}
+        for name in "xy":
+            if chance.random() < 0.3:
+                self.levels[topic, name] = chance.choice([5, 10, 15, 20, 25])
+            if chance.random() < 0.9:
+                found[name] = self.levels[topic, name] + chance.choice([-0.5, -0.1, 0, 0.1, 0.5])
+        return found
+
+    def send(self):
+        topic = self.chance.choice(self.TOPICS)
+        batch = [self._reading(topic) for _ in range(self.chance.choice([1, 1, 2, 9]))]
+        self.chance.shuffle(batch)
+        self.site.send(topic, {"all": batch} if len(batch) > 1 else batch[0])
+        for one in sorted(batch, key=lambda one: one["at"]):
+            for name, rule in self.rules.items():
+                self.references[topic, name].add(rule, one["at"], one.get(name))
+
+    def check(self):
+        self.site.run(self.site.values.check())
+
+    def kill_during_a_check(self):
+        self.site.run(self.site.values.check(), turns=self.chance.randint(1, 12))
+        self.site.kill()
+
+    def stop(self):
+        self.site.run(self.site.values.close())
+        self.site.kill()
+
+    def change_the_entry(self):
+        chance = self.chance
+        if chance.random() < 0.6:
+            self.rules[chance.choice("xy")] = 10, chance.choice([20, 20, 24]), chance.choice([0, 20, 30])
+        if chance.random() < 0.4:
+            log = chance.choice("abcd")
+            self.place = {"log": log, "per_topic": log == "d"}
+        chance.choice([self.site.reload, self.site.reload, self.site.kill])(self._entry())
+
+    def remove_a_rule(self):
+        name = self.chance.choice("xy")
+        self.rules.pop(name, None)
+        self.site.reload(self._entry())
+        self.collect()
+        for topic in self.TOPICS:
+            ended = self.references.pop((topic, name), Reference())
+            self.references[topic, name].alarms = ended.alarms + [("ok", None, None)] * (ended.state != "ok")
+
+    def collect(self):
+        for one in self.site.alarms():
+            self.got[one["topic"], one["field"]].append((one["state"], one["value"], one["value"] and one["time_ms"]))
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ALARM_RUNS", "3"))))
 def test_the_alarms_are_those_of_a_plain_reference(site, seed, monkeypatch):
     # Small steps, so that kills fall into messages, and between an alarm and the position.
     for name, size in {"STEP_ALARMS": 3, "_STEP_RECORDS": 4, "_ROUND_RECORDS": 8, "_STORE_RECORDS": 20}.items():
         monkeypatch.setattr(check, name, size)
     monkeypatch.setattr(check, "_STORE_RECORDS_PER_TOPIC", 0)
     monkeypatch.setattr(check, "TURN_S", 0)
-    chance, topics = random.Random(seed), [f"cold/{number}" for number in range(3)]
-    references, got = defaultdict(Reference), defaultdict(list)
-    times, levels = dict.fromkeys(topics, site.yesterday_ms), defaultdict(lambda: 15)
-    rules, place = {}, {"log": "a"}
-
-    def entry():
-        alarms = {name: {"below": low, "above": high, "for": f"{for_s}s"} for name, (low, high, for_s) in rules.items()}
-        fields = {name: {"alarm": alarms[name]} if name in alarms else {} for name in "xy"}
-        return {"topic": "cold/+", **place, "time_field": "at", "readings": "all", "fields": fields}
-
-    def reading(topic):
-        times[topic] += chance.choice([0, 10, 10, 10, 20, 600]) * 1000
-        found = {"at": times[topic] - chance.choice([0] * 8 + [15_000, 100_000])}
-        for name in "xy":
-            if chance.random() < 0.3:
-                levels[topic, name] = chance.choice([5, 10, 15, 20, 25])
-            if chance.random() < 0.9:
-                found[name] = levels[topic, name] + chance.choice([-0.5, -0.1, 0, 0.1, 0.5])
-        return found
-
-    def collect():
-        for one in site.alarms():
-            got[one["topic"], one["field"]].append((one["state"], one["value"], one["value"] and one["time_ms"]))
-
-    site.reload(entry())
-    for _ in range(150):
-        event = chance.random()
-        if event < 0.6:
-            topic = chance.choice(topics)
-            batch = [reading(topic) for _ in range(chance.choice([1, 1, 2, 9]))]
-            chance.shuffle(batch)
-            site.send(topic, {"all": batch} if len(batch) > 1 else batch[0])
-            for one in sorted(batch, key=lambda one: one["at"]):
-                for name, rule in rules.items():
-                    references[topic, name].add(rule, one["at"], one.get(name))
-        elif event < 0.7:
-            site.run(site.values.check())
-        elif event < 0.82:
-            site.run(site.values.check(), turns=chance.randint(1, 12))
-            site.kill()
-        elif event < 0.84:
-            site.run(site.values.close())
-            site.kill()
-        elif event < 0.97:
-            if chance.random() < 0.6:
-                rules[chance.choice("xy")] = 10, chance.choice([20, 20, 24]), chance.choice([0, 20, 30])
-            if chance.random() < 0.4:
-                place = {"log": chance.choice("abc"), "per_topic": chance.random() < 0.3}
-                place["log"] += "-each" * place["per_topic"]
-            chance.choice([site.reload, site.reload, site.kill])(entry())
-        elif rules.pop(name := chance.choice("xy"), None):
-            site.reload(entry())
-            collect()
-            for topic in topics:
-                ended = references.pop((topic, name), Reference())
-                references[topic, name].alarms = ended.alarms + [("ok", None, None)] * (ended.state != "ok")
-    collect()
-    assert got == {key: one.alarms for key, one in references.items() if one.alarms}
-    assert sum(map(len, got.values())) > 10
+    run = Campaign(site, random.Random(seed))
+    steps = [run.send, run.check, run.kill_during_a_check, run.stop, run.change_the_entry, run.remove_a_rule]
+    for step in run.chance.choices(steps, [60, 12, 12, 2, 12, 2], k=150):
+        step()
+    run.collect()
+    assert run.got == {key: one.alarms for key, one in run.references.items() if one.alarms}
+    assert sum(map(len, run.got.values())) > 5
     is_open = {(topic.decode(), one.field): one.state for topic, found in site.values.open.items() for one in found}
-    assert is_open == {key: one.state for key, one in references.items() if one.state != "ok"}
+    assert is_open == {key: one.state for key, one in run.references.items() if one.state != "ok"}

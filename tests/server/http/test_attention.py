@@ -38,6 +38,7 @@ def server(
     parts = SimpleNamespace(
         failure=failure, shared_topics=None, listeners=listeners, bridges=SimpleNamespace(by_name=bridges)
     )
+    parts.settings = SimpleNamespace(file=SimpleNamespace(topics=[]))
     return cast("Reloader", parts)
 
 

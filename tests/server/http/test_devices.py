@@ -266,3 +266,24 @@ def test_each_row_names_the_ban_that_stops_its_device(tmp_path):
         broker.stop()
         broker.start()
         assert bans() == {"a": ("user", "sensor"), "b": ("user", "sensor"), "c": ("client", "own"), "d": None}
+
+
+def test_an_open_alarm_shows_in_status_devices_and_metrics_until_it_is_forgotten(tmp_path):
+    topics = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"unit": "°C", "alarm": {"above": -15}}}}]
+    broker, socket = Broker({"topics": topics, "storage": SMALL_FILES}, data_dir=tmp_path), tmp_path / "admin.sock"
+    with broker, RawClient.connected(broker.port, "probe") as probe:
+        assert b'value_alarms{field="temp",log="cold"} 0' in request(socket, "/metrics").body
+        probe.publish("cold/1", b'{"temp": -20}')
+        probe.publish("cold/2", b'{"temp": -8.5}')
+        wait_until(lambda: b'value_alarms{field="temp",log="cold"} 1' in request(socket, "/metrics").body)
+    with broker:
+        rows = listed(tmp_path)
+        assert [(topic, row["state"]) for topic, row in rows.items()] == [("cold/2", "alarm"), ("cold/1", "ok")]
+        (alarm,) = rows["cold/2"]["alarms"]
+        assert alarm.pop("since") == pytest.approx(rows["cold/2"]["last_ms"], abs=1000)
+        assert alarm == {"field": "temp", "state": "above", "value": -8.5, "limit": -15, "unit": "°C"}
+        assert rows["cold/1"]["alarms"] == []
+        for command in ("status", "devices"):
+            assert "temp above -15 °C" in highway(command, "--data-dir", tmp_path).out.decode()
+        assert highway("devices", "--forget", "cold/2", "--data-dir", tmp_path).code == 0
+        assert request(socket, "/api/v1/status").json()["attention"] == []
