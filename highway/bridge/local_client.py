@@ -53,7 +53,7 @@ class Source(Protocol):
 class LocalClient:
     """To this broker it is the `Link` of a client. It needs no password and has all rights."""
 
-    congested = False
+    unsent_bytes = 0
     ssl_object: Any = None
 
     def __init__(self, broker: Broker, bridge: str, source: Source | None = None) -> None:

@@ -309,9 +309,8 @@ class LimitsSection(Section):
     """Rate of stored messages to one client, for example `10MiB/s`. It also applies to shared subscriptions, and to
     each address over HTTP. Live messages don't count."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
-    """Unsent bytes for one subscriber. The broker reads further messages from the log when the client is ready. A slow
-    client takes at most four times this. The size also limits a session's unacknowledged messages that are in no log:
-    retained messages, replies to `$fetch`, and `$SYS` topics."""
+    """Bytes for one subscriber that can't wait in a log: retained messages, replies to `$fetch`, and `$SYS` topics. The
+    size limits those that are unsent, and those that are unacknowledged. A slow client takes at most four times this."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long received packets may wait while many clients are active, so that the broker handles them together and
     needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits."""

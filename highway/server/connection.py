@@ -28,9 +28,13 @@ from .transport import Transport
 
 logger = logging.getLogger("highway.server")
 
-# When a write buffer is full, messages can wait in the log, but answers can't. If a client doesn't read its answers and
-# the buffer grows to this many times its limit, the broker stops reading from it. Blocking clients that send for a
-# while before they read stay far below that.
+# The log is the queue. When this much waits for a client in the kernel, and as much in the write buffer, further messages
+# wait in their logs. A PINGRESP follows all that was written, and a client gives up if it comes late. Bytes that are on
+# their way don't count, so a fast link stays full.
+MAX_WAITING_BYTES = 16 * 1024
+# Answers can't wait in a log. If a client doesn't read them, and its write buffer grows to this many times
+# `limits.write_buffer`, the broker stops reading from it. Blocking clients that send for a while before they read stay
+# far below that.
 UNREAD_FACTOR = 4
 # After the process was suspended (by a debugger, or in a paused virtual machine), timers are due while received bytes
 # are still unread. The keep alive waits this long for them.
@@ -185,7 +189,7 @@ class Connection:
         shared.open.add(self)
         self._counters.connections += 1
         self._counters.connections_open = len(shared.open)
-        transport.set_write_buffer_limits(high=self._core.settings.write_buffer_bytes)
+        transport.set_write_buffer_limits(high=min(MAX_WAITING_BYTES, self._core.settings.write_buffer_bytes))
         due = self._accepted_at + shared.slots.login_timeout_s(self._slot)
         self._deadlines.set(self, due, self._login_timed_out)
 
@@ -381,6 +385,10 @@ class Connection:
         if self._open_transport is not None:
             self._counters.bytes_sent += len(data)
             self._open_transport.write(data)
+
+    @property
+    def unsent_bytes(self) -> int:
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()

@@ -31,7 +31,7 @@ from highway.mqtt.topics import matches
 
 from .accepted_sockets import Arrival
 from .access.client_certificates import Doubt, Trust, load_trust
-from .connection import Connection, Connections
+from .connection import MAX_WAITING_BYTES, Connection, Connections
 from .handshakes import HandshakeThreads
 from .limits import ConnectionSlot
 from .poller import READABLE, Poller
@@ -136,7 +136,10 @@ class OpenListener:
             # This sets SO_REUSEADDR, and IPV6_V6ONLY so that `::` leaves the IPv4 port free.
             opened = socket.create_server(address, family=family, backlog=BACKLOG)
             opened.setblocking(False)
-            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
+            # Accepted sockets inherit these options.
+            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with contextlib.suppress(AttributeError, OSError):  # not every system has it
+                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_WAITING_BYTES)
             self._sockets.append(opened)
 
     def start(self) -> None:

@@ -98,6 +98,10 @@ class FakeLink:
             client = self.other_end.client
             (client.write_buffer_filled if is_congested else client.write_buffer_drained)()
 
+    @property
+    def unsent_bytes(self) -> int:
+        return 1 << 40 if self._is_congested else 0
+
     def established(self, keep_alive_s: int) -> None:
         self.keep_alive = keep_alive_s
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -102,6 +103,46 @@ def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..
     got = reader.messages(160)
     assert [message.payload[:4] for message in got] == [b"%04d" % n for n in range(160)]
     assert {len(message.payload) for message in got} == {4 + len(payload)}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the kernel takes as much as its send buffer holds")
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("prefix", ["", "$replay/earliest/"])
+def test_little_stands_before_the_pingresp_of_a_slow_reader(dial, kind, prefix):
+    topic, payload = f"fast/backlog/{kind}/{len(prefix)}", bytes(1000)
+    reader, publisher = dial(kind, receive_buffer=16 * 1024), dial("local")
+    reader.login("behind")
+    publisher.login("ahead")
+    if not prefix:
+        reader.subscribe((topic, 0))
+    for _ in range(100):
+        publisher.send(packets.publish(topic, payload) * 20)
+        publisher.ping()
+    if prefix:
+        reader.send(packets.subscribe(1, (prefix + topic, 0)))
+    for _ in range(100):  # each is a turn in which the broker may send more
+        publisher.ping()
+
+    reader.send("c000")
+    ahead = 0
+    while reader.read_packet()[0] != 0xD0:
+        ahead += len(payload)
+    assert ahead < 200_000
+
+
+def test_a_slow_reader_still_gets_replies_that_no_log_holds(dial):
+    reader, publisher = dial("local", receive_buffer=16 * 1024), dial("local")
+    reader.login("asks")
+    publisher.login("fills")
+    reader.subscribe(("fast/asks", 0))
+    for _ in range(50):
+        publisher.publish("fast/asks", bytes(20_000))
+
+    reader.send(packets.subscribe(2, ("$range/fast/asks", 0)))
+    publisher.ping()
+    suback = next(body for first, body in iter(reader.read_packet, None) if first == 0x90)
+    assert suback[-1] == 0
+    assert reader.message().topic == "$range/fast/asks"
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -13,7 +13,7 @@ MAX_TOPIC_ALIASES = 256
 class Link(Protocol):
     """The sending side of one network connection, which the server implements. Owner: the event loop.
 
-    It tells its `Client` when the write buffer has filled, and when it has drained.
+    It tells its `Client` when data backs up in the write buffer, and when that has drained.
     """
 
     peer: str
@@ -34,6 +34,10 @@ class Link(Protocol):
 
         Never fails. All data of one turn of the event loop is sent with one system call.
         """
+
+    @property
+    def unsent_bytes(self) -> int:
+        """Return the size of the write buffer."""
 
     def close(self, last: bytes = b"") -> None:
         """Send all written data, then `last`, and close the connection. Idempotent.

@@ -6,7 +6,7 @@ A `Recipient` begins when a CONNECT is accepted, and ends with the network conne
 
     reason     begins                                           ends
     ANSWER     with a CONNECT or SUBSCRIBE, once for each       when its CONNACK or SUBACK is written
-    SOCKET     when the write buffer is full                    when the client has read most of it
+    SOCKET     when the socket takes no more data               when the client has read most of it
     OUTBOX     when the outbox holds a write buffer of packets  when the disk has stored their packet ids
     ENDED      with an internal error, or with the connection   never
 
@@ -348,8 +348,10 @@ class Recipient(Consumer):
 
     @property
     def is_backed_up(self) -> bool:
-        """Return whether so many bytes wait for the client that no further ones may be added."""
-        return SOCKET in self.paused or OUTBOX in self.paused or ENDED in self.paused
+        """Return whether so many bytes wait for the client that even those which can't wait in a log are refused."""
+        paused = self.paused
+        is_full = SOCKET in paused and self.link.unsent_bytes >= self.core.settings.write_buffer_bytes
+        return is_full or OUTBOX in paused or ENDED in paused
 
     @property
     def has_queued_packets(self) -> bool:
@@ -363,7 +365,7 @@ class Recipient(Consumer):
         """
         if self.is_backed_up:
             return False
-        if self.paused:
+        if ANSWER in self.paused:
             self._outbox = self._outbox or Outbox()
             self._outbox.wait_for_answers()
         return True
