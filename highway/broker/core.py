@@ -100,12 +100,12 @@ class Core:
         except StorageError as error:
             logger.error("session state could not be stored: %s", error)
 
-    def unexpired(self, properties: bytes, stored_ms: int, *, is_resent: bool = False) -> bytes | None:
+    def unexpired(self, properties: bytes, stored_ms: int, *, must_be_sent: bool = False) -> bytes | None:
         """Return the properties with which a client gets a message now; None if it has expired. See `remaining`.
 
         A command that comes late does harm, so the older age counts while the clock is doubted.
         """
-        return remaining(properties, stored_ms, self.time.older_age_ms, is_resent=is_resent)
+        return remaining(properties, stored_ms, self.time.older_age_ms, must_be_sent=must_be_sent)
 
     def note_refusal(self, client_id: str, peer: str, reason: str) -> None:
         """Note for the list of devices why a client was refused something; `client_id` is "" if it isn't known."""

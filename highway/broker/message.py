@@ -110,17 +110,17 @@ def expiry_interval_s(block: bytes) -> int:
     return int.from_bytes(block[position : position + 4], "big")
 
 
-def remaining(block: bytes, stored_ms: int, age_of: AgeOf, *, is_resent: bool = False) -> bytes | None:
+def remaining(block: bytes, stored_ms: int, age_of: AgeOf, *, must_be_sent: bool = False) -> bytes | None:
     """Return the block with the remaining seconds, or None if the message has expired.
 
     5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]. `stored_ms` is the commit time at which the broker accepted the message, and
-    `age_of` one of the storage's two ages. For a client, call `Core.unexpired`, which chooses it.
-    A message that is resent does not expire any more. 5.0 [MQTT-4.3.3-7]
+    `age_of` one of the storage's two ages. For a client, call `Core.unexpired`, which chooses it. An expired message
+    that `must_be_sent` has 0 seconds left.
     """
     position = _positions[block]
     if position < 0:
         return block
     seconds = int.from_bytes(block[position : position + 4], "big") - age_of(stored_ms) // 1000
-    if seconds <= 0 and not is_resent:
+    if seconds <= 0 and not must_be_sent:
         return None
     return block[:position] + max(0, seconds).to_bytes(4, "big") + block[position + 4 :]

@@ -176,11 +176,30 @@ def test_mqtt_3_1_1_subscribers_get_no_expired_messages(harness: BrokerHarness) 
     assert [m.payload for m in harness.connect("s", clean=False).messages()] == [b"b"]
 
 
-@pytest.mark.parametrize("qos", [1, 2])
-def test_a_message_that_was_sent_once_does_not_expire(harness: BrokerHarness, qos: int) -> None:
+@pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
+@pytest.mark.parametrize("kind", ["logged", "retained", "shared"])
+def test_an_expired_qos_1_message_is_not_resent(harness, kind, stop):
     peer = harness.connect5("s", **EXPIRY)
-    peer.subscribe(("t", qos))
-    publish(harness, qos=qos, message_expiry_interval=10)
+    topic_filter = "$share/g/t/+" if kind == "shared" else "t/+"
+    if kind != "retained":
+        peer.subscribe((topic_filter, 1))
+    publish(harness, b"open", topic="t/a", retain=True, message_expiry_interval=10)
+    publish(harness, b"close", topic="t/b", retain=True, message_expiry_interval=100)
+    if kind == "retained":
+        peer.subscribe((topic_filter, 1))
+    assert sorted(peer.payloads()) == [b"close", b"open"]
+    harness.advance(20)
+    getattr(harness, stop)()
+
+    got = reconnect(harness).messages()
+    assert [(one.payload, one.all("message_expiry_interval")) for one in got] == [(b"close", [80])]
+    assert harness.broker.core.counters.skipped == {"expired": 1}
+
+
+def test_a_qos_2_message_that_was_sent_once_does_not_expire(harness: BrokerHarness) -> None:
+    peer = harness.connect5("s", **EXPIRY)
+    peer.subscribe(("t", 2))
+    publish(harness, qos=2, message_expiry_interval=10)
     first = peer.message()
     peer.drop()
     harness.advance(20)

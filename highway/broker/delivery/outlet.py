@@ -195,15 +195,19 @@ class Outlet:
 
     def add_again(
         self, online: OnlineReader, options: DeliveryOptions, record: Record, qos: int, packet_id: int
-    ) -> bool:
-        """Resend an unacknowledged message; return False if it is larger than this connection accepts."""
+    ) -> str:
+        """Resend an unacknowledged message, or else return why it is skipped: a key of `SKIPPED_BECAUSE`."""
         options, stored = self._without_publisher(options, record)
-        properties = self.recipient.core.unexpired(stored, record[COMMIT_MS], is_resent=True) or b""
+        # A late command does harm, so only a QoS 2 exchange is completed after the expiry: 5.0 [MQTT-4.3.3-7].
+        properties = self.recipient.core.unexpired(stored, record[COMMIT_MS], must_be_sent=qos == 2)
+        if properties is None:
+            return "expired"
         # [MQTT-3.3.1-1] DUP tells the client that it may have received the message before.
         packet = encode_packet(online, options, record, properties, qos, packet_id, dup=True)
-        if packet:
-            self._append(packet, 1, len(record[PAYLOAD]))
-        return bool(packet)
+        if not packet:
+            return "too_large"
+        self._append(packet, 1, len(record[PAYLOAD]))
+        return ""
 
     def add_message(self, message: Message, options: DeliveryOptions) -> bool:
         """Send a message that no log holds, or skip it for good; return False if the client can't take it now."""

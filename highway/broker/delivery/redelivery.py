@@ -135,7 +135,7 @@ def _retry_stopped_logs(recipient: Recipient) -> None:
 def _resend(
     recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, options: DeliveryOptions, record: Record
 ) -> None:
-    """Resend a message; drop it if it is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
+    """Resend a message; drop it if it has expired, or is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
     _, where, state = entry
     if options.qos < 0 and isinstance(where, int):  # the subscription has ended, but a replay still knows its options
         with_offset = online.reader.replay_options.with_offset
@@ -143,10 +143,10 @@ def _resend(
     outlet = Outlet(recipient)
     if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one
-    if outlet.add_again(online, options, record, state, packet_id):
-        recipient.inflight.resent(packet_id)
+    if reason := outlet.add_again(online, options, record, state, packet_id):
+        _skip_first(recipient, reason, record)
     else:
-        _skip_first(recipient, "too_large", record)
+        recipient.inflight.resent(packet_id)
     outlet.flush()
 
 
