@@ -31,7 +31,6 @@ from .logs.backlog import offset_of, unpack
 from .logs.cursor import Reader
 from .logs.feed import NO_LIMIT, Feed
 from .logs.message_copies import Copy
-from .logs.next_messages import tails_of
 from .logs.router import Router
 from .logs.subscribers import Subscribers
 from .sessions.inflight import RELEASED
@@ -204,8 +203,6 @@ class AwaitedMessages:
         # This comes second, because a message may be sent meanwhile.
         for offsets, readers in self._unacknowledged(feed):
             await let_others_run()
-            if not any(self._has_small_backlog(reader, feed) for reader in readers):
-                continue
             # Messages below the start of the log were kept or lost in an earlier round.
             unacknowledged = dict.fromkeys(offset for offset in offsets if feed.log.log_start_offset <= offset < end)
             waiting.append(_Waiting(frozenset(), unacknowledged, self._claims_in_flight(readers), readers))
@@ -252,12 +249,6 @@ class AwaitedMessages:
         if lost := unsent.difference(self._copies.offsets(feed, [subscribers.topic_filter], start)):
             return max(lost) + 1
         return min(end, backlog.start) if start < backlog.start else 0
-
-    def _has_small_backlog(self, reader: Reader, feed: Feed) -> bool:
-        if feed not in reader.cursors or not reader.filters <= self._router.filters.keys():
-            return True  # its subscription has ended
-        start = skip_gaps(feed.log.gaps, max(reader.position_in(feed), feed.log.log_start_offset))
-        return tails_of(reader, feed, start, self._router) is not None
 
     def _unsent(self, subscribers: Subscribers, feed: Feed, end: int) -> dict[int, Record | None]:
         """Return the messages below `end` that the backlog of a filter has for its readers."""

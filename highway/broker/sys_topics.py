@@ -60,6 +60,7 @@ class Counters:
     connects: Counter[str] = field(default_factory=lambda: Counter(accepted=0))
     control_sent: int = 0  # control packets of every type but PUBLISH
     dropped_slow: int = 0  # messages outside logs that were dropped because a reader could not take them
+    dropped_member_left: int = 0  # QoS 2 messages of a group that ended with the session of a member
     dropped_unmatched: int = 0  # messages on topics without an entry
     gap_messages: int = 0  # offsets that subscribers missed because their messages are lost or deleted
     gap_notices_dropped: int = 0  # gaps that could not be reported to MQTT 5 clients
@@ -95,7 +96,7 @@ class Counters:
     def publish_dropped(self) -> int:
         """Return the number of messages that were refused, or that a subscriber which may read them did not get."""
         skipped = self.skipped["too_large"] + self.skipped["expired"]
-        return self.dropped_slow + self.dropped_unmatched + self.acl_denied + skipped
+        return self.dropped_slow + self.dropped_member_left + self.dropped_unmatched + self.acl_denied + skipped
 
 
 # Below `$SYS/broker/`. Exporters derive metric names from them, so only letters, digits, `_`, `/` and spaces are
@@ -131,6 +132,7 @@ SYS_TOPICS: dict[bytes, Callable[[Counters], int]] = {
     b"highway/publish/dropped/slow": lambda counters: counters.dropped_slow,
     b"highway/publish/dropped/expired": lambda counters: counters.skipped["expired"],
     b"highway/publish/dropped/too_large": lambda counters: counters.skipped["too_large"],
+    b"highway/publish/dropped/member_left": lambda counters: counters.dropped_member_left,
     b"highway/publish/dropped/unmatched": lambda counters: counters.dropped_unmatched,
     b"highway/publish/denied": lambda counters: counters.acl_denied,
     b"highway/publish/repeated": lambda counters: counters.repeated,

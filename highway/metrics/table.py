@@ -43,8 +43,9 @@ publish_sent_total: counter, messages
     PUBLISH packets that the broker wrote to clients, including resent and retained messages.
 publish_dropped_total{reason}: counter, messages
     Messages that were not delivered: slow (the client was too slow, and no log has the message), too_large (for the
-    client), expired (before delivery), unmatched (no entry for the topic) or denied (to the publisher). Messages
-    that a slow client will still get from a log are not counted.
+    client), expired (before delivery), member_left (QoS 2 of a group, unacknowledged when the member's session ended),
+    unmatched (no entry for the topic) or denied (to the publisher). Messages that a slow client will still get from a
+    log are not counted.
 limited_total{limit}: counter, times
     How often the broker enforced a limit, by configuration key. Each refused connection, subscription or retained
     message counts once, and so does each pause of a client. The limits max_keep_alive, session_expiry, will_grace and

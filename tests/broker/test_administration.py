@@ -286,12 +286,11 @@ def test_session_details_show_groups(harness):
 
 def test_session_details_show_which_member_of_a_group_has_not_acknowledged_a_message(harness):
     first = subscriber(harness, "$share/g/a/#", qos=1)
-    second = harness.connect("d", clean=False).send(packets.subscribe(1, ("$share/g/a/#", 1)))
+    harness.connect("d", clean=False).send(packets.subscribe(1, ("$share/g/a/#", 1)))
     publisher = harness.connect("publisher")
     for number in range(4):
         publisher.send(packets.publish("a/x", b"%d" % number, qos=1, packet_id=1))
     first.send(packets.ack(0x40, first.messages()[0].packet_id))
-    second.drop()
     (group,) = administration.session_detail(harness.broker.sessions["c"])["groups"]
     assert group["unacked"] == {"c": [2], "d": [1, 3]}
 

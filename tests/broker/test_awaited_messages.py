@@ -135,6 +135,23 @@ def test_an_unacknowledged_command_stays(harness, stop, is_sent_first):
     assert wake(harness)[0] == [b"1"]
 
 
+@pytest.mark.parametrize("is_closed", [True, False])
+@pytest.mark.parametrize("stop", STOPS)
+def test_an_unacknowledged_command_stays_whatever_other_filters_miss(tmp_path, stop, is_closed):
+    harness = start(tmp_path, retention_bytes=64 * 1024)
+    door = harness.connect("door", clean=False).send(packets.subscribe(1, ("door/#", 1), ("time", 0)))
+    command(harness, b"open")
+    assert door.payloads() == [b"open"]
+    if is_closed:
+        door.drop()
+    else:
+        door.link.congested = True
+    harness.connect("clock").send(packets.publish("time", b"tick") * (awaited_messages.MAX_WAITING + 200))
+    flood(harness)
+    getattr(harness, stop)()
+    assert wake(harness)[0][:1] == [b"open"]
+
+
 def test_a_broadcast_is_kept_once_until_the_last_session_has_it(harness):
     for name in "ab":
         sleep(harness, name)
@@ -205,8 +222,8 @@ def test_a_message_that_is_larger_than_all_copies_may_be_takes_no_room_from_othe
 def test_keeping_in_the_log_of_one_topic_examines_no_session_of_other_topics(tmp_path, monkeypatch, topic_filter):
     harness = BrokerHarness(tmp_path, ((b"#", "own", Durability.SAFE),), per_topic={"own": 10})
     for name, own_filter, topic in ("door", topic_filter, "door/lock"), ("lamp", "lamp", "lamp"):
-        sleep(harness, name, own_filter)
-        command(harness, b"1", topic=topic)
+        sleep(harness, name, own_filter, qos=2)
+        command(harness, b"1", topic=topic, qos=2)
         harness.connect(name, clean=False).drop()
     examined, entries_of = set(), Inflight.__iter__
     monkeypatch.setattr(

@@ -77,7 +77,7 @@ def test_a_session_that_stops_being_stored_keeps_its_message(harness):
     publish(harness, 0, qos=1)
     publish(harness, 1)
     helper.drop()
-    assert harness.connect5("helper", clean_start=False).numbers() == [0, 1]
+    assert harness.connect5("helper", clean_start=False).numbers() == [1, 0]  # the group has had the first one back
     harness.kill()
     assert drained(wake(harness, "stays")) == [0]
 

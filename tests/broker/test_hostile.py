@@ -282,7 +282,7 @@ def test_subscriptions_cost_the_same_one_by_one_as_together(
 def test_storing_a_group_s_position_does_not_search_its_unacknowledged_messages(harness: BrokerHarness) -> None:
     publisher = harness.connect("p")
     for number in range(4):
-        harness.connect(f"m{number}").send(packets.subscribe(1, ("$share/g/a", 1)))
+        harness.connect5(f"m{number}", receive_maximum=1000).subscribe(("$share/g/a", 1))
     for number in range(2000):
         publisher.feed(packets.publish("a", b"%d" % number, qos=1, packet_id=1))
     harness.settle()

@@ -201,10 +201,10 @@ def broken_disk(harness, monkeypatch):
     return hold
 
 
-@pytest.mark.parametrize("topic_filter", ["#", "$share/g/#"])
-def test_an_unacknowledged_message_is_resent_once_the_disk_can_be_read_again(harness, broken_disk, topic_filter):
-    subscriber = harness.connect("r", clean=False).send(packets.subscribe(1, (topic_filter, 1)))
-    harness.connect("p").send(packets.publish("a", b"precious", qos=1, packet_id=1))
+@pytest.mark.parametrize(("topic_filter", "qos"), [("#", 1), ("$share/g/#", 2)])
+def test_an_unacknowledged_message_is_resent_once_the_disk_can_be_read_again(harness, broken_disk, topic_filter, qos):
+    subscriber = harness.connect("r", clean=False).send(packets.subscribe(1, (topic_filter, qos)))
+    harness.connect("p").send(packets.publish("a", b"precious", qos=qos, packet_id=1))
     harness.advance(1.0)
     harness.storage.logs["other"].drain()
     harness.settle()

@@ -97,15 +97,99 @@ def test_unacknowledged_messages_of_a_member_that_left_go_to_others(harness: Bro
     assert sorted(take(stays)) == list(range(30))
 
 
-def test_an_offline_member_keeps_its_unacknowledged_messages_and_gets_no_new_ones(harness: BrokerHarness) -> None:
+@pytest.mark.parametrize("unsubscribes", [False, True])
+def test_the_unacknowledged_messages_of_an_offline_member_go_to_others(harness, unsubscribes):
     away, stays = member(harness, "away", clean=False), member(harness, "stays")
     publish(harness, 0, 20)
-    held = take(away, ack=False)
+    assert len(take(away, ack=False)) == 10
+    if unsubscribes:
+        away.send(packets.unsubscribe(2, SHARE))
     away.drop()
     publish(harness, 20, 20)
-    others = take(stays)
-    assert sorted(held + others) == list(range(40))
-    assert take(harness.connect("away", clean=False)) == held
+    assert sorted(take(stays)) == list(range(40))
+    assert take(harness.connect("away", clean=False)) == []
+
+
+@pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
+@pytest.mark.parametrize("leaves", [True, False])
+def test_qos_1_messages_return_to_the_group_also_if_they_were_stored_with_their_session(harness, stop, leaves):
+    member(harness, "stays", clean=False, qos=2).drop()
+    retired = member(harness, "retired", clean=False, qos=2)
+    publish(harness, 0, 3)
+    publish(harness, 3, 1, qos=2)  # this stores all messages in flight
+    assert retired.numbers() == [0, 1, 2, 3]
+    if leaves or stop == "settle":
+        retired.drop()
+    getattr(harness, stop)()
+    getattr(harness, stop)()
+    assert take(harness.connect("stays", clean=False)) == [0, 1, 2]
+    assert harness.connect("retired", clean=False).numbers() == [3]
+
+
+def test_a_message_that_returns_twice_is_delivered_once(harness):
+    worker = member(harness, "worker", clean=False)
+    publish(harness, 0, 3)
+    assert take(worker) == [0, 1, 2]
+    (cursor,) = harness.broker.sessions.groups[SHARE.encode()].cursors.values()
+    for offset in 1, 0, 1, 0:
+        cursor.redeliver(offset)
+    harness.settle()
+    publish(harness, 3, 1)
+    assert take(worker) == [0, 1, 3]
+
+
+@pytest.mark.parametrize("how", ["a clean session", "a clean start"])
+def test_qos_2_messages_that_end_with_a_session_are_counted_and_logged(harness, caplog, how):
+    member(harness, "stays", clean=False, qos=2).drop()
+    worker = member(harness, "worker", clean=how == "a clean session", qos=2)
+    publish(harness, 0, 5, qos=2)
+    worker.send(packets.ack(0x50, worker.messages()[0].packet_id))  # this one has arrived
+    worker.drop()
+    harness.connect("worker")
+    counters = harness.broker.core.counters
+    assert (counters.dropped_member_left, counters.publish_dropped) == (4, 4)
+    assert caplog.text.count(f"4 messages with QoS 2 of {SHARE} may be lost") == 1
+
+
+def test_a_backlog_is_shared_among_the_members_that_join(tmp_path):
+    harness = BrokerHarness(tmp_path)
+    member(harness, "w0", clean=False).drop()
+    publish(harness, 0, 600)
+    workers, inboxes, done = [], [], []
+    for tick in range(2000):  # a job takes 0.1 s, and a worker joins every second
+        if tick in (0, 10, 20):
+            workers.append(member(harness, f"w{len(workers)}", clean=False))
+            inboxes.append([])
+            done.append([])
+        for worker, inbox, jobs in zip(workers, inboxes, done, strict=True):
+            inbox.extend(worker.messages())
+            if inbox:
+                jobs.append(int(inbox[0].payload))
+                worker.send(packets.ack(0x40, inbox.pop(0).packet_id))
+        if sum(map(len, done)) == 600:
+            break
+        harness.advance(0.1)
+    assert sorted(number for jobs in done for number in jobs) == list(range(600))
+    assert [len(jobs) for jobs in done] == [pytest.approx(share, abs=3) for share in (210, 200, 190)]
+
+
+def test_a_quick_member_soon_gets_a_full_window(tmp_path):
+    harness = BrokerHarness(tmp_path)
+    worker = member(harness, "quick")
+    publish(harness, 0, 3000)
+    windows = []
+    while batch := worker.messages():
+        windows.append(len(batch))
+        worker.send(b"".join(packets.ack(0x40, message.packet_id) for message in batch))
+    assert windows[:5] == [20, 60, 180, 540, 1000]
+
+
+def test_a_member_gets_as_many_messages_ahead_as_its_receive_maximum_asks_for(tmp_path):
+    harness = BrokerHarness(tmp_path)
+    worker = harness.connect5("parallel", receive_maximum=200)
+    worker.subscribe((SHARE, 1))
+    publish(harness, 0, 300)
+    assert worker.numbers() == list(range(200))
 
 
 def test_a_group_waits_for_its_offline_members_across_a_restart(harness: BrokerHarness) -> None:
@@ -120,9 +204,9 @@ def test_a_group_waits_for_its_offline_members_across_a_restart(harness: BrokerH
     assert take(harness.connect("a", clean=False)) == list(range(5, 15))
 
 
-def test_unacknowledged_messages_of_a_group_keep_their_packet_ids_across_a_restart(harness: BrokerHarness) -> None:
-    first = member(harness, "a", clean=False)
-    publish(harness, 0, 3)
+def test_qos_2_messages_of_a_group_keep_their_packet_ids_across_a_restart(harness: BrokerHarness) -> None:
+    first = member(harness, "a", clean=False, qos=2)
+    publish(harness, 0, 3, qos=2)
     sent = first.messages()
     first.drop()
     harness.restart()

@@ -120,7 +120,7 @@ def test_publish_bytes_count_only_payloads(
     publish_all(harness, qos)
     if not is_there:
         reader = connect()
-    got = reader.messages()
+    got = reader.drain()
     size = sum(map(len, PAYLOADS))
     assert len(got) == len(PAYLOADS)
     assert publish_bytes(harness) == (size, size)

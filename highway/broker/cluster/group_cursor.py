@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import insort
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import compress, count
@@ -271,7 +270,7 @@ class SharedCursor(GroupCursor):
         """Deliver a message again, at another node if this one has no member online."""
         claims = self._claims()
         if claims is not None and self.next_offset <= offset < max(claims.next, self._taken):
-            insort(self._returned, offset)  # it was claimed or taken, so this position is going to skip it
+            self._add_returned(offset)  # it was claimed or taken, so this position is going to skip it
         super().redeliver(offset)
         if self.reader.members and not self.reader.is_online:
             self.store_soon()

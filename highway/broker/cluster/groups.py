@@ -9,9 +9,6 @@ logs. A node claims as many of them as its members can take now. The servers acc
 revision, so only one node gets each.
 
 A message that access rules deny to the online members of its node is given back, if a member at any node may get it.
-
-When a member goes offline, its unacknowledged QoS 1 messages go to other members at once, and not only when its session
-ends, because they may wait for a node that is gone.
 """
 
 from __future__ import annotations
@@ -26,7 +23,6 @@ from highway.broker.delivery.groups.group import Group, Member, OnlineMember
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import DENIED, NOTHING
-from highway.broker.sessions.inflight import SENT_1
 from highway.record_fields import OFFSET
 from highway.storage import Record
 
@@ -71,7 +67,7 @@ class SharedGroup(Group):
     def room(self) -> int:
         """Return how many messages the members can take now."""
         ready = [member for member in self._online if member.can_take() and not _lacks_right(member)]
-        return sum(member.recipient.inflight.quota for member in ready)
+        return sum(member.room for member in ready)
 
     def has_member_for(self, topic_name: bytes) -> bool:
         """Return whether a member at this node may get the messages on a topic, now or when it returns."""
@@ -93,12 +89,6 @@ class SharedGroup(Group):
 
     def went_offline(self, member: Member) -> None:
         super().went_offline(member)
-        session = member.session
-        if session.connection is None:
-            for packet_id, (cursor, where, state) in list(session.inflight):
-                if state == SENT_1 and cursor is not None and self.has_cursor(cursor) and isinstance(where, int):
-                    session.inflight.remove([packet_id])
-                    cast("SharedCursor", cursor).redeliver(where)
         if not self._online:
             for position in list(self._moved):
                 cast("SharedCursor", position).store_soon()

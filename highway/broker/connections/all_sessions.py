@@ -9,7 +9,13 @@ from __future__ import annotations
 import logging
 
 from highway.broker.core import Core, Puts
-from highway.broker.delivery.groups.registry import Groups, groups_in_flight, return_to_group
+from highway.broker.delivery.groups.registry import (
+    Groups,
+    groups_in_flight,
+    report_abandoned,
+    return_to_group,
+    return_unacknowledged,
+)
 from highway.broker.logs.router import Router
 from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.history import Events
@@ -41,6 +47,10 @@ class Sessions(dict[str, Session]):
         for session in sorted(self.values(), key=lambda session: session.since_ms):
             self.idle.add(session)
             session.count_loaded()
+            if (
+                session.inflight and core.storage.cluster is None
+            ):  # in a cluster, the claims of a node that is gone are freed
+                return_unacknowledged(session)
         self._count()
 
     def find(self, client_id: str) -> Session | None:
@@ -85,16 +95,19 @@ class Sessions(dict[str, Session]):
         session.count_loaded()
         self._count()
 
-    def end_session(self, session: Session, why: str) -> Puts:
+    def end_session(self, session: Session, why: str, *, has_moved: bool = False) -> Puts:
         """Delete a session, and publish its will if one is delayed; return the changes to store.
 
-        `why` is logged; at the level `debug` if the session had to end with its connection.
+        `why` is logged; at the level `debug` if the session had to end with its connection. One that
+        `has_moved` goes on at another node.
         """
         session.note(logging.INFO if session.persistent else logging.DEBUG, "session ended: %s", why)
         self.histories.remember(session.client_id.encode(), session.history.events)
         self.pop(session.client_id, None)
         self.idle.remove(session)
         self.wills.session_ended(session.client_id)
+        if session.inflight and not has_moved:
+            report_abandoned(session)
         puts = session.drop_puts()
         groups = groups_in_flight(session) if puts else []
         for entry in session.inflight.clear():  # other members of the groups get these messages
@@ -115,7 +128,7 @@ class Sessions(dict[str, Session]):
         session = self.get(client_id)
         if session is not None:
             session.give_up()
-            self.end_session(session, "the client connected to another node")
+            self.end_session(session, "the client connected to another node", has_moved=True)
         self.histories.pop(client_id.encode(), None)
 
     def forget_received(self, puts: Puts) -> None:

@@ -5,7 +5,7 @@
     3. missed      the readers take turns, and get the messages after their cursors: see `logs/next_messages.py`
     4. live        a cursor at the end of its log is LIVE. Its way continues in `live_messages.py`
     5. retained    those that a SUBSCRIBE asks for follow the messages that were missed before it
-    6. detach      the cursors stay where they are, and are stored with the messages in flight
+    6. detach      the cursors stay where they are, and are stored with the messages in flight. Groups take theirs back
 
 `deliver_pending` takes steps 2 to 5, also for a client that was online but too slow. Step 5 may come in the middle of step
 3: each message and each SUBSCRIBE has a number, its order of arrival, and retained messages are sent at that of their
@@ -40,6 +40,7 @@ from highway.storage import Durability, Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
 from .groups.group import Group, Member
+from .groups.registry import return_unacknowledged
 from .outlet import Outlet, send_message
 from .paused_subscriptions import settle_rights
 from .redelivery import resend_unacknowledged
@@ -418,6 +419,8 @@ def detach(recipient: Recipient, now_ms: int) -> Puts:
     for member in subscriptions.groups.values():
         assert isinstance(member, Member)
         member.group.went_offline(member)
+    if session.inflight:
+        return_unacknowledged(session)
     session.disconnected(now_ms)
     recipient.close()
 

@@ -76,6 +76,7 @@ class Recipient(Consumer):
         "core",
         "counters",
         "due",
+        "has_receive_maximum",
         "inflight",
         "link",
         "lost_rights",
@@ -117,6 +118,7 @@ class Recipient(Consumer):
         self.withdrawals: tuple[Withdrawal, ...] = ()  # one for each SUBSCRIBE that waits for a lookup
         self.inflight = session.own_inflight()
         self.inflight.set_limit(core.settings.max_inflight)
+        self.has_receive_maximum = False  # whether the client has chosen how many messages it takes at a time
         self.paused = [ANSWER]
         self._outbox: Outbox | None = None  # None while it would be empty
         # The readers in CATCHUP: those that get a turn, in their order, and those that had nothing to send in theirs.
@@ -135,6 +137,7 @@ class Recipient(Consumer):
     def _take_limits(self, packet: ConnectPacket) -> None:
         asked = packet.properties
         self.inflight.set_limit(min(asked.receive_maximum or MAX_PACKET_ID, self.inflight.limit))
+        self.has_receive_maximum = (asked.receive_maximum or MAX_PACKET_ID) < MAX_PACKET_ID
         self.max_packet_bytes = asked.maximum_packet_size or MAX_PACKET_BYTES
         self.wants_reasons = asked.request_problem_information != 0
         if asked.topic_alias_maximum:
@@ -243,7 +246,7 @@ class Recipient(Consumer):
             self.wake()
         if subscriptions.groups:
             for member in subscriptions.groups.values():
-                member.wake_group()
+                member.acknowledged(count)
 
     def may_catch_up(self) -> bool:
         """Return whether `limits.catchup_bytes` allows more stored messages now; if not, set a timer to continue."""

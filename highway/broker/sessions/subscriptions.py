@@ -50,6 +50,10 @@ class Membership(SessionReader):
         """Schedule a delivery by the group, and have its positions stored."""
 
     @abstractmethod
+    def acknowledged(self, count: int) -> None:
+        """Let the group go on, because the client has acknowledged messages."""
+
+    @abstractmethod
     def suspend_puts(self) -> Puts:
         """Return the positions of the group to store when the member goes offline."""
 

@@ -75,6 +75,7 @@ def _clients(broker: Broker) -> dict[str, Any]:
         "slow": counters.dropped_slow,
         "too_large": counters.skipped["too_large"],
         "expired": counters.skipped["expired"],
+        "member_left": counters.dropped_member_left,
         "unmatched": counters.dropped_unmatched,
         "denied": counters.acl_denied,
     }

@@ -20,6 +20,10 @@ class Published:
     due_by: int = 0
     may_wait: bool = False  # for its delay or for a former log, while other topics go on
     precedes: float = math.inf  # messages from this number on came at least a millisecond after it was visible
+    expires_from: float = math.inf  # its Message Expiry Interval ends between these times
+    expires_by: float = math.inf
+    may_have_expired: bool = False
+    has_expired: bool = False  # and the broker has since written all that it had buffered
 
     def __str__(self):
         return f"message {self.number} ({self.topic}, QoS {self.qos}, offset {self.offset} of {self.log})"
@@ -79,7 +83,8 @@ class Claims(dict):
         return [claim for claim in self.values() if not claim.is_received]
 
     def waiting(self):
-        return [claim for claim in self.unreceived() if not claim.is_excused and not claim.is_doubtful]
+        owed = (claim for claim in self.unreceived() if not claim.message.may_have_expired)
+        return [claim for claim in owed if not claim.is_excused and not claim.is_doubtful]
 
     def of(self, message):
         assert message.number in self, (

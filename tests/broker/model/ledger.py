@@ -16,6 +16,7 @@ class Ledger:
     def __init__(self, harness):
         self.harness = harness
         self.published = []
+        self.expiring = []  # the messages that have yet to expire
         self.subscribers = {}
         self.group = Claims("the group")
         self.accesses = [Access()]  # the present rules, and for a moment also those before
@@ -47,7 +48,8 @@ class Ledger:
         return self.is_stored(message) and message.offset >= self.harness.storage.logs[message.log].high_watermark
 
     def is_deliverable(self, message):
-        return self.is_stored(message) and not self._is_pending(message) and self.schedule.is_due(message)
+        is_visible = self.is_stored(message) and not self._is_pending(message) and self.schedule.is_due(message)
+        return is_visible and not message.may_have_expired
 
     # Messages and time.
 
@@ -94,8 +96,15 @@ class Ledger:
             if message.precedes > count and not self._is_pending(message):
                 message.precedes = count
 
+    def look_at_expiry(self):
+        for message in self.expiring:
+            message.may_have_expired = self.harness.clock.now_ms() >= message.expires_from
+
     def broker_rests(self):
         self.schedule.broker_rests()
+        for message in self.expiring:
+            message.has_expired = message.may_have_expired and self.harness.clock.now_ms() >= message.expires_by
+        self.expiring = [message for message in self.expiring if not message.has_expired]
         if self._has_withdrawn:
             self._has_withdrawn = False
             for claims in self.every_claims():
@@ -273,6 +282,15 @@ class Ledger:
                 claim.begun_for.add(subscriber.name)
                 claim.is_excused |= 0 in claim.levels  # it may have been on its way: MQTT 4.3.1
 
+    def connection_ended(self, subscriber):
+        """Let the group have the QoS 1 messages again that a member has not acknowledged."""
+        for packet_id, exchange in list(subscriber.exchanges.items()):
+            claim = exchange.claim
+            is_shared = claim and self.group.get(claim.message.number) is claim
+            if is_shared and exchange.packet.qos == 1 and not claim.is_withdrawn:
+                claim.repeats += 1
+                del subscriber.exchanges[packet_id]
+
     def session_ended(self, subscriber):
         del self.subscribers[subscriber.name]
         if subscriber.name not in fleet.WORKERS:
@@ -333,12 +351,14 @@ class Ledger:
                 )
             self._check_retained(subscriber)
         members = [one for one in self._members() if one in subscribers]
-        # A message stays with the member that has it in flight.
+        # A message with QoS 2 stays with the member that has it in flight.
         absent = [one for one in self._workers() if one not in subscribers or self.accesses[0].denials]
         held = {claim for one in absent for claim in one.in_flight()}
         for claim in self.group.waiting():
-            is_held = claim in held or claim.sent_with == 0 or any(one.name in claim.begun_for for one in absent)
-            is_held |= bool(absent) and claim.sent_with is not None and claim.repeats > 1  # by one of them, in a crash
+            is_held = claim in held or claim.sent_with == 0
+            if absent and (2 in claim.levels or claim.is_withdrawn):
+                is_held |= any(one.name in claim.begun_for for one in absent)
+                is_held |= claim.sent_with is not None and claim.repeats > 1  # by one of them, in a crash
             if not is_held and any(member.may_get(claim) for member in members):
                 assert not self.is_deliverable(claim.message), f"missing: the group did not get {claim.message}"
 

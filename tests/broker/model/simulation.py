@@ -17,6 +17,8 @@ from tests.broker.model.stepped_broker import MAX_ROUNDS, SteppedBroker
 from tests.broker.model.subscriber import OPTIONS, PUBACK, PUBREC, PUBREL, Request, Subscriber, Subscription
 from tests.harness import packets, packets5
 
+PUBLISHERS = {packets: "publisher", packets5: "commander"}  # only MQTT 5 has an expiry interval
+
 
 class Simulation:
     def __init__(self, **setup):
@@ -46,14 +48,16 @@ class Simulation:
 
     def _observe(self):
         assert not self._errors.buffer, f"error logged: {self._errors.format(self._errors.buffer[0])}"
+        self.ledger.look_at_expiry()
         for subscriber in self.ledger.online():
             subscriber.observe()
-        for first, body in self._publisher.take():
-            packet_id = int.from_bytes(body[:2], "big")
-            if first in (PUBACK, PUBREC):
-                self.ledger.published[packet_id - 1].is_acknowledged = True
-            if first == PUBREC and not self._publisher.link.closed:
-                self._publisher.feed(packets.ack(PUBREL, packet_id))
+        for publisher in self._publishers.values():
+            for first, body in publisher.take():
+                packet_id = int.from_bytes(body[:2], "big")
+                if first in (PUBACK, PUBREC):
+                    self.ledger.published[packet_id - 1].is_acknowledged = True
+                if first == PUBREC and not publisher.link.closed:
+                    publisher.feed(packets.ack(PUBREL, packet_id))
 
     def _ready(self, name):
         """Return the client in a list if it is online, once it has the answers to all its requests."""
@@ -154,26 +158,36 @@ class Simulation:
     # The publisher.
 
     def _connect_publisher(self):
-        self._publisher = self.harness.unsettled(packets.connect("publisher"))
+        self._publishers = {codec: self.harness.unsettled(codec.connect(name)) for codec, name in PUBLISHERS.items()}
 
-    def publish(self, topics, qos=1, times=1, retain=False):  # noqa: FBT002
+    def publish(self, topics, qos=1, times=1, retain=False, expiry_s=0):  # noqa: FBT002
         """Publish on each of `topics`, `times` times over, in one write."""
         first = len(self.ledger.published)
         messages = [Published(number, topic, qos, retain) for number, topic in enumerate(topics * times, first)]
+        codec, properties = (packets5, {"message_expiry_interval": expiry_s}) if expiry_s else (packets, {})
         data = b""
         for message in messages:
-            data += packets.publish(
-                message.topic, b"%d" % message.number, qos=qos, packet_id=message.number + 1, retain=retain
+            data += codec.publish(
+                message.topic,
+                b"%d" % message.number,
+                qos=qos,
+                packet_id=message.number + 1,
+                retain=retain,
+                **properties,
             )
             self.ledger.publish(message)
         self.ledger.apply_denials(self.ledger.subscribers.values(), first)
         sent_ms = self.harness.clock.now_ms()
-        self._publisher.feed(data)
+        self._publishers[codec].feed(data)
         for message in messages:
             place = self.harness.places.get(b"%d" % message.number)
             assert place, f"in no log: {message}"
             message.log, message.offset = place
             self.ledger.schedule.stored(message, sent_ms)
+            if expiry_s:
+                message.expires_from = sent_ms + expiry_s * 1000
+                message.expires_by = self.harness.clock.now_ms() + expiry_s * 1000
+                self.ledger.expiring.append(message)
         self.ledger.note("", f"published {messages[0]}" + f" to {messages[-1].number}" * (len(messages) > 1))
 
     def publish_on_new_topics(self, qos=1):
@@ -331,6 +345,7 @@ class Simulation:
         """Check that a new client finds exactly the stored messages that are due, those of each topic in order."""
         ledger = self.ledger
         self.settle()
+        expired = {one for one in ledger.published if one.has_expired}
         request = packets.subscribe(1, (f"$replay/earliest/{topic_filter}", 0))
         peer = self.harness.unsettled(packets.connect("visitor") + request)
         self.settle()
@@ -341,6 +356,7 @@ class Simulation:
             for one in ledger.published
             if fleet.matches(topic_filter, one.topic)
             and not ledger.accesses[0].denies("visitor", "replay", one.topic)
+            and one not in expired
             and (ledger.is_deliverable(one) or (one in got and not ledger.schedule.is_early(one)))
         ]
         got, expected = ([one.number for one in sorted(some, key=lambda one: one.topic)] for some in (got, expected))

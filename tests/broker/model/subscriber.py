@@ -80,6 +80,7 @@ class Subscriber:
                 if claim:
                     claim.is_received = True
         self.peer = None
+        self.ledger.connection_ended(self)
 
     def matching(self, topic):
         return {name: one for name, one in self.subscriptions.items() if fleet.matches(name, topic)}
@@ -155,6 +156,8 @@ class Subscriber:
             message = self.ledger.published[int(packet.payload)]
             assert topic == message.topic, f"wrong topic: {self.name} got {message} on {topic}"
             assert not self.ledger.schedule.is_early(message), f"early: {self.name} got {message} before it was due"
+            is_completed = packet.qos == 2 and packet.dup  # [MQTT-4.3.3-7]
+            assert not message.has_expired or is_completed, f"late: {self.name} got {message} after it had expired"
             if exchange is None:
                 claim = self._written_retained(message) if packet.retain else self._written_new(message, packet)
             rights = claim.rights if claim else ["subscribe"]

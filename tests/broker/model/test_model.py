@@ -174,6 +174,33 @@ class Delivery(RuleBasedStateMachine):
         self.go_on(progress)
         self.do("drop", name, unanswered)
 
+    @rule(
+        chosen=FILTERS,
+        qos=QOS,
+        expiries_s=st.lists(one_of(2, 30, 0), min_size=1, max_size=3),
+        seconds=one_of(6, 1.1, 40),
+        between=INTERRUPTIONS,
+        connection=CONNECTIONS,
+    )
+    def cut_the_power(self, chosen, qos, expiries_s, seconds, between, connection):
+        """The client says no DISCONNECT, so the broker goes on sending until the next connection takes over."""
+        name, topic_filter = chosen
+        self.be_online(name)
+        self.do("subscribe", name, topic_filter, qos)
+        self.do("drain", name)
+        for expiry_s in expiries_s:
+            self.do("publish", topics_of(topic_filter)[:2], qos, 1, False, expiry_s)
+        self.do("settle")
+        self.interrupt(name, between[:1])
+        self.pass_time(seconds)
+        self.do("connect", name, *connection)
+        self.do("settle")
+
+    @rule(topics=TOPICS, qos=QOS, expiry_s=one_of(2, 30), progress=PROGRESS)
+    def publish_with_an_expiry(self, topics, qos, expiry_s, progress):
+        self.do("publish", topics, qos, 1, False, expiry_s)
+        self.go_on(progress)
+
     @rule(name=NAMES, version=VERSIONS, qos=QOS)
     def start_clean(self, name, version, qos):
         self.do("begin", name, version)
@@ -356,6 +383,33 @@ class Delivery(RuleBasedStateMachine):
         self.do(stop)
         self.start_clean(workers[0], 5, qos)
         self.do("settle")
+
+    @rule(
+        workers=st.permutations(fleet.WORKERS),
+        levels=st.lists(QOS, min_size=1, max_size=2),
+        unsubscribes=st.booleans(),
+        between=INTERRUPTIONS,
+        progress=PROGRESS,
+    )
+    def grow_and_shrink_the_group(self, workers, levels, unsubscribes, between, progress):
+        self.be_online(workers[0])
+        self.do("subscribe", workers[0], fleet.SHARE, max(levels))
+        for qos in levels:
+            self.do("publish", fleet.JOBS[:2], qos, 13)
+        for name in workers[1:]:
+            self.go_on(progress)
+            self.be_online(name)
+            self.do("subscribe", name, fleet.SHARE, max(levels))
+            self.do("read", name, 3)
+        self.do("settle")
+        self.interrupt(workers[0], between[:1])
+        for name in workers[:2]:
+            if unsubscribes:
+                self.do("unsubscribe", name, fleet.SHARE)
+            self.do("drop", name, 2)
+            self.go_on(progress)
+        self.be_online(workers[2])
+        self.do("drain", workers[2])
 
     @rule(denial=one_of(*fleet.DENIALS[:2]), qos=QOS, names=st.permutations(["archive", fleet.VIEWER]))
     def read_the_same_messages_with_other_rights(self, denial, qos, names):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import count, islice
+from itertools import chain, count, islice
 from typing import TYPE_CHECKING
 
 from highway.broker.logs.cursor import Cursor, NextMessages
@@ -164,10 +164,16 @@ class GroupCursor(Cursor):
         self.wake()
 
     def redeliver(self, offset: int) -> None:
-        """Deliver a message again that a member did not acknowledge before its session ended."""
+        """Deliver a message again that a member has not acknowledged."""
         if offset < self.next_offset:  # otherwise the group is going to read it anyway
-            insort(self._returned, offset)
+            self._add_returned(offset)
         self.wake()
+
+    def _add_returned(self, offset: int) -> None:
+        """Let a message wait for a member, once. After a crash, two members may have had it."""
+        index = bisect_left(self._returned, offset)
+        if self._returned[index : index + 1] != [offset] and offset not in chain(self._aside, self._behind_former):
+            self._returned.insert(index, offset)
 
     def to_store(self, lowest_in_flight: int, unstored: Callable[[], Mapping[Cursor, list[int]]]) -> list[int]:
         """Return the position to store, followed by the offsets below it that are delivered again after a crash.

@@ -2,8 +2,8 @@
 
 A group has one position in each log, and exists as long as any session subscribes to it, online or offline. Members get
 messages in turn. A member is skipped while it can't take a message, because it is offline, its receive window is full,
-or its socket is congested. When a session ends, its unacknowledged messages go to other members, except for QoS 2: 5.0
-[MQTT-4.8.2-5]. While the session exists, it keeps its messages: 5.0 [MQTT-4.8.2-4].
+it has enough work (`OnlineMember.room`), or its socket is congested. When its connection ends, its unacknowledged QoS 1
+messages return to the group. Those with QoS 2 stay with its session, and end with it: 5.0 [MQTT-4.8.2-4], [MQTT-4.8.2-5].
 
     $share/<name>/<filter>                   the group starts with new messages
     $share/<name>/$replay/<from>/<filter>    the group starts at <from>; members that join later do not move it back
@@ -58,6 +58,10 @@ logger = logging.getLogger("highway.broker")
 
 # Sessions with messages of a group in flight that are examined at once when a member goes offline (2 us each).
 MANY_HOLDERS = 100
+# A member gets messages ahead for this long, at the rate at which it has acknowledged in the last second, and these in
+# addition. The others wait in the log for the members that are quicker, or that join later.
+AHEAD_S = 2
+MIN_AHEAD = 20
 
 
 class Member(Membership):
@@ -111,6 +115,11 @@ class Member(Membership):
         self.group.mark_dirty()
         self.group.wake()
 
+    def acknowledged(self, count: int) -> None:
+        if isinstance(self.online, OnlineMember):
+            self.online.measure_rate(count)
+        self.wake_group()
+
     def suspend_puts(self) -> Puts:
         # These messages are stored as in flight now. If the group moved back, it would give them out a second time.
         for _, (cursor, offset, _) in self.session.inflight:
@@ -123,13 +132,30 @@ class Member(Membership):
 class OnlineMember(OnlineReader):
     """A member while its client is connected."""
 
-    __slots__ = ("_unread",)
+    __slots__ = ("_acknowledged_at", "_rate", "_unread", "_unused")
 
     reader: Member
 
     def __init__(self, reader: Member, recipient: Recipient) -> None:
         super().__init__(reader, recipient)
         self._unread: list[GroupCursor] = []  # positions that were before the member's `replay-until` at the last look
+        self._rate = self._acknowledged_at = 0.0  # of its acknowledgements: in a second, and the time of the last one
+        self._unused = 0  # places in the receive window that the group leaves free
+        self.measure_rate(0)
+
+    def measure_rate(self, acknowledged: int) -> None:
+        """Give the member as many messages ahead as its rate allows, or as its client has asked for."""
+        recipient = self.recipient
+        if not recipient.has_receive_maximum:
+            now = recipient.monotonic()
+            self._rate = self._rate * max(0, 1 - (now - self._acknowledged_at)) + acknowledged
+            self._acknowledged_at = now
+            self._unused = max(0, recipient.inflight.limit - MIN_AHEAD - int(AHEAD_S * self._rate))
+
+    @property
+    def room(self) -> int:
+        """Return how many more unacknowledged messages the member may have."""
+        return self.recipient.inflight.quota - self._unused
 
     def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
         """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
@@ -158,7 +184,7 @@ class OnlineMember(OnlineReader):
             return False
         if recipient.inflight.resend:
             return False
-        return recipient.inflight.quota > 0 and (self.pace is None or self.may_go_on())
+        return self.room > 0 and (self.pace is None or self.may_go_on())
 
     def is_before_end(self, feed: Feed, offset: int) -> bool:
         """Return whether a message is known to be before the member's `replay-until`."""
@@ -560,7 +586,9 @@ class Group(Reader, Consumer):
         if member is None:
             if self._pass_over(cursor, topic_name, offset):
                 return True
-            cursor.note_behind()
+            # A member with free places in its window only waits for its rate to be measured, and isn't behind.
+            if not any(other.room <= 0 < other.recipient.inflight.quota for other in self._online):
+                cursor.note_behind()
             return False
         if member not in self._given:
             self._given[member] = Outlet(member.recipient), []
@@ -625,8 +653,9 @@ class Group(Reader, Consumer):
     def _take_back(self, session: Session, cursor: GroupCursor, offsets: list[int]) -> None:
         """Deliver QoS 2 messages to another member, because a session ends whose client has not been sent them."""
         unsent = set(offsets)
-        for _, (position, where, state) in session.inflight:
+        for packet_id, (position, where, state) in list(session.inflight):
             if position is cursor and state == SENT_2 and isinstance(where, int) and where in unsent:
                 cursor.redeliver(where)
+                session.inflight.remove([packet_id])
         if self.has_cursor(cursor):
             self.core.store(self.puts([cursor]))

@@ -1,13 +1,20 @@
 """All groups of shared subscriptions: sessions join and leave them, and return their unacknowledged messages."""
 
+import logging
+from collections import Counter
+
 from highway.broker.core import Core, Puts
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
-from highway.broker.sessions.inflight import SENT_1, Entry
+from highway.broker.sessions.inflight import SENT_1, SENT_2, Entry
 from highway.broker.sessions.session import Session
+from highway.log_lines import about, counted
+from highway.storage import Durability
 
 from .cursor import GroupCursor
 from .group import Group, Member
+
+logger = logging.getLogger("highway.broker")
 
 
 class Groups(dict[bytes, Group]):
@@ -60,6 +67,36 @@ def groups_in_flight(session: Session) -> list[Group]:
     """Return the existing groups that a session has messages in flight from."""
     readers = dict.fromkeys(cursor.reader for _, (cursor, _, _) in session.inflight if cursor is not None)
     return [reader for reader in readers if isinstance(reader, Group) and reader.members]
+
+
+def return_unacknowledged(session: Session) -> None:
+    """Give the QoS 1 messages that an offline session has of groups to their next members. Its client may never return."""
+    inflight = session.inflight
+    returned = {
+        packet_id: (cursor, where, state)
+        for packet_id, (cursor, where, state) in inflight
+        if state == SENT_1 and isinstance(cursor, GroupCursor) and cursor.reader.has_cursor(cursor)
+    }
+    for packet_id, entry in returned.items():
+        return_to_group(entry)
+        session.notices.put_back(packet_id)
+    if not inflight.stored.keys().isdisjoint(returned):  # the positions are stored first, so that a crash loses none
+        session.core.store([put for group in groups_in_flight(session) for put in group.puts()], Durability.FAST)
+    if returned:
+        inflight.remove(returned)
+
+
+def report_abandoned(session: Session) -> None:
+    """Count and log the QoS 2 messages of groups that end with a session, and that its client may not have got.
+
+    No other member may get them: 5.0 [MQTT-4.8.2-5].
+    """
+    readers = (cursor.reader for _, (cursor, _, state) in session.inflight if cursor is not None and state == SENT_2)
+    for group, count in Counter(readers).items():
+        if isinstance(group, Group) and len(group.members) > (session in group.members):
+            session.core.counters.dropped_member_left += count
+            what = "%s with QoS 2 of %s may be lost: the session of a member has ended, and MQTT forbids another to get them"
+            logger.warning(what, counted(count, "message"), group.name, extra=about(client=session.client_id))
 
 
 def return_to_group(entry: Entry) -> None:
