@@ -29,9 +29,11 @@ def allow_only(harness, *rights, **settings):
 
 
 @with_each_stop
-def test_a_retained_message_comes_with_its_time_also_when_it_is_resent(harness, stop):
+def test_a_retained_message_comes_with_its_time_and_a_known_offset_also_when_it_is_resent(harness, stop):
+    publish(harness)
     publish(harness, retain=True)
-    expected = [(True, [("timestamp", str(harness.clock.now_ms()))])]
+    offset = [("offset", "1")] if stop == "settle" else []
+    expected = [(True, [*offset, ("timestamp", str(harness.clock.now_ms()))])]
     harness.advance(5)
     getattr(harness, stop)()
     device = wake(harness)

@@ -225,6 +225,8 @@ class Outlet:
         added = b""
         if options.with_offset and message.stored_ms:  # the broker's own messages have no time
             added = user_property("timestamp", str(recipient.core.time.wall_ms(message.stored_ms)))
+            if message.offset >= 0 and not recipient.bridge:  # an earlier gateway tells a retained message by its lack
+                added = user_property("offset", str(message.offset)) + added
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
         kept = message._replace(properties=options.identifiers + message.properties + added, retain=retain)
         if qos and recipient.inflight.has_room and not recipient.session.has_room_for(kept):

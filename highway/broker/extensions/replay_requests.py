@@ -19,8 +19,8 @@ An MQTT 5 client requests replay options with user properties on SUBSCRIBE. They
     replay-until: <from>    end there: the message at that offset or time is not delivered any more, and the
                             subscription ends, with a notice on `$end/<log>`
     replay-rate: 500/s      at most that many messages per second
-    with-offset: 1          messages have the user properties `offset` and `timestamp` (ms), retained ones only
-                            `timestamp`; this option alone makes no replay
+    with-offset: 1          messages have the user properties `offset` and `timestamp` (ms); a retained one from
+                            before the start has no `offset`. This option alone makes no replay
 """
 
 import datetime as dt

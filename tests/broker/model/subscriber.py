@@ -164,6 +164,9 @@ class Subscriber:
             assert not all(self.is_denied(right, topic) for right in rights), f"denied: {self.name} got {message}"
             if claim:
                 self._check_offset(packet, claim)
+            else:
+                offsets = user_properties(packet, "offset")
+                assert offsets in ([], [str(message.offset)]), f"wrong offset: {self.name} got {message} with {offsets}"
         if packet.qos:
             self.exchanges[packet.packet_id] = Exchange(packet, claim)
         return claim
