@@ -381,7 +381,7 @@ def test_a_subscriber_that_stops_reading_does_not_delay_others(own_broker: Broke
             assert len(back.messages(count)) == count
 
 
-def test_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_unacknowledged_messages_do_not_hold_up_retention(tmp_path_factory: pytest.TempPathFactory) -> None:
     topics = [{"topic": "trimmed/#", "log": "trimmed", "retention_bytes": "256KiB", "segment_bytes": "64KiB"}]
     with BrokerProcess(
         tmp_path_factory.mktemp("trimmed"),
@@ -407,25 +407,24 @@ def test_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.Tem
         held = holds.messages(10)
         wait_until(lambda: publish_more() > 10, what="retention")
         for message in held:
-            holds.send(packets.ack(0x40, message.packet_id))  # too late: the messages are deleted
+            holds.send(packets.ack(0x40, message.packet_id))  # the log doesn't have them any more
         holds.auto_ack = True
         publish_all(broker.port, "trimmed/x", [b"-1 end"])
         check_order_to_the_end(holds, 10)
         behind = broker.client("behind", clean=False)
         assert behind.session_present
-        start = check_order_to_the_end(behind, 0)
-        assert start > 0, "retention must have deleted messages"
+        assert check_order_to_the_end(behind, 0) < number, "retention must have deleted messages"
 
 
 def check_order_to_the_end(client: RawClient, at_least: int) -> int:
-    """Check that all messages up to the end arrive in order; return the number of the first one."""
+    """Check that all messages up to the end arrive in order; return how many they are."""
     numbers: list[int] = []
     while not numbers or numbers[-1] != -1:
         numbers.append(int(client.message().payload.split()[0]))
     body = numbers[:-1]
     assert body == sorted(set(body))
     assert body[0] >= at_least
-    return body[0]
+    return len(body)
 
 
 def test_500_filters_get_500_reason_codes_in_order(broker: BrokerProcess) -> None:

@@ -410,7 +410,7 @@ def test_a_subscriber_that_stops_reading_does_not_delay_others(own_broker: Broke
     assert {(m.topic, *m.identifiers, len(m.payload)) for m in got} == {("slow/x", 9, 1000)}
 
 
-def test_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_unacknowledged_messages_do_not_hold_up_retention(tmp_path_factory: pytest.TempPathFactory) -> None:
     topics = [{"topic": "trimmed/#", "log": "trimmed", "retention_bytes": "256KiB", "segment_bytes": "64KiB"}]
     storage = {"checkpoint_interval": "500ms", "reaper_interval": "500ms"}
     with BrokerProcess(tmp_path_factory.mktemp("trimmed"), topics=topics, storage=storage) as broker:
@@ -433,8 +433,7 @@ def test_retention_releases_unacknowledged_messages(tmp_path_factory: pytest.Tem
         client.close()
         back = RawClient5.connected(broker.port, "holds", clean_start=False, **EXPIRY, receive_maximum=10)
         assert back.session_present
-        for message in held:
-            back.send(packets5.ack(0x40, message.packet_id))  # too late: the messages are deleted
+        assert [message.payload for message in back.messages(10)] == [message.payload for message in held]  # copies
         publish_all(broker.port, "trimmed/x", [b"-1 end"])
         numbers: list[int] = []
         while not numbers or numbers[-1] != -1:
