@@ -16,6 +16,7 @@ _TIME_ERROR = 5  # the result for STA_UNSYNC, which a boot, a step and nine hour
 _NTPD_START_ERROR_US = 16
 _ERROR_US_PER_S = 500  # what the kernel adds to `maxerror`
 _TRIAL_TIMEOUT_S = 10
+_SURVIVED = b"survived"
 
 
 class Timex(ctypes.Structure):
@@ -66,13 +67,14 @@ def _is_unfiltered() -> bool:
 
 def _child_survives_call() -> bool:
     """Try the call in a child, which inherits the filter. A systemd unit without `SystemCallErrorNumber=` kills it."""
-    command, quiet = [sys.executable, "-I", "-S", __file__], subprocess.DEVNULL
+    command = [sys.executable, "-I", "-S", __file__]
     with suppress(OSError, subprocess.SubprocessError):
-        subprocess.run(command, stdin=quiet, stdout=quiet, stderr=quiet, timeout=_TRIAL_TIMEOUT_S, check=True)  # noqa: S603  this file
-        return True
+        child = subprocess.run(command, input=b"", capture_output=True, timeout=_TRIAL_TIMEOUT_S, check=False)  # noqa: S603  this file
+        return child.stdout == _SURVIVED  # a program that ignores SIGCHLD gets no exit code
     return False
 
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # SIGSYS would leave a core dump
     ctypes.CDLL(None).adjtimex(ctypes.byref(Timex()))
+    sys.stdout.buffer.write(_SURVIVED)
