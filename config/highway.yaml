@@ -262,6 +262,7 @@ sinks: {}
 #       table: readings
 #     influxdb: {url: "http://influx.example:8086/write?db=plant", token: {file: influx.token}, measurement: plant, tags: [site]}
 #     http: {url: "https://app.example/readings", token: {file: app.token}, cafile: ca.pem} # influxdb takes cafile too
+#     notify: {urls: {file: notify.urls}, pause: 10s..5m} # e-mail, ntfy, Telegram, Slack and others
 #     parquet: {directory: /srv/readings, period: hour} # or day
 
 # Settings for the whole data directory. The defaults suit a machine with its own disk.

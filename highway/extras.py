@@ -11,6 +11,7 @@ from pathlib import Path
 # Extra -> its requirements in pyproject.toml, separated by spaces.
 REQUIREMENTS = {
     "jetstream": "nats-py>=2.17",
+    "notify": "apprise>=2.4",
     "parquet": "pyarrow>=18",
     "postgresql": "asyncpg>=0.30",
     "query": "duckdb>=2 pyarrow>=18",

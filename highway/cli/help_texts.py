@@ -97,6 +97,7 @@ highway sink resume archive
 highway sink retry archive
 highway sink seek archive --to 2026-12-25
 highway sink show archive
+highway sink test phone
 highway status
 highway status --json -c /etc/highway/highway.yaml
 highway sub -t 'highway/#' -v

@@ -1,16 +1,21 @@
-"""`highway sink`: show the sinks of the running broker, pause them, and move their positions."""
+"""`highway sink`: show the sinks of the running broker, pause them, move their positions, and test them."""
 
 import copy
+from pathlib import Path
 
 import click
 
+from highway.cli.admin_socket import listed
 from highway.cli.bridge import bridge
+from highway.cli.config_search import config_option, find_configuration, unused_file_hint
+from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
+from highway.cli.output import json_option, print_objects, remark
 
 
 @click.group(cls=Noun)
 def sink() -> None:
-    """Show, pause and resume the sinks, which write to databases and files.
+    """Show, pause and test the sinks, which write to databases and files, or notify people.
 
     Exit code 1 when no broker runs on the data directory, 3 when the sink doesn't exist.
     """
@@ -22,3 +27,30 @@ for _verb in ("list", "show", "retry", "seek", "pause", "resume"):
 sink.commands["list"].help = "List every sink: state, lag, rate, and the time until it has caught up."
 for _command in sink.commands.values():
     _command.help = (_command.help or "").replace("bridge or sink", "sink").replace("highway bridge", "highway sink")
+
+
+@sink.command()
+@click.argument("name")
+@config_option()
+@json_option
+def test(name: str, config_file: Path | None) -> int:
+    """Send a trial with the sink NAME, according to the configuration. No broker needs to run.
+
+    A `notify` sink sends a sentence to each of its URLs, and an `http` sink posts an empty list.
+    Exit code 1 when a trial fails, 3 when the sink doesn't exist.
+    """
+    from highway.sinks.trials import try_sink  # noqa: PLC0415  slow to import
+
+    source = find_configuration(config_file)
+    if hint := unused_file_hint(source):
+        remark(hint)
+    sinks = source.load().file.sinks
+    if name not in sinks:
+        raise CommandError(f"there is no sink {name!r}; existing sinks: {listed(list(sinks))}", Exit.NOT_FOUND)
+    if sinks[name].notify is None and sinks[name].http is None:
+        raise click.UsageError(
+            "only `notify` and `http` sinks have a trial; `highway sink list` shows the others' errors"
+        )
+    trials = [{"target": target, "error": error or None} for target, error in try_sink(name, sinks[name])]
+    print_objects(trials, lambda trial: {"TARGET": trial["target"], "RESULT": trial["error"] or "sent"})
+    return Exit.FAILURE if any(trial["error"] for trial in trials) else Exit.SUCCESS

@@ -4,16 +4,17 @@ import re
 import ssl
 from collections.abc import Container, Mapping, Sequence
 from importlib.util import find_spec
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.descriptions import Description
 from highway.config.bridges import BridgeTlsSection, client_context
 from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
 from highway.config.problems import KeyPath
+from highway.config.secret_files import SecretError
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
 from highway.config.topic_entries import Coverage
 from highway.config.yaml_loader import Document
@@ -22,8 +23,13 @@ from highway.exporting.rows import RESERVED_NAMES
 from highway.extras import install_command
 from highway.mqtt.topics import intersection
 
-TARGETS = ("parquet", "postgresql", "influxdb", "http")
-_LIBRARIES = {"parquet": "pyarrow", "postgresql": "asyncpg"}  # by target, whose extra has the same name
+TARGETS = ("parquet", "postgresql", "influxdb", "http", "notify")
+_LIBRARIES = {
+    "notify": "apprise",
+    "parquet": "pyarrow",
+    "postgresql": "asyncpg",
+}  # by target, whose extra has the same name
+_ONE_URL = re.compile(r"[a-zA-Z0-9]{1,32}://(?!.*[\s,]\w+://|.*\s#).*")  # without a second one or a comment
 _TABLE = rf"{NAME}(\.{NAME})?"
 
 
@@ -127,8 +133,32 @@ class InfluxdbSection(PostedSection):
     """Columns to write as tags. The topic is always a tag."""
 
 
+class NotifySection(Section):
+    """People, by e-mail, ntfy, Telegram, Slack or another service of the library Apprise."""
+
+    urls: SecretFileSection
+    """A URL of Apprise in each line. The sink notices a change of the file by itself."""
+    pause: Backoff = (10_000, 300_000)
+    """Pause after a notification: the first and the longest. It doubles while messages keep coming. The messages of
+    a pause become one summary."""
+
+    def read_urls(self) -> dict[str, int]:
+        """Return the URLs with the numbers of their lines. Raises SecretError, which quotes nothing of the file."""
+        urls: dict[str, int] = {}
+        for number, line in enumerate(map(str.strip, self.urls.read().splitlines()), 1):
+            if not line or line.startswith("#"):
+                continue
+            if not _ONE_URL.fullmatch(line):
+                remedy = "write one URL in each line, such as ntfys://ntfy.example/alarms, without quotes or a comment"
+                raise SecretError(f"{self.urls.file}:{number}: {remedy}")
+            urls.setdefault(line, number)
+        if not urls:
+            raise SecretError(f"{self.urls.file} has no URL")
+        return urls
+
+
 class SinkSection(Section):
-    """A target for the messages of some topics. It needs exactly one of `parquet`, `postgresql`, `influxdb` and `http`."""
+    """A target for the messages of some topics. It needs exactly one of the keys from `parquet` to `notify`."""
 
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
@@ -139,7 +169,7 @@ class SinkSection(Section):
     payload: bool | None = None
     """Write the whole payload, too. Default: only if the sink names no columns."""
     start: Literal["earliest", "latest"] = "earliest"
-    """Where a new sink starts: with the oldest stored message, or with the next one."""
+    """Where a new sink starts: with the oldest stored message, or with the next one. Default for `notify`: latest."""
     backoff: Backoff = (1000, 60_000)
     """Pause before another attempt after a failure: the first and the longest."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
@@ -148,6 +178,12 @@ class SinkSection(Section):
     postgresql: PostgresqlSection | None = None
     influxdb: InfluxdbSection | None = None
     http: HttpSinkSection | None = None
+    notify: NotifySection | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _spare_people_old_messages(cls, keys: Any) -> Any:
+        return {"start": "latest", **keys} if isinstance(keys, dict) and keys.get("notify") is not None else keys
 
     @property
     def has_payload(self) -> bool:
@@ -170,7 +206,7 @@ def with_described_columns(
     for name, section in sinks.items():
         descriptions = _descriptions_for(section.topics, entries)
         chosen = section.columns
-        if "columns" not in section.model_fields_set:
+        if "columns" not in section.model_fields_set and section.notify is None:
             chosen = {field.name: ColumnSection() for one in descriptions for field in one.fields}
         columns = {}
         for column_name, column in chosen.items():
@@ -215,6 +251,9 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
             document.add((*path, "influxdb", "measurement"), "InfluxDB ignores lines that begin with '#': remove it")
         if section.parquet is not None and "timeout" in section.model_fields_set:
             document.warn((*path, "timeout"), "this has no effect on Parquet files: remove it")
+        for key in ("columns", "time_field", "payload") if section.notify is not None else ():
+            if getattr(section, key) not in (None, {}):
+                document.warn((*path, key), "this has no effect on `notify`: remove it")
         for number, topic_filter in enumerate(section.topics):
             if is_reserved(topic_filter.encode()):
                 document.warn((*path, "topics", number), "no log stores the broker's own topics, so the sink gets none")
@@ -226,12 +265,17 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
 
 
 def _check_target(document: Document, path: KeyPath, target: Section) -> None:
-    """Check the library and the certificates that a target needs."""
+    """Check the library and the files that a target needs."""
     kind = str(path[-1])
     if kind in _LIBRARIES and find_spec(_LIBRARIES[kind]) is None:
         # This is no error, because the broker works without the sink, and the messages wait.
         what = f"the extra `{kind}` is missing, so this sink can't work; install it with: {install_command(kind)}"
         document.warn(path, what)
+    if isinstance(target, NotifySection):
+        try:
+            target.read_urls()
+        except SecretError as error:
+            document.add((*path, "urls"), str(error))
     if isinstance(target, PostedSection) and target.cafile is not None:
         if urlsplit(target.url).scheme != "https":
             document.add((*path, "cafile"), "this needs a `url` that begins with https://")

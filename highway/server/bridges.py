@@ -15,6 +15,7 @@ from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.sinks.database import DatabaseSink
 from highway.sinks.http import HttpTarget
 from highway.sinks.influxdb import InfluxdbTarget
+from highway.sinks.notify import NotifySink
 from highway.sinks.parquet import ParquetSink
 from highway.sinks.postgresql import PostgresqlTarget
 
@@ -68,6 +69,8 @@ class Bridges:
             return Bridge(self._broker, name, section, client_id, self._is_sent_out)
         if section.parquet is not None:
             return ParquetSink(self._broker, name, section, client_id)
+        if section.notify is not None:
+            return NotifySink(self._broker, name, section, client_id)
         if section.http is not None:
             return DatabaseSink(self._broker, name, section, client_id, HttpTarget(section))
         if section.influxdb is not None:

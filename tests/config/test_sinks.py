@@ -101,6 +101,39 @@ def test_a_missing_extra_is_named_with_its_command(load, monkeypatch):
     assert warning.endswith("'asyncpg>=0.30'")
 
 
+def test_a_sink_for_people_starts_with_the_next_message_and_has_no_columns(load, tmp_path):
+    (tmp_path / "secret").write_bytes(b"\xef\xbb\xbf# Anna\r\n json://a/#b \r\n\r\njson://c\r\njson://c\r\n")
+    text = "topics: [{topic: a, log: a, fields: {t: {unit: V}}}]\nsinks: {up: {topics: [a], notify: {urls: {file: secret}}}}"
+    settings = load(text)
+    sink = settings.file.sinks["up"]
+    assert (sink.start, sink.columns, sink.notify.read_urls()) == ("latest", {}, {"json://a/#b": 2, "json://c": 4})
+    assert load(to_yaml(settings)).file.sinks["up"] == sink
+    assert load(text.replace("notify", "start: earliest, notify")).file.sinks["up"].start == "earliest"
+    assert any("no effect" in line for line in load(text.replace("notify", "payload: true, notify")).warnings)
+
+
+@pytest.mark.parametrize(
+    ("notify", "file", "expected"),
+    [
+        *(
+            ("{urls: {file: secret}}", f"json://a\n{line}", "secret:2: write one URL in each line")
+            for line in ("hush", "'json://hush'", "- json://hush", "json://hush, json://b", "json://hush # Anna")
+        ),
+        ("{urls: {file: secret}}", "# json://hush", "has no URL"),
+        *(
+            (notify, "", "sinks.up.notify")
+            for notify in ("tgram://hush", "[tgram://hush]", "{urls: 'tgram://hush'}", "{urls: ['tgram://hush']}")
+        ),
+        ("{url: 'tgram://hush'}", "", "urls"),
+    ],
+)
+def test_a_mistake_in_the_urls_of_people_shows_none_of_them(load, tmp_path, notify, file, expected):
+    (tmp_path / "secret").write_text(file)
+    with pytest.raises(ConfigError, match=expected) as error:
+        load(f"sinks:\n  up:\n    topics: [a]\n    notify: {notify}\n")
+    assert "hush" not in str(error.value).replace(str(tmp_path), "")
+
+
 def test_a_bridge_and_a_sink_need_different_names(load):
     bridge = "bridges:\n  up: {addresses: ['a:1'], topics: ['a/# out']}\n"
     with pytest.raises(ConfigError, match=r"c.yaml:4:3: sinks.up: a bridge has this name, too"):

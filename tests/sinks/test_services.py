@@ -1,0 +1,130 @@
+"""What Apprise sends for a text. The hosts of public services are replaced by a server on loopback."""
+
+import asyncio
+import io
+import json
+import logging
+import socket
+import sys
+
+import pytest
+
+from highway.sinks.sentences import Sentence, Summary
+from highway.sinks.services import Service
+from highway.sinks.sink import TargetError
+from tests.harness.broker_process import free_port
+from tests.sinks.mail_server import IGNORE_PGPY, MailServer
+
+pytestmark = IGNORE_PGPY
+
+MARKUP = "a_b_: *bold* <b>x</b> @everyone <@123> <!channel> [label](http://127.0.0.1/)"
+SLACK = "slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
+TELEGRAM = "tgram://123456789:abcdefg_hijklmnop/4711"
+DISCORD = f"discord://{'1' * 24}/{'t' * 64}"
+
+
+@pytest.fixture(autouse=True)
+def _only_loopback(monkeypatch, web):
+    from apprise.plugins import discord, slack, telegram
+
+    monkeypatch.setattr(slack.NotifySlack, "webhook_url", web.url)
+    monkeypatch.setattr(telegram.NotifyTelegram, "notify_url", f"{web.url}/bot")
+    monkeypatch.setattr(discord.NotifyDiscord, "notify_url", web.url)
+    monkeypatch.setenv("no_proxy", "*")
+    resolve = socket.getaddrinfo
+
+    def resolve_loopback(host, *arguments, **more):
+        assert host == "127.0.0.1"
+        return resolve(host, *arguments, **more)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_loopback)
+
+
+def send(url, *texts, timeout_ms=10_000):
+    return asyncio.run(Service(1, url, timeout_ms).send(texts))
+
+
+def posted(web, url, *texts):
+    assert send(url, *texts) == ""
+    return json.loads(web.taken[-1].body)
+
+
+def test_a_mail_is_plain_text_with_its_first_line_as_the_subject():
+    with MailServer() as server:
+        send(server.url, f"{MARKUP} °C\n\nmore")
+    (mail,) = server.mails
+    assert (mail.get_content_type(), mail["Subject"]) == ("text/plain", f"{MARKUP} °C")
+    assert server.texts() == [f"{MARKUP} °C\n\nmore"]
+
+
+def test_chat_services_show_no_markup_and_mention_nobody(web):
+    ntfy = posted(web, f"ntfy://{web.address}/alarms?mode=private", MARKUP)["message"]
+    assert "X-Markdown" not in web.taken[-1].headers
+    assert ntfy.replace("\u200b", "") == MARKUP
+    slack = posted(web, SLACK, MARKUP)
+    assert slack["mrkdwn"] is False
+    slack = slack["attachments"][0]["text"]
+    telegram = posted(web, TELEGRAM, MARKUP)
+    assert telegram["parse_mode"] == "HTML"
+    telegram = telegram["text"].removeprefix("<b>Highway</b>")
+    assert "<" not in slack + telegram
+    assert "&nbsp;" not in telegram  # which Telegram doesn't know
+    discord = posted(web, DISCORD, MARKUP)["content"]
+    mattermost = posted(web, f"mmost://{web.address}/{'t' * 26}", MARKUP)["text"]
+    assert all(r"a\_b\_: \*bold\*" in text for text in (discord, mattermost))
+    for text in (ntfy, slack, telegram, discord, mattermost):
+        assert [active for active in ("@everyone", "<@", "<!", "](") if active in text] == []
+    assert not any(b"github" in request.body for request in web.taken)
+
+
+@pytest.mark.parametrize(("url", "key", "limit"), [(DISCORD, "content", 2000), (TELEGRAM, "text", 4096)])
+def test_a_long_text_is_one_message_that_the_service_takes(web, url, key, limit):
+    summary = Summary()
+    for number in range(500):
+        summary.add(Sentence("silent", f"sensor {number} is silent" + " and so on" * 15))
+    text = posted(web, url, *summary.texts())[key]
+    assert len(text) <= limit
+    assert "500 alarms" in text
+    assert "Not listed" in text
+    assert len(posted(web, url, "x" * 5000)[key]) <= limit
+    assert len(web.requests) == 2
+
+
+@pytest.mark.parametrize("more", [",gone@plant.example", "&cc=gone@plant.example"])
+def test_an_unknown_address_does_not_let_the_others_get_the_mail_again(more):
+    with MailServer() as server:
+        assert "not all recipients" in send(server.url + more, "warm")
+        assert server.texts() == ["warm"]
+        with pytest.raises(TargetError, match="550"):
+            send(server.url.replace("anna", "gone"), "warm")
+
+
+def test_errors_say_why_and_neither_they_nor_the_log_show_a_secret(web, caplog, monkeypatch):
+    caplog.set_level(logging.DEBUG)
+    log = io.StringIO()  # caplog also gets the lines that the root logger doesn't
+    monkeypatch.setattr(logging.getLogger(), "handlers", [logging.StreamHandler(log)])
+    web.answer = lambda _: (403, {})
+    dead = f"127.0.0.1:{free_port()}"
+    for url, reason in [
+        (f"ntfy://anna:hush%21hush@{web.address}/hush-topic?mode=private", "403"),
+        (f"json://{dead}/hushpath?token=hushtoken", "refused"),
+        (f"mailto://anna:hushword@{dead}?from=a@plant.example&mode=insecure", "refused"),
+        ("tgram://123456789:hush_hijklmnop/4711", "403"),
+        ("slack://hush/hush!/hush?", "Slack"),
+        ("nothing://hush", "can't use this URL"),
+    ]:
+        with pytest.raises(TargetError, match=reason) as caught:
+            send(url, "warm")
+        assert "hush" not in str(caught.value)
+    assert "hush" not in log.getvalue()
+
+
+def test_a_service_that_never_answers_fails_after_the_timeout():
+    with socket.create_server(("127.0.0.1", 0)) as mute, pytest.raises(TargetError, match=r"timeout=0\.1"):
+        send(f"json://127.0.0.1:{mute.getsockname()[1]}/", "warm", timeout_ms=100)
+
+
+def test_without_apprise_the_error_has_the_command(monkeypatch):
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    with pytest.raises(TargetError, match=r"install.* 'apprise>="):
+        send("json://127.0.0.1:1/", "warm")
