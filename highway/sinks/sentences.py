@@ -53,7 +53,8 @@ def _alarm(sensor: str, alarm: dict[str, Any]) -> Sentence:
     if "field" not in alarm:
         kind, form = _SILENCE[alarm["state"]]
         return Sentence(kind, form.format(sensor=sensor, time=time, last=_time(alarm["last_ms"])))
-    kind, form = _VALUES[alarm["state"]]
+    has_lost_its_rule = alarm["state"] == "ok" and alarm["value"] is None
+    kind, form = _VALUES["unwatched" if has_lost_its_rule else alarm["state"]]
     field, unit = _line(str(alarm["field"]), _MAX_NAME_CHARS), alarm.get("unit") or ""
     value, limit = (_quantity(alarm.get(key), unit) for key in ("value", "limit"))
     return Sentence(kind, form.format(sensor=sensor, field=field, value=value, limit=limit, time=time))

@@ -332,7 +332,7 @@ def test_sinks_are_found_under_sink_and_still_under_bridge(admin):
     assert admin("sink").out.split()[0] == "SINK"
     for noun, names in ("sink", ["files"]), ("bridge", ["up", "files"]):
         assert [json.loads(line)["bridge"] for line in admin(noun, "--json").out.splitlines()] == names
-    assert set(GROUPS["highway", "sink"].commands) == set(GROUPS["highway", "bridge"].commands) - {"test"}
+    assert set(GROUPS["highway", "sink"].commands) == set(GROUPS["highway", "bridge"].commands)
     for verb in (["show"], ["pause"], ["resume"], ["retry"], ["seek", "--to", "2026-01-01"]):
         assert admin("sink", *verb, "up")[::2] == (3, "Error: there is no sink 'up'; existing sinks: files\n")
     assert admin("sink", "pause", "files").code == admin("sink", "resume", "files").code == 0

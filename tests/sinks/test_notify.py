@@ -49,6 +49,16 @@ def test_500_silent_sensors_are_one_or_two_mails(new_sink, mail, notify):
     assert sum(int(one["Subject"].split()[0]) if "alarms" in one["Subject"] else 1 for one in mail.mails) == 500
 
 
+def test_a_warm_freezer_is_one_mail(new_sink, mail, notify):
+    fields = {"temp": {"unit": "°C", "alarm": {"above": -15}}}
+    broker = {"topics": [{"topic": "plant/#", "log": "plant", "fields": fields}]}
+    sink = new_sink(broker, topics=["$highway/alarms/#"], notify=notify(mail.url))
+    sink.publish("plant/box", {"temp": -20}, {"temp": -8})
+    wait_until(mail.texts)
+    (text,) = mail.texts()
+    assert text.startswith("plant/box: temp is -8 °C, above the limit of -15 °C (")
+
+
 def test_a_new_sink_sends_old_messages_only_after_a_seek(new_sink, web, mail, notify):
     sink = new_sink(http={"url": web.url})
     sink.publish("plant/a", b"old")

@@ -110,7 +110,7 @@ def test_errors_say_why_and_neither_they_nor_the_log_show_a_secret(web, caplog, 
         (f"json://{dead}/hushpath?token=hushtoken", "refused"),
         (f"mailto://anna:hushword@{dead}?from=a@plant.example&mode=insecure", "refused"),
         ("tgram://123456789:hush_hijklmnop/4711", "403"),
-        ("slack://hush/hush!/hush?", "Slack"),
+        ("tgram://1:hush/4711?mdv=hush&topic=hush", "(hidden)"),
         ("nothing://hush", "can't use this URL"),
     ]:
         with pytest.raises(TargetError, match=reason) as caught:
