@@ -7,8 +7,12 @@ in the order that the seed decides. The test suite leaves out the faults that ta
 In the end, each reading must be in the central log once and in the Parquet files once. It must be in PostgreSQL once,
 or be set aside and named. After `highway bridge retry`, PostgreSQL must have these, too. Each command must be on the
 gateway once and in the order of its topic, or be set aside until a retry.
+
+With `--gateway PYTHON` or `--centre PYTHON`, that side is the release that is installed for another Python. Otherwise some
+commands have QoS 0, which earlier releases may lose.
 """
 
+import argparse
 import contextlib
 import json
 import random
@@ -25,7 +29,7 @@ import duckdb
 from highway.forwarding.positions import MIN_BACKLOG
 from tests.bridge.conftest import QUICK, Forwarding, restore_in_place, save
 from tests.harness import http
-from tests.harness.broker_process import PROGRAM, BrokerProcess, wait_until
+from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.databases import Postgresql
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.fork_server import ForkServer
@@ -69,7 +73,11 @@ SERVE = "import runpy; runpy.run_module('highway', run_name='__main__')"
 class Ledger:
     """One run. Each reading has a number, and `count` have been published. Commands have numbers of their own."""
 
-    def __init__(self, directory, database, seed):
+    def __init__(self, directory, database, seed, *, gateway_python=None, centre_python=None):
+        # With -I, a Python doesn't find the package of this checkout.
+        self.gateway_python = [gateway_python, "-I"] if gateway_python else [sys.executable]
+        self.centre_python = [centre_python, "-I"] if centre_python else [sys.executable]
+        self.has_qos_0 = not gateway_python and not centre_python
         self.count = 0
         self.commands = []  # the topic of each
         self.too_large = []  # numbers of the commands that the gateway refuses
@@ -94,7 +102,7 @@ class Ledger:
             "auth": {"anonymous": True, "acl": ALLOWED},
         }
         self.central = Forwarding(directory / "central", **self.central_settings)
-        self.central.process.program = [sys.executable, "-c", HURRIED]
+        self.central.process.program = [*self.centre_python, "-c", HURRIED]
 
     def run(self, rounds, *, has_long_faults=False):
         """Return the number of readings that PostgreSQL has refused."""
@@ -117,6 +125,7 @@ class Ledger:
                 self.central.process.restart,
                 self.database.restart,
                 self.proxy.cut,
+                self.dead_link,
                 self.end_session,
                 self.reload_gateway,
                 self.refuse_command,
@@ -147,7 +156,9 @@ class Ledger:
             "limits": {"max_packet": f"{GATEWAY_PACKET_BYTES}B"},
             "bridges": {"up": self.bridge},
         }
-        return Forwarding(self.directory / "gateway", **self.gateway_settings)
+        gateway = Forwarding(self.directory / "gateway", **self.gateway_settings)
+        gateway.process.program = [*self.gateway_python, "-m", "highway"]
+        return gateway
 
     def is_subscribed(self):
         sessions = http.request(self.central.process.data / "admin.sock", "/api/v1/sessions").json()
@@ -180,7 +191,11 @@ class Ledger:
 
     def command(self, topic, count, size=0):
         numbers = range(len(self.commands), len(self.commands) + count)
-        publish_all(self.central.process.port, topic, [(b"%d" % number).ljust(size) for number in numbers])
+        with self.central.process.client("commands") as office:
+            for number in numbers:
+                # The acknowledgement of the last one shows that all are stored.
+                is_qos_0 = self.has_qos_0 and number % 2 and number != numbers[-1]
+                office.publish(topic, (b"%d" % number).ljust(size), qos=0 if is_qos_0 else 1)
         self.commands += [topic] * count
 
     def publish_on(self, topic, count):
@@ -251,6 +266,14 @@ class Ledger:
         self.wait_for_commands(self.gateway)
         restore_in_place(self.central.process, saved)
 
+    def dead_link(self):
+        """Send commands into a link that has died without a reset."""
+        self.gateway.wait_until_connected()
+        self.proxy.stall()
+        self.command_all()
+        self.proxy.cut()
+        self.proxy.flow()
+
     def end_session(self):
         """End the session at the centre, in which commands wait."""
         self.disconnect()
@@ -290,6 +313,7 @@ class Ledger:
         self.gateway.process.stop()
         bridge = self.bridge | {"addresses": [f"127.0.0.1:{self.central.process.port}"]}
         copy = Forwarding(self.directory / "copy", **self.gateway_settings | {"bridges": {"up": bridge}})
+        copy.process.program = self.gateway.process.program
         shutil.copytree(self.gateway.process.data, copy.process.data, ignore=shutil.ignore_patterns("*.sock"))
         with copy.process:
             self.command_all()
@@ -333,18 +357,18 @@ class Ledger:
         self.proxy.delay(0)
 
     def wrong_clock_of_gateway(self):
-        self.wrong_clock(self.gateway.process, SERVE, PROGRAM)
+        self.wrong_clock(self.gateway.process, self.gateway_python, SERVE)
 
     def wrong_clock_of_centre(self):
-        self.wrong_clock(self.central.process, HURRIED, self.central.process.program)
+        self.wrong_clock(self.central.process, self.centre_python, HURRIED)
 
-    def wrong_clock(self, process, script, usual):
+    def wrong_clock(self, process, python, script):
         """Start a broker, while readings and commands wait, with a clock that is a year ahead or behind, or in 1970."""
         self.disconnect()
         self.publish()
         shift_s = self.random.choice([YEAR_S, -YEAR_S, 60 - int(time.time())])
         process.stop()
-        process.program = [sys.executable, "-c", SHIFTED.format(shift_s) + script]
+        usual, process.program = process.program, [*python, "-c", SHIFTED.format(shift_s) + script]
         process.start()
         self.publish()
         self.proxy.flow()
@@ -414,16 +438,22 @@ class Ledger:
 
 
 def main():
-    rounds = int(sys.argv[1])
-    seed = int(sys.argv[2]) if len(sys.argv) > 2 else random.SystemRandom().randrange(1 << 32)
-    print(f"seed {seed}", flush=True)  # noqa: T201  what a run by hand says
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("rounds", type=int)
+    parser.add_argument("seed", type=int, nargs="?", default=random.SystemRandom().randrange(1 << 32))
+    parser.add_argument("--gateway", metavar="PYTHON")
+    parser.add_argument("--centre", metavar="PYTHON")
+    options = parser.parse_args()
+    print(f"seed {options.seed}", flush=True)  # noqa: T201  what a run by hand says
     with (
         tempfile.TemporaryDirectory() as directory,
         Postgresql() as database,
         ForkServer() as BrokerProcess.fork_server,
     ):
-        ledger = Ledger(Path(directory), database, seed)
-        refused = ledger.run(rounds, has_long_faults=True)
+        ledger = Ledger(
+            Path(directory), database, options.seed, gateway_python=options.gateway, centre_python=options.centre
+        )
+        refused = ledger.run(options.rounds, has_long_faults=True)
     print(f"each of {ledger.count} readings once; {refused} were set aside, named and retried")  # noqa: T201
     print(f"each of {len(ledger.commands)} commands once; {len(ledger.too_large)} were set aside and retried")  # noqa: T201
 
