@@ -14,7 +14,7 @@ from typing import Any
 from highway.broker import Broker
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.extensions.ages import CLOCK
-from highway.broker.extensions.bridge_properties import TIME_TOPIC, VERSION, WANTS_TIME, number_in
+from highway.broker.extensions.bridge_properties import TIME_TOPIC, VERSION, VERSION_3, number_in
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
 from highway.config.units import parse_address
@@ -46,6 +46,7 @@ from .messages import Encoder, Identities
 from .outbound import STATE_PACKET_ID, Outbound
 from .queues import OwnValues, RetainedQueue
 from .remote_values import RemoteValues
+from .retained_refresh import RetainedRefresh
 from .send_rate import Pace
 from .set_aside import SetAside
 from .subscriptions import Subscriptions
@@ -87,7 +88,8 @@ class Bridge(Forwarder):
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
         self._bookmarks = Bookmarks(broker.core, name)
         self._aside = SetAside(broker, name, self.positions, self.counters)
-        self._subscriptions = Subscriptions(section, self.positions, self._bookmarks)
+        refresh = RetainedRefresh(broker.core, name, section)
+        self._subscriptions = Subscriptions(section, self.positions, self._bookmarks, refresh)
         self._lacks_ages = False  # `max_age` can't apply to the messages of the other broker
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
@@ -176,7 +178,8 @@ class Bridge(Forwarder):
         """Connect, and forward until the bridge is no longer wanted. Raises an error if the connection fails."""
         section, positions = self.section, self.positions
         await positions.look_for_logs()
-        connection, peer = await self._handshake.connect(self.address, self._connect_packet())
+        was_highway = bool(positions.memory.peers.get(self.address))
+        connection, peer = await self._handshake.connect(self.address, self._connect_packet(), was_highway=was_highway)
         self._broker.core.time.compare(peer.time_ms)
         self._has_packet_limit = peer.max_packet_bytes < MAX_PACKET_BYTES
         outbound = self._new_outbound(connection, peer)
@@ -251,7 +254,7 @@ class Bridge(Forwarder):
             packet.will = Will(self._remote_state_topic, b"0", 1, retain=True)
         if version == V5:
             packet.properties.add_user_property("bridge", VERSION)
-            packet.properties.add_user_property(WANTS_TIME, "1")
+            packet.properties.add_user_property("bridge", VERSION_3)
             packet.properties.receive_maximum = min(section.max_inflight, self._broker.core.settings.receive_maximum)
             if self._subscriptions.wanted:
                 self._bookmarks.introduce(packet.properties)
@@ -308,7 +311,7 @@ class Bridge(Forwarder):
             if isinstance(packet, PubackPacket):
                 outbound.acknowledged(packet)
             elif isinstance(packet, SubackPacket | UnsubackPacket):
-                self._subscriptions.answered(packet, _at_once if inbound is None else inbound.when_stored)
+                self._subscriptions.answered(packet, inbound)
                 if inbound is not None and (clock := packet.properties.first_user_property(CLOCK)):
                     inbound.set_clock(number_in(clock))
             elif isinstance(packet, PublishPacket) and packet.topic_name == TIME_TOPIC and not packet.qos:
@@ -406,10 +409,6 @@ class Bridge(Forwarder):
     def _local_state_topic(self) -> bytes:
         own = self.section.local_state_topic
         return _state_topic(self.name) if own is None else own.encode()
-
-
-def _at_once(then: Callable[[], None]) -> None:
-    then()
 
 
 def _state_topic(name: str) -> bytes:

@@ -5,9 +5,9 @@ import logging
 from dataclasses import dataclass, replace
 
 from highway.broker.extensions.ages import CLOCK
-from highway.broker.extensions.bridge_properties import VERSION, number_in
+from highway.broker.extensions.bridge_properties import VERSION, has_version_3, number_in
 from highway.config.bridges import BridgeSection
-from highway.mqtt import MAX_PACKET_BYTES, ConnackPacket, ConnectPacket, PropertyId, ReasonCode
+from highway.mqtt import MAX_PACKET_BYTES, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
 
 from .connection import Connection, ConnectionFailedError, NoAnswerError, connect
 
@@ -16,6 +16,13 @@ logger = logging.getLogger("highway.bridge")
 # An outage looks like a slow link. The time for connecting grows up to the longest `backoff`, but at least by this factor.
 MIN_GROWTH = 8
 MAX_ABANDONED = 3  # older attempts are taken for lost
+# Answers of an MQTT 5 broker that may mean that it takes no user properties. Azure Event Grid documents that, but no code.
+_UNEXPLAINED = (
+    ReasonCode.UNSPECIFIED_ERROR,
+    ReasonCode.MALFORMED_PACKET,
+    ReasonCode.PROTOCOL_ERROR,
+    ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +31,8 @@ class Peer:
 
     has_session: bool = False
     highway: str = ""  # the name of another Highway
-    is_current: bool = False  # it is a Highway with this version of `highway.broker.extensions.bridge_properties`
+    is_current: bool = False  # it is a Highway with at least version 2 of `extensions.bridge_properties`
+    has_version_3: bool = False
     keep_alive_s: int | None = None  # 5.0 [MQTT-3.2.2-21]
     receive_maximum: int = 65_535  # 5.0 [MQTT-3.3.4-7]
     max_packet_bytes: int = MAX_PACKET_BYTES  # 5.0 [MQTT-3.2.2-15]
@@ -47,6 +55,7 @@ def _peer_of(connack: ConnackPacket) -> Peer:
         has_session=connack.session_present,
         highway=highway,
         is_current=bool(highway) and granted.first_user_property("bridge") == VERSION,
+        has_version_3=bool(highway) and has_version_3(granted),
         keep_alive_s=granted.server_keep_alive,
         receive_maximum=granted.receive_maximum or unlimited.receive_maximum,
         max_packet_bytes=granted.maximum_packet_size or unlimited.max_packet_bytes,
@@ -58,6 +67,17 @@ def _peer_of(connack: ConnackPacket) -> Peer:
     )
 
 
+def _plain(packet: ConnectPacket) -> ConnectPacket:
+    """Return a CONNECT that doesn't show that it is a bridge's: without the bridge bit, and without user properties."""
+    properties = Properties({key: value for key, value in packet.properties.items() if key != PropertyId.USER_PROPERTY})
+    return replace(packet, is_bridge=False, properties=properties)
+
+
+def _is_unexplained(error: ConnectionFailedError, *, was_highway: bool) -> bool:
+    """Return whether a CONNECT may have failed because it wasn't plain. Some brokers close without an answer."""
+    return error.reason_code in _UNEXPLAINED or (error.by_peer and not error.reason_code and not was_highway)
+
+
 class Handshake:
     """Opens the connections of one bridge."""
 
@@ -65,35 +85,50 @@ class Handshake:
         self.timeout_s = section.connect_timeout / 1000  # for each step of the next attempt
         self._abandoned = 0  # attempts whose CONNECT may still arrive
         self._section = section
-        self._plain: set[str] = set()  # addresses that refuse the bridge bit
+        self._plain: set[str] = set()  # addresses that refuse the bridge bit, or user properties
 
-    async def connect(self, address: str, packet: ConnectPacket) -> tuple[Connection, Peer]:
-        """Connect, with the password as its file has it now. Raises HighwayError."""
+    async def connect(
+        self, address: str, packet: ConnectPacket, *, was_highway: bool = False
+    ) -> tuple[Connection, Peer]:
+        """Connect, with the password as its file has it now. Raises HighwayError.
+
+        `was_highway` tells whether a Highway has answered at this address the last time.
+        """
         if self._section.password is not None:
             password = await asyncio.to_thread(self._section.password.read)
             packet = replace(packet, password=password.encode())
-        plain = replace(packet, is_bridge=False)
-        if not packet.is_bridge or address in self._plain:
+        plain = _plain(packet)
+        if address in self._plain:
             return await self._log_in(address, plain)
         try:
             return await self._log_in(address, packet)
         except ConnectionFailedError as error:
-            is_refused = error.reason_code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION
-            if not is_refused and not error.by_peer:
+            is_refused = packet.is_bridge and error.reason_code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION
+            if not is_refused and not _is_unexplained(error, was_highway=was_highway):
                 raise
         connection, peer = await self._log_in(address, plain)
         if not is_refused:
-            # Some brokers close without an answer, but so does a bad link. Now that the link works, try once more.
-            # `peer` stays, because only the first answer tells whether the session was lost.
+            # The cause may have been a bad link, or a passing fault. Now that the other broker answers, try once more.
             connection.close()
             try:
-                connection, _ = await self._log_in(address, packet)
-            except ConnectionFailedError:
+                connection, again = await self._log_in(address, packet)
+            except ConnectionFailedError as error:
+                if not packet.is_bridge and not _is_unexplained(error, was_highway=was_highway):
+                    raise
                 connection, _ = await self._log_in(address, plain)
+                if not packet.is_bridge and not error.reason_code:
+                    # It may be a Highway behind a bad link, which can't recognise the repetitions of a plain client.
+                    return connection, peer  # so the next connection tries again
             else:
-                return connection, peer
+                # Only the first answer tells whether the session was lost.
+                return connection, replace(again, has_session=peer.has_session and again.has_session)
         self._plain.add(address)
-        logger.warning("%s refuses the bridge bit: using plain MQTT 3.1.1, in which it may send messages back", address)
+        if packet.is_bridge:
+            logger.warning(
+                "%s refuses the bridge bit: using plain MQTT 3.1.1, in which it may send messages back", address
+            )
+        else:
+            logger.info("%s refuses user properties in CONNECT: connecting without them", address)
         return connection, peer
 
     def explains_takeover(self) -> bool:

@@ -18,8 +18,10 @@ from typing import NamedTuple
 from highway.broker import Broker
 from highway.broker.extensions.ages import AGE
 from highway.broker.extensions.bridge_properties import (
+    HAS_QOS_0,
     NO_TRAIL,
     ORIGIN,
+    QOS,
     RESTORING,
     Trail,
     identity,
@@ -69,6 +71,22 @@ class Age(NamedTuple):
 
     age_ms: int
     clock_ms: int
+
+
+def split_qos(packet: PublishPacket, peer: Peer) -> int:
+    """Return the QoS with which a message was published, as far as it is known, and remove the property that tells it."""
+    if not peer.has_version_3 or HAS_QOS_0 not in packet.properties:
+        return packet.qos
+    properties = publish_properties(packet.properties)
+    pairs = list(properties.user_properties)
+    # It follows the last age. What the publisher has written comes before that.
+    last_age = max((index for index, (name, _) in enumerate(pairs) if name == AGE), default=len(pairs))
+    if pairs[last_age + 1 : last_age + 2] != [(QOS, "0")]:
+        return packet.qos
+    del pairs[last_age + 1]
+    properties[PropertyId.USER_PROPERTY] = pairs
+    packet.properties = encode_properties(properties, PacketType.PUBLISH)
+    return 0
 
 
 def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | None, Age | None]:
@@ -180,11 +198,14 @@ class Inbound:
             return None
         self._counters.received += 1
         topic_name = rule.rename(packet.topic_name)
+        has_qos_0 = not min(split_qos(packet, self._remote), rule.qos)
         block, origin, age = split_origin(packet, self._remote)
         block, trail = split_trail(block)
         longer = self._extend(trail, origin, packet.topic_name, topic_name)
         age_ms = self._age_ms(origin, age)
-        if longer is None or self._has_expired(rule, age_ms):
+        if longer is None or (origin is None and self._is_retained_here(topic_name, packet)):
+            return None
+        if self._has_expired(rule, age_ms):
             return None
         own_identity = self._identify(packet, topic_name, origin)
         if own_identity is None:
@@ -192,7 +213,19 @@ class Inbound:
         retain = packet.retain and self._section.retain == "keep" and not self._is_overtaken(topic_name)
         block += longer.encode()
         qos = min(packet.qos, 1)
-        return Command(packet.topic_name, topic_name, block, own_identity, packet.payload, qos, retain, age_ms)
+        return Command(
+            packet.topic_name, topic_name, block, own_identity, packet.payload, qos, retain, age_ms, has_qos_0
+        )
+
+    def _is_retained_here(self, topic_name: bytes, packet: PublishPacket) -> bool:
+        """Return whether a SUBSCRIBE has brought a value that this broker has. That is no news, however old it is."""
+        if not packet.retain or not self._remote.has_bookmarks:
+            return False
+        digest = _digest(packet.payload)
+        if self._last_retained.get(topic_name, digest) != digest:
+            return False  # another value has arrived, which may not be visible yet
+        own = self._broker.core.retained.get(topic_name)
+        return own is not None and own.payload == packet.payload
 
     def _count_if_foreign(self, topic_name: bytes) -> None:
         """Count a message that the session had for an earlier filter, or for the gateway that this one is a copy of."""
@@ -257,6 +290,8 @@ class Inbound:
             return b""
         if packet.retain and self._is_needless_copy(topic_name, packet.payload):
             return None
+        if packet.retain:
+            self._note_retained(topic_name, packet.payload)  # an overlapping filter brings it again
         return identity(RESTORING, 0)  # a retained message, which this broker may have already
 
     def _note_retained(self, topic_name: bytes, payload: bytes) -> None:

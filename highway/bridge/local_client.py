@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from highway.broker import Broker
 from highway.broker.access.authentication import Identity
-from highway.broker.extensions.bridge_properties import VERSION
+from highway.broker.extensions.bridge_properties import HAS_QOS_0, VERSION
 from highway.broker.message import mark_publisher
 from highway.errors import ProtocolError
 from highway.mqtt import V5, ConnectPacket, PubackPacket, ReasonCode, check_stored_properties, encode_publish
@@ -35,9 +35,10 @@ class Command(NamedTuple):
     properties: bytes
     identity: bytes  # further properties; b"" if it has none
     payload: bytes
-    qos: int
+    qos: int  # with which it has arrived; with 1, the other broker resends it until it is acknowledged
     retain: bool
     age_ms: int  # at its arrival; 0 if that is unknown
+    has_qos_0: bool = False  # it is stored with QoS 0, however it has arrived
 
 
 class Source(Protocol):
@@ -76,7 +77,8 @@ class LocalClient:
 
         Raises ProtocolError if this broker would close the connection because of it, or drop it without an answer.
         """
-        topic_name, properties, payload = command.topic_name, command.properties + command.identity, command.payload
+        topic_name, payload = command.topic_name, command.payload
+        properties = command.properties + (HAS_QOS_0 if command.has_qos_0 else b"") + command.identity
         if not topic_name:
             raise ProtocolError("the topic name is empty without its prefix")
         if exceeded := self._broker.router.exceeded_by(topic_name):

@@ -18,6 +18,7 @@ from highway.broker.extensions.bridge_properties import (
 )
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
 from highway.broker.extensions.generations import Generations
+from highway.broker.extensions.stamps import Stamp, StampWriter
 from highway.broker.message import Message, remaining, split_publisher
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
@@ -33,6 +34,9 @@ from highway.storage import FLAG_RETAIN, Record
 from .handshake import Peer
 
 MAX_ROUTES = 65_536  # topics whose rule is remembered
+_MAX_ADDED_BYTES = (
+    MAX_PRODUCER_BYTES + 100
+)  # to topic, properties and payload: the header, and an identity in either form
 
 
 class Producer(NamedTuple):
@@ -100,6 +104,7 @@ class Head:
 
     commit_ms: int
     properties: bytes  # without the identity
+    trail: Trail  # at the end of `properties`
     retain: int  # 1 for a message with RETAIN
     is_echo: bool  # it has come from the other broker
     is_looped: bool  # it has crossed too many bridges
@@ -130,6 +135,7 @@ class Encoder:
         self._section = section
         self._peer = peer
         self._inbound_prefix = inbound_prefix
+        self._stamps = StampWriter() if peer.has_version_3 else None
         self._has_properties = section.protocol == 5
         self._has_retain = peer.has_retain and section.retain == "keep"
 
@@ -146,6 +152,7 @@ class Encoder:
         return Head(
             commit_ms,
             (unexpired or b"") + longer.encode() if self._has_properties else b"",
+            longer,
             retain=int(bool(flags & FLAG_RETAIN) and self._has_retain),
             is_echo=publisher.startswith(self._inbound_prefix),
             is_looped=trail.hops >= self._section.max_hops,
@@ -168,7 +175,11 @@ class Encoder:
             middle = packet_id.to_bytes(2, "big")
         if self._has_properties:
             properties = head.properties
-            if self._peer.is_current and producer.name:
+            if self._stamps is not None and producer.name and self._surely_fits(message):
+                stamp = Stamp(producer.name, offset - producer.base, head.trail.hops, head.trail.original_ms)
+                properties = properties.removesuffix(Trail(stamp.hops, stamp.original_ms).encode())
+                properties += self._stamps.write(stamp)
+            elif self._peer.is_current and producer.name:
                 properties += identity(producer.name, offset - producer.base)
             elif self._peer.highway and producer.name not in ("", RESTORING):
                 # Version 1 takes the first properties with these names, which must not be the publisher's.
@@ -176,6 +187,11 @@ class Encoder:
             middle += property_block(properties)
         size = len(route.field) + len(middle) + len(payload)
         return b"".join((FIXED_HEADERS[first_byte][size], route.field, middle, payload))
+
+    def _surely_fits(self, message: Outgoing) -> bool:
+        """Return whether the other broker accepts the size of a message. A stamp that isn't sent would spoil its slot."""
+        _, route, head, payload = message
+        return len(route.field) + len(head.properties) + len(payload) + _MAX_ADDED_BYTES <= self._peer.max_packet_bytes
 
     def bundle(self, messages: Sequence[Outgoing], producer: Producer, packet_id: int) -> bytes:
         """Return one PUBLISH for many messages."""

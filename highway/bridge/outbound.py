@@ -16,6 +16,7 @@ from functools import cache
 from typing import NamedTuple
 
 from highway.broker.access.token_bucket import TokenBucket
+from highway.broker.extensions import stamps
 from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
 from highway.broker.message import expires
@@ -38,6 +39,7 @@ from .remote_values import RemoteValues
 from .send_rate import Pace
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
+MAX_UNBUNDLED = 16  # more messages are always bundled, which saves time on the other broker
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
 MIN_ROOM = CHUNK_RECORDS // 2  # for a bundle; waiting for a whole one could leave a quarter of the window unused
 CHUNK_BYTES = MAX_BUNDLE_BYTES - MAX_BUNDLED_BYTES
@@ -49,6 +51,7 @@ MAX_SPAN = 3 * WINDOW
 # Another make of broker may discard what exceeds its rate. So the first windows of a connection are answered whole before
 # the next one is sent, and no message overtakes a discarded one.
 WHOLE_WINDOWS = 10
+_HEADER_BYTES = 9  # of a small PUBLISH and its PUBACK
 
 
 class Flight(NamedTuple):
@@ -59,6 +62,13 @@ class Flight(NamedTuple):
     routes: Sequence[Route]
     producer: Producer
     size: int  # bytes
+
+
+def _stamped_bytes(message: Outgoing) -> int:
+    """Return about how many bytes a message takes as a PUBLISH with a stamp, together with its PUBACK."""
+    _, route, head, payload = message
+    own_bytes = len(head.properties) - len(head.trail.encode())
+    return _HEADER_BYTES + len(route.field) + own_bytes + stamps.USUAL_BYTES + len(payload)
 
 
 class Outbound:
@@ -229,14 +239,14 @@ class Outbound:
                 bundled.append(message)
             else:
                 if bundled:
-                    packets.append(self._bundle(reader, bundled, producer))
+                    packets += self._shortest(reader, bundled, producer)
                     bundled = []
                 packets.append(self._single(reader, message, producer))
             if self.stopped is not None:
                 break
             done += 1
         if bundled:
-            packets.append(self._bundle(reader, bundled, producer))
+            packets += self._shortest(reader, bundled, producer)
         return packets, done
 
     def _may_be_skipped(self, producer: Producer) -> bool:
@@ -298,13 +308,20 @@ class Outbound:
             self._values.accepted(route.local_name, reader.track, offset)
         return packet
 
-    def _bundle(self, reader: Reader, messages: Sequence[Outgoing], producer: Producer) -> bytes:
+    def _shortest(self, reader: Reader, messages: Sequence[Outgoing], producer: Producer) -> list[bytes]:
+        """Return a bundle of messages; or a PUBLISH for each, if these take fewer bytes because they have stamps."""
         packet_id = self._free_id()
         packet = self._encoder.bundle(messages, producer, packet_id)
+        if (
+            self._peer.has_version_3
+            and len(messages) <= MAX_UNBUNDLED
+            and sum(map(_stamped_bytes, messages)) < len(packet)
+        ):
+            return [self._single(reader, message, producer) for message in messages]
         offsets, routes, _, _ = zip(*messages, strict=True)
         self.packets_sent += 1
         self._begin(packet_id, Flight(reader, offsets, routes, producer, len(packet)))
-        return packet
+        return [packet]
 
     def _free_id(self) -> int:
         packet_id = self._last_id % MAX_PACKET_ID + 1

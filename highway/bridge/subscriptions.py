@@ -10,11 +10,11 @@ import json
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
 from functools import partial
 from itertools import cycle
 
-from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED, VISIT
+from highway.broker.access.token_bucket import Rate, TokenBucket
+from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED, VISIT, follows_retained
 from highway.broker.logs.losses import counts_as_lost
 from highway.config.bridges import BridgeSection
 from highway.forwarding.policy import Backoff
@@ -35,7 +35,9 @@ from highway.mqtt.topics import has_wildcard, intersection, matches
 from .bookmarks import Bookmarks
 from .connection import Connection, words
 from .handshake import Peer
+from .inbound import Inbound
 from .outbound import STATE_PACKET_ID
+from .retained_refresh import RetainedRefresh
 
 logger = logging.getLogger("highway.bridge")
 
@@ -44,6 +46,8 @@ GAP_TOPICS = b"$gap/"  # another Highway reports there what it has deleted befor
 MAX_REMEMBERED_GAPS = 100
 # Without messages, one filter gets a new bookmark so often. An old one costs a longer search, and a larger count of `lost`.
 IDLE_RENEWAL_S = 3600.0
+# Bookmarks follow commands at once. Beyond this number, they do so once for each `keepalive`, which saves bytes.
+QUICK_RENEWALS = 10
 _ALWAYS, _IF_NEW = 0, 1  # Retain Handling
 
 
@@ -57,12 +61,15 @@ class Subscriptions:
     Each filter has a packet of its own, because brokers limit the size of a packet and the number of its filters.
     """
 
-    def __init__(self, section: BridgeSection, positions: Positions, bookmarks: Bookmarks) -> None:
+    def __init__(
+        self, section: BridgeSection, positions: Positions, bookmarks: Bookmarks, refresh: RetainedRefresh
+    ) -> None:
         self.wanted = {rule.topic_filter.decode(): rule.qos for rule in reversed(section.rules()) if rule.inbound}
         self.refused: dict[str, str] = {}  # the reason, by filter
         self._section = section
         self._positions = positions
         self._bookmarks = bookmarks
+        self._refresh = refresh
         self._retries = Backoff(*section.backoff)
         self._packet_ids = cycle(range(STATE_PACKET_ID + 1, 65_536))
         self._unanswered: dict[int, str] = {}  # filters by packet id
@@ -76,13 +83,20 @@ class Subscriptions:
         self._obsolete: set[str] = set()  # filters
         self._moved: set[str] = set()  # filters whose bookmark is missing, or behind their messages
         self._received_at = self._renewed_at = 0.0
-        self._has_renewed = self._has_counted_loss = False
+        self._renewals = self._new_renewals()
+        self._has_counted_loss = False
+
+    def _new_renewals(self) -> TokenBucket:
+        interval_s = min(IDLE_RENEWAL_S, self._section.keepalive / 1000)
+        return TokenBucket(Rate(1, max(1, int(interval_s))), time.monotonic(), QUICK_RENEWALS)
 
     def begin(self, connection: Connection, peer: Peer, *, is_known: bool) -> None:
         """Subscribe on a new connection. `is_known` tells whether the bridge has been connected to this address before."""
         self._peer, self._unanswered, self._moved = peer, {}, set()
         self._received_at = self._renewed_at = time.monotonic()
-        self._has_renewed = self._has_counted_loss = False
+        self._renewals = self._new_renewals()
+        self._has_counted_loss = False
+        self._refresh.begin_round(())
         if self._section.clean_session:
             self._forget()
         granted, bookmarks = self._positions.memory.subscriptions, self._own_bookmarks()
@@ -133,6 +147,7 @@ class Subscriptions:
         elif matching := [one for one in self.wanted if matches(one.encode(), packet.topic_name)]:
             self._received_at = time.monotonic()
             self._moved.update(matching)
+            self._refresh.received(packet)
 
     def _note_gap(self, packet: PublishPacket) -> None:
         """Count the messages that a notice of another Highway reports as gone."""
@@ -144,6 +159,8 @@ class Subscriptions:
         if counts_as_lost(reason) and (count := self._count_new(packet.topic_name, first, last)):
             self._gaps.append((packet.topic_name, first, last))
             self._moved.update(self.wanted)
+            if self._peer.has_bookmarks:
+                self._refresh.note_gap()
             self._positions.add_lost(count)
             self._positions.store_memory()
             log = packet.topic_name.removeprefix(GAP_TOPICS).decode()
@@ -167,17 +184,32 @@ class Subscriptions:
             for topic_filter in list(self.refused):
                 self._subscribe(connection, topic_filter)
         if self._peer.has_bookmarks and not self._unanswered:
+            self._refresh_retained(connection)
+        if self._peer.has_bookmarks and not self._unanswered:
             self._renew_bookmarks(connection)
         self._end_obsolete(connection)
 
+    def _refresh_retained(self, connection: Connection) -> None:
+        """Ask for the retained messages again after a gap."""
+        outdated = self._refresh.outdated & self._confirmed
+        self._moved |= outdated  # only a new bookmark shows that retained messages were sent
+        if not outdated or self._refresh.round:
+            return
+        # Those that a new subscription is still getting may leave out topics, and so would the new request.
+        bookmarks = self._own_bookmarks()
+        self._refresh.begin_round(one for one in outdated if follows_retained(bookmarks.get(one, "")))
+        for topic_filter in self._refresh.round:
+            self._subscribe(connection, topic_filter, wants_retained=True)
+
     def _renew_bookmarks(self, connection: Connection) -> None:
-        """Subscribe again, which changes nothing but the bookmark. After messages, do so once for each `keepalive`."""
-        elapsed_s = time.monotonic() - self._renewed_at
-        if elapsed_s > IDLE_RENEWAL_S:
+        """Subscribe again, which changes nothing but the bookmark."""
+        now = time.monotonic()
+        if now - self._renewed_at > IDLE_RENEWAL_S:
             self._moved.add(next(self._in_turn))
         due = self._moved & self._confirmed
-        if due and (not self._has_renewed or elapsed_s > min(IDLE_RENEWAL_S, self._section.keepalive / 1000)):
-            self._renewed_at, self._has_renewed = time.monotonic(), True
+        if due and self._renewals.left(now) >= 1:
+            self._renewals.take(1, now)
+            self._renewed_at = now
             self._moved -= due
             for topic_filter in due:
                 self._subscribe(connection, topic_filter)
@@ -200,15 +232,17 @@ class Subscriptions:
         # Only a later packet shows that no large message is on its way.
         return not self._peer.highway or connection.packet_at - self._received_at > self._section.ack_timeout / 1000
 
-    def _subscribe(self, connection: Connection, topic_filter: str) -> None:
+    def _subscribe(self, connection: Connection, topic_filter: str, *, wants_retained: bool = False) -> None:
         name, peer = topic_filter.encode(), self._peer
         if has_wildcard(name) and not peer.has_wildcards:
             self._refuse(topic_filter, words(ReasonCode.WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED))
             return
         # Retained messages come once, and not after every outage. A new gateway may find the session of an old one.
         fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
-        handling = _IF_NEW if topic_filter in fetched else _ALWAYS
+        handling = _IF_NEW if topic_filter in fetched and not wants_retained else _ALWAYS
         qos = self.wanted[topic_filter]
+        if peer.has_version_3 and not self._section.clean_session:
+            qos = 1  # a command that isn't acknowledged could be lost on the link
         subscription = Subscription(name, qos)
         if connection.version == V5:
             subscription = Subscription(name, qos, no_local=True, retain_as_published=True, retain_handling=handling)
@@ -239,10 +273,8 @@ class Subscriptions:
         self._unanswered[packet_id] = topic_filter
         return packet_id
 
-    def answered(
-        self, packet: SubackPacket | UnsubackPacket, when_stored: Callable[[Callable[[], None]], None]
-    ) -> None:
-        """Handle an answer of the other broker. `when_stored` calls back once the messages before it are stored."""
+    def answered(self, packet: SubackPacket | UnsubackPacket, inbound: Inbound | None) -> None:
+        """Handle an answer of the other broker. `inbound` is None if the bridge wants no messages."""
         topic_filter = self._unanswered.pop(packet.packet_id, None)
         if topic_filter is None:
             return
@@ -253,22 +285,23 @@ class Subscriptions:
         elif max(packet.reason_codes) >= ReasonCode.UNSPECIFIED_ERROR:
             self._refuse(topic_filter, words(max(packet.reason_codes)))
         else:
-            if self._peer.has_bookmarks:
-                self._take_bookmark(packet, topic_filter, when_stored)
+            if self._peer.has_bookmarks and inbound is not None:
+                self._take_bookmark(packet, topic_filter, inbound)
             self.refused.pop(topic_filter, None)
             self._confirmed.add(topic_filter)
             memory.subscriptions = sorted({*memory.subscriptions, topic_filter})
         self._positions.store_memory()
 
-    def _take_bookmark(
-        self, packet: SubackPacket, topic_filter: str, when_stored: Callable[[Callable[[], None]], None]
-    ) -> None:
+    def _take_bookmark(self, packet: SubackPacket, topic_filter: str, inbound: Inbound) -> None:
         if not self._unanswered:  # so the other broker has the newest name
             self._bookmarks.visited(self._peer.highway)
         if packet.properties.first_user_property(REFUSED):
             self._count_lost_session()
+            self._refresh.note_gap()
         if bookmark := packet.properties.first_user_property(BOOKMARK):
-            when_stored(partial(self._bookmarks.set, self._peer.highway, topic_filter, bookmark))
+            inbound.when_stored(partial(self._bookmarks.set, self._peer.highway, topic_filter, bookmark))
+            if follows_retained(bookmark):
+                self._refresh.all_were_sent(topic_filter, inbound)
         elif topic_filter not in self._confirmed:
             self._moved.add(topic_filter)
 
@@ -282,6 +315,8 @@ class Subscriptions:
 
     def _refuse(self, topic_filter: str, reason: str) -> None:
         self._confirmed.discard(topic_filter)
+        if topic_filter in self._refresh.round:
+            self._refresh.begin_round(())  # the other filters must not wait for this one
         if self.refused.pop(topic_filter, None) != reason:
             logger.warning("the other broker refused a subscription to %r: %s", topic_filter, reason)
         self.refused[topic_filter] = reason  # at the end, so that the others are tried first

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness
 from tests.harness import http
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
@@ -21,6 +23,11 @@ from tests.harness.timing import PATIENCE_S
 TOPICS = [{"topic": "plant/#", "log": "plant"}]
 # Short times, so that a test need not wait for a bridge.
 QUICK = {"backoff": "20ms..100ms", "connect_timeout": "1s", "ack_timeout": "1s"}
+LAYOUTS = {
+    "one log": {},
+    "two logs": {"entries": ((b"commands/press/#", "press", Durability.SAFE), (b"#", "other", Durability.FAST))},
+    "per topic": {"entries": ((b"#", "each", Durability.BALANCED),), "per_topic": {"each": 100}},
+}
 
 
 class Forwarding:
@@ -116,6 +123,18 @@ def restore_in_place(process: BrokerProcess, saved: Path) -> None:
 def _clients_are_closed() -> Iterator[None]:
     yield
     close_all()
+
+
+@pytest.fixture
+def gateway(tmp_path_factory):
+    """Return a gateway in this process."""
+    return BrokerHarness(tmp_path_factory.mktemp("gateway"))
+
+
+@pytest.fixture
+def centre(tmp_path_factory, request):
+    """Return a centre in this process; the parameter is a key of LAYOUTS."""
+    return BrokerHarness(tmp_path_factory.mktemp("centre"), **LAYOUTS[getattr(request, "param", "one log")])
 
 
 @pytest.fixture

@@ -9,12 +9,13 @@ from dataclasses import replace
 import pytest
 
 from highway.bridge import set_aside
+from highway.bridge.subscriptions import QUICK_RENEWALS
 from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED
 from highway.broker.logs import removed_logs
 from highway.config import Source
 from highway.mqtt import V5
 from highway.mqtt.client import ClientProtocol
-from highway.storage import Durability
+from tests.bridge.conftest import LAYOUTS
 from tests.bridge.in_process import Fetching, fetch, new_bridge, publish, remove_topic_logs, settled
 from tests.bridge.test_records import delete_everything
 from tests.broker.harness import BrokerHarness
@@ -22,25 +23,10 @@ from tests.harness import packets, packets5
 
 ALL, PRESS = "commands/# in 1", "commands/press/# in 1"
 FRESH = {"direction": "in", "from": "commands/#", "max_age": "10s"}
-LAYOUTS = {
-    "one log": {},
-    "two logs": {"entries": ((b"commands/press/#", "press", Durability.SAFE), (b"#", "other", Durability.FAST))},
-    "per topic": {"entries": ((b"#", "each", Durability.BALANCED),), "per_topic": {"each": 100}},
-}
 
 
 def in_loop(test):
     return functools.wraps(test)(lambda *args, **kwargs: asyncio.run(test(*args, **kwargs)))
-
-
-@pytest.fixture
-def gateway(tmp_path_factory):
-    return BrokerHarness(tmp_path_factory.mktemp("gateway"))
-
-
-@pytest.fixture
-def centre(tmp_path_factory, request):
-    return BrokerHarness(tmp_path_factory.mktemp("centre"), **LAYOUTS[getattr(request, "param", "one log")])
 
 
 def command(centre, topic, *payloads, **settings):
@@ -112,6 +98,26 @@ async def test_a_copy_takes_no_command_from_the_original(gateway, centre, tmp_pa
     await fetch(copy, centre, filter_of_copy)
     assert stored(gateway) == [b"1", b"2", b"3"]
     assert stored(copy) == (stored(gateway) if filter_of_copy == ALL else [])
+
+
+@pytest.mark.parametrize(
+    ("entry", "client_id", "expected"),
+    [(ALL, "up-data", [b"waited", b"setting"]), (ALL, "another", [b"setting"]), (FRESH, "up-data", [])],
+    ids=["same client id", "another client id", "max_age"],
+)
+@in_loop
+async def test_a_replaced_gateway_gets_the_waiting_commands_of_its_client_id(
+    gateway, centre, tmp_path, entry, client_id, expected
+):
+    await fetch(gateway, centre, entry)
+    command(centre, "limit", b"setting", retain=True)
+    command(centre, "a", b"taken")
+    await fetch(gateway, centre, entry)
+    command(centre, "a", b"waited")
+    centre.advance(11)
+    replacement = BrokerHarness(tmp_path)
+    await fetch(replacement, centre, entry, client_id=client_id)
+    assert stored(replacement) == expected
 
 
 @in_loop
@@ -226,12 +232,98 @@ def test_a_bookmark_serves_only_the_owner_of_its_session(centre, user):
 
 @pytest.mark.parametrize("on_refused", ["skip", "stop"])
 @in_loop
-async def test_a_refused_command_with_qos_0_is_set_aside(gateway, centre, on_refused):
-    line = 'commands/# in 0 $SYS/ ""'
+async def test_a_refused_command_that_cannot_wait_at_the_centre_is_set_aside(gateway, centre, on_refused):
     settings = {"on_refused": "stop"} if on_refused == "stop" else {}
-    await fetch(gateway, centre, line)
+    bridge = await new_bridge(gateway, topics=['commands/# in 0 $SYS/ ""'], **settings)
+    connection = Fetching(gateway, bridge, centre, has_version_3=False)
+    await connection.begin()
     command(centre, "a", b"1", b"2")
-    assert losses(await fetch(gateway, centre, line, **settings)) == {"skipped": 2, "set_aside": 2}
+    await connection.flow()
+    assert losses(bridge) == {"skipped": 2, "set_aside": 2}
+
+
+@pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
+@pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
+@pytest.mark.parametrize(("published", "entry"), [(0, 1), (1, 0), (0, 0), (1, 1)])
+@in_loop
+async def test_commands_on_a_dead_link_come_again_with_their_qos(gateway, centre, has_ended, published, entry):
+    line, own = f"commands/# in {entry}", ("highway-qos", "0")
+    dead = Fetching(gateway, await new_bridge(gateway, topics=[line]), centre)
+    await dead.begin()
+    publish(centre, "commands/press/a", b"1", b"2", qos=published, packet_id=1, user_property=[own])
+    dead.end()
+    if has_ended:
+        end_session(centre)
+    centre.restart()
+    assert losses(await fetch(gateway, centre, line)) == {}
+    reader = gateway.connect5("reader")
+    reader.subscribe(("$replay/earliest/#", 1))
+    received = reader.messages()
+    assert [(one.payload, one.qos) for one in received] == [
+        (b"1", min(published, entry)),
+        (b"2", min(published, entry)),
+    ]
+    assert [name for _, (name, _) in received[0].properties] == ["highway-qos", "hops", "original-time"]
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@in_loop
+async def test_a_retained_command_on_a_dead_link_comes_again_with_its_qos(gateway, centre, qos):
+    publish(centre, "commands/a", b"1", qos=qos, packet_id=1, retain=True)
+    dead = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre)
+    dead.inbound.publish = lambda _: None
+    await dead.begin()
+    dead.end()
+    await fetch(gateway, centre, ALL)
+    assert (stored(gateway), gateway.broker.core.retained[b"commands/a"].qos) == ([b"1"], qos)
+
+
+@in_loop
+async def test_commands_with_qos_0_on_a_dead_link_count_as_lost_if_they_are_deleted(gateway, centre):
+    dead = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre)
+    await dead.begin()
+    publish(centre, "commands/a", b"1", b"2")
+    dead.end()
+    delete_everything(centre)
+    assert losses(await fetch(gateway, centre, ALL)) == {"lost": 2}
+
+
+@in_loop
+async def test_with_a_clean_session_the_commands_of_an_outage_never_come(gateway, centre):
+    dead = Fetching(gateway, await new_bridge(gateway, topics=[ALL], clean_session=True), centre)
+    await dead.begin()
+    publish(centre, "commands/a", b"on the link")
+    dead.end()
+    command(centre, "a", b"later")
+    assert (losses(await fetch(gateway, centre, ALL, clean_session=True)), stored(gateway)) == ({}, [])
+
+
+@in_loop
+async def test_a_backup_of_a_connected_gateway_gets_the_commands_since(gateway, centre, tmp_path):
+    connection = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre)
+    await connection.begin()
+    command(centre, "a", b"1")
+    await connection.flow()
+    gateway.advance(2)
+    backup = shutil.copytree(gateway.directory, tmp_path / "backup")
+    command(centre, "a", b"2")
+    await connection.flow()
+    connection.end()
+    restored = BrokerHarness(backup, clock=gateway.clock)
+    await fetch(restored, centre, ALL)
+    assert stored(restored) == [b"1", b"2"]
+
+
+@in_loop
+async def test_a_stream_of_commands_gets_few_bookmarks(gateway, centre, monkeypatch):
+    bridge = await new_bridge(gateway, topics=[ALL])
+    connection, bookmarks = Fetching(gateway, bridge, centre), []
+    await connection.begin()
+    monkeypatch.setattr(bridge._bookmarks, "set", lambda *bookmark: bookmarks.append(bookmark))
+    for _ in range(2 * QUICK_RENEWALS):
+        command(centre, "a", b"1")
+        await connection.flow()
+    assert len(bookmarks) == QUICK_RENEWALS
 
 
 @in_loop

@@ -56,6 +56,25 @@ def test_a_message_that_can_never_be_taken_is_set_aside_until_the_operator_retri
         assert other.received == [b"3"]
 
 
+@pytest.mark.parametrize("refusal", [0x83, 0x82, "close"])
+def test_a_broker_that_refuses_user_properties_in_connect_gets_none(new_gateway, refusal):
+    with FakeBroker() as other:
+        other.greet = lambda connect: refusal if b"&\0\6bridge" in connect else 0
+        gateway = new_gateway(other.port)
+        publish(gateway, *numbers(3))
+        assert gateway.wait_until_sent()["error"] is None
+        assert other.received == numbers(3)
+
+
+@pytest.mark.parametrize("refusal", [0x80, "close"])
+def test_a_passing_refusal_does_not_take_the_user_properties_away(new_gateway, refusal):
+    connects = []
+    with FakeBroker() as other:
+        other.greet = lambda connect: connects.append(connect) or (refusal if len(connects) == 1 else 0)
+        new_gateway(other.port).wait_until_connected()
+    assert [b"&\0\6bridge" in connect for connect in connects] == [True, False, True]
+
+
 def test_a_retry_uses_a_packet_limit_that_was_raised_meanwhile(new_gateway, tmp_path):
     with BrokerProcess(tmp_path, limits={"max_packet": "1KiB"}) as central:
         gateway = new_gateway(central.port)

@@ -85,7 +85,7 @@ def test_a_connected_gateway_learns_the_time_when_its_centre_knows_it(tmp_path: 
 def test_a_centre_repeats_its_time_each_hour_to_the_gateways_that_ask(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path)
     earlier = harness.connect5("0.3.0", user_property=[("bridge", "2")])
-    asking = harness.connect5("up", user_property=[("bridge", "2"), ("bridge-time", "1")])
+    asking = harness.connect5("up", user_property=[("bridge", "2"), ("bridge", "3")])
     for seconds, is_told in ((3590, False), (10, True), (10, False)):
         harness.advance(seconds)
         assert asking.payloads() == [b"%d" % harness.clock.now_ms()] * is_told

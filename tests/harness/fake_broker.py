@@ -21,11 +21,13 @@ class FakeBroker:
     """Accepts one connection at a time, and keeps the payloads of all messages in `received`.
 
     `answer` gets the payload of each QoS 1 message. It returns the reason code of the acknowledgement, None for no
-    acknowledgement, or "close", "taken over" or "not authorized" to close the connection.
+    acknowledgement, or "close", "taken over" or "not authorized" to close the connection. `greet` gets the body of each
+    CONNECT, and returns the reason code of the CONNACK, or "close".
     """
 
     def __init__(self, answer: Callable[[bytes], int | str | None] = lambda _: 0, **connack: Any) -> None:
         self.answer = answer
+        self.greet: Callable[[bytes], int | str] = lambda _: 0
         self.received: list[bytes] = []
         self.connections = 0
         self.pings = 0
@@ -66,7 +68,10 @@ class FakeBroker:
                 if first_byte >> 4 == 1:
                     version = body[6] & 0x7F
                     options = packets5.properties(**self._connack) if version == 5 else b""
-                    client.sendall(packets.packet(0x20, b"\0\0" + options))
+                    if (code := self.greet(body)) != "close":
+                        client.sendall(packets.packet(0x20, bytes([0, int(code)]) + options))
+                    if code:
+                        return
                 elif first_byte >> 4 == 3:
                     parse: Any = packets5.parse_publish if version == 5 else packets.parse_publish
                     message = parse(first_byte, body)

@@ -23,7 +23,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.delivery.catch_up import attach
 from highway.broker.delivery.groups.registry import groups_in_flight
 from highway.broker.extensions.ages import CLOCK, clock_ms
-from highway.broker.extensions.bridge_properties import VERSION, WANTS_TIME, BridgeKind, bridge_kind
+from highway.broker.extensions.bridge_properties import VERSION, VERSION_3, BridgeKind, bridge_kind, has_version_3
 from highway.broker.logs.router import Router
 from highway.broker.memory_budget import why_refused
 from highway.broker.message import check_properties
@@ -279,7 +279,7 @@ class ConnectHandler:
         bridge = _NO_BRIDGE
         if packet.is_bridge or packet.properties:
             bridge = bridge_kind(packet, is_internal=client.identity.is_internal)
-        if session.visit or bridge is _BOOKMARKING:
+        if session.visit or bridge >= _BOOKMARKING:
             note_visit(session, packet.properties)
 
         session.logged_in(client.identity)
@@ -357,9 +357,10 @@ class ConnectHandler:
             time_ms = 0 if core.time.doubt else core.clock.now_ms()
             if time_ms:
                 granted.add_user_property("time", str(time_ms))
-            if packet.properties.first_user_property(WANTS_TIME):
+            if has_version_3(packet.properties):
+                granted.add_user_property("bridge", VERSION_3)
                 self._clients.gateway_clocks.add(recipient, time_ms)
-        if bridge is BridgeKind.BOOKMARKING:
+        if bridge >= BridgeKind.BOOKMARKING:
             granted.add_user_property(CLOCK, str(clock_ms(core)))
 
     def _keep_alive_s(self, packet: ConnectPacket) -> int:

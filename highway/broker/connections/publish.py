@@ -28,8 +28,9 @@ from highway.broker.access.authorisation import Right, Undecided, is_brokers_own
 from highway.broker.access.rates import ClientRates
 from highway.broker.core import Core, serve
 from highway.broker.devices import is_sign_of_life
-from highway.broker.extensions.bridge_properties import RESTORING, split_identity
+from highway.broker.extensions.bridge_properties import RESTORING, has_version_3, split_identity
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle, is_bundle
+from highway.broker.extensions.stamps import SLOT_BYTES, StampReader
 from highway.broker.logs.router import Route, Router
 from highway.broker.memory_budget import why_refused
 from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
@@ -67,6 +68,7 @@ logger = logging.getLogger("highway.broker")
 _PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 _USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
+_USUAL_STAMP_BYTES = 16 * SLOT_BYTES
 _TURN_NEW_TOPICS = 100  # of a bundle in one turn, 40 us each
 
 
@@ -85,6 +87,7 @@ class Publisher:
         "_rates",
         "_recipient",
         "_router",
+        "_stamps",
         "_window",
         "acks_offsets",
         "answers_wait_for",
@@ -115,6 +118,7 @@ class Publisher:
         self._known_topics: dict[bytes, Route] | None = None  # that of the decoder, from the first topic on
         self._has_published = False  # since `pause_until_storage_catches_up`
         self._window: ReceiveWindow | None = None
+        self._stamps: StampReader | None = None
         self.acks_offsets = False  # whether PUBACK and PUBREC contain the offset of the message
         self.unsent_answers = 0  # `AppendBuffer` changes these two: see `PublishingClient`
         self.answers_wait_for = FAST
@@ -122,6 +126,7 @@ class Publisher:
         if client.version == V5 and not client.identity.is_internal:
             self._window = ReceiveWindow(core.settings.receive_maximum)
             self.acks_offsets = packet.properties.first_user_property("ack-offsets") == "1"
+            self._stamps = StampReader() if recipient.bridge and has_version_3(packet.properties) else None
 
     # 1. Plain messages. The decoder writes them directly into the batch, which all clients share.
 
@@ -290,7 +295,10 @@ class Publisher:
         self.on_publish(packet)
 
     def _has_room_for_aliases(self) -> bool:
+        """Count the topic aliases, and the slots of stamps; return whether the memory budget has room for them."""
         excess = self._decoder.alias_bytes - _USUAL_ALIAS_BYTES
+        if self._stamps is not None:
+            excess += max(0, self._stamps.size - _USUAL_STAMP_BYTES)
         return self._core.memory_budget.take(self._client, self._client.identity.owner, excess)
 
     def _may_publish(self, packet: PublishPacket) -> bool:
@@ -328,6 +336,10 @@ class Publisher:
             if requests.durability == SAFE:
                 self._core.peers.check_safe()
             return requests
+        if self._stamps is not None:
+            packet.properties = self._stamps.expand(packet.properties)
+            if self._stamps.size > _USUAL_STAMP_BYTES and not self._has_room_for_aliases():
+                raise ProtocolError(why_refused("more slots for stamps"), ReasonCode.QUOTA_EXCEEDED)
         # The other properties are the publisher's, and were meant for the first broker.
         packet.properties, identity = split_identity(packet.properties)
         # A bridge forgets what is acknowledged, so the message must be synced, whatever the durability of its log.

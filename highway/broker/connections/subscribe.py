@@ -72,7 +72,7 @@ class SubscribeHandler:
             return
 
         resumption = None
-        if recipient.bridge is BridgeKind.BOOKMARKING:
+        if recipient.bridge >= BridgeKind.BOOKMARKING:
             accepts_anonymous = self._admission.authenticator.accepts_anonymous
             resumption = Resumption(recipient, packet, accepts_anonymous=accepts_anonymous)
         operation = SubscribeOperation(client, recipient, packet, core, self._router, self._sessions, resumption)

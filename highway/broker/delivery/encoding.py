@@ -12,14 +12,14 @@ from itertools import repeat
 from typing import NamedTuple
 
 from highway.broker.extensions.ages import age
-from highway.broker.extensions.bridge_properties import origin
+from highway.broker.extensions.bridge_properties import HAS_QOS_0, origin
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.subscription import DENIED, POSTPONED, UNDECIDED, DeliveryOptions
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.mqtt import V5, PropertyId, encode_publish
 from highway.mqtt.topics import MAX_TOPIC_BYTES
-from highway.storage import FLAG_RETAIN, Columns, Record, RecordBatch
+from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN, Columns, Record, RecordBatch
 
 from .packets import Packets, pack, with_prefix
 
@@ -58,6 +58,7 @@ def encode_packet(
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
             raw += age(recipient.bridge, recipient.core, stored_ms)
+            raw += HAS_QOS_0 if qos > flags & FLAG_QOS_MASK else b""
         elif options.with_offset:
             timestamp_ms = recipient.core.time.wall_ms(stored_ms)
             raw += user_property("offset", str(offset)) + user_property("timestamp", str(timestamp_ms))

@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 
 from highway.broker.extensions.ages import age
+from highway.broker.extensions.bridge_properties import HAS_QOS_0, BridgeKind
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
@@ -32,6 +33,7 @@ from .packets import Packets, first_bytes_for
 logger = logging.getLogger("highway.broker")
 
 _HEADER_BYTES = 32  # of a typical packet, in addition to its payload
+_ACKNOWLEDGING = BridgeKind.ACKNOWLEDGING  # attributes of an enum are slow
 
 
 class Outlet:
@@ -106,6 +108,8 @@ class Outlet:
         if online.pace and not online.may_go_on():
             return False
         qos = min(flags & FLAG_QOS_MASK, options.qos)  # 5.0 [MQTT-4.8.2-3]
+        if not qos and recipient.bridge is _ACKNOWLEDGING:
+            qos = min(1, options.qos)
         packet_id = recipient.inflight.free_id() if qos else 0
         properties = stored and recipient.core.unexpired(stored, stored_ms)
         if properties is None:
@@ -221,6 +225,8 @@ class Outlet:
             recipient.skip("expired", message.topic_name, message.log, message.offset)
             return True
         qos = min(message.qos, options.qos)
+        if not qos and recipient.bridge is _ACKNOWLEDGING and message.stored_ms:
+            qos = min(1, options.qos)
         retain = message.retain and options.retain_as_published
         added = b""
         if options.with_offset and message.stored_ms:  # the broker's own messages have no time
@@ -238,6 +244,8 @@ class Outlet:
             return False
         if recipient.bridge:
             added += age(recipient.bridge, recipient.core, message.stored_ms)
+            if qos > message.qos:
+                added += HAS_QOS_0
         packet = kept._replace(properties=options.identifiers + left + added).encode(recipient.version, qos, packet_id)
         if len(packet) > recipient.max_packet_bytes:  # 5.0 [MQTT-3.1.2-24]
             recipient.inflight.remove([packet_id])

@@ -57,8 +57,8 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
             recipient.session.own_notices().add_again(where.topic_name.decode(), where.payload.decode())
             _give_up(recipient, [packet_id])
             return True
-        topic_name, payload, _, retain, properties, stored_ms, _, _, offset = where
-        record = (offset, FLAG_RETAIN * retain, stored_ms, topic_name, properties, payload)
+        topic_name, payload, qos, retain, properties, stored_ms, _, _, offset = where
+        record = (offset, qos | FLAG_RETAIN * retain, stored_ms, topic_name, properties, payload)
         options = DeliveryOptions(2, retain_as_published=True)
     else:
         assert cursor is not None

@@ -22,7 +22,7 @@ def clock_ms(core: Core) -> int:
 
 def age(kind: BridgeKind, core: Core, commit_ms: int) -> bytes:
     """Return the user property for a message that is sent now; b"" for a client that knows none."""
-    if kind is not BridgeKind.BOOKMARKING:
+    if kind < BridgeKind.BOOKMARKING:
         return b""
     age_ms = core.time.older_age_ms(commit_ms) if commit_ms else 0
     return user_property(AGE, f"{age_ms} {clock_ms(core)}")

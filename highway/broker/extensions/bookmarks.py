@@ -52,6 +52,14 @@ def values_of(properties: Properties, name: str) -> list[str]:
     return [value for other, value in properties.user_properties if other == name]
 
 
+def follows_retained(text: str) -> bool:
+    """Return `has_retained` of a bookmark that another broker has written; False for any other text."""
+    try:
+        return Bookmark(*json.loads(text[_SIGNATURE_CHARS:])).has_retained is True
+    except (ValueError, TypeError):
+        return False
+
+
 class Signer:
     """Turns bookmarks into text that only this broker can have written, and back."""
 

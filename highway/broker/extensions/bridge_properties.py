@@ -3,15 +3,21 @@
 All of it is in user properties. Those of a PUBLISH follow the publisher's, which may have the same names.
 
     CONNECT   bridge: 2               a Highway's bridge, and the version of these conventions
-              bridge-time: 1          it also takes the time later: in a PUBLISH with QoS 0 on TIME_TOPIC, as the payload
+              bridge: 3               in addition, because earlier releases read only the first, and know only 1 and 2
     CONNACK   highway: <name>         the answer of a Highway
               bridge: 2               missing with version 1
+              bridge: 3               in addition, if both sides have it
               time: <Unix time in ms> its clock, unless it doubts it; missing with version 1
     PUBLISH   hops, original-time     the trail: bridges that the message has crossed, and when it was first stored
               producer, sequence      from a bridge, at the very end: its identity, which the broker doesn't store
               highway-origin          to a bridge: <generation> <sequence> <time in ms> <1 if the trail is a copy, or 0>
+              highway-qos: 0          to a bridge of version 3, after the age: it is sent with QoS 1, but has QoS 0
 
-A bridge that fetches messages also uses `bookmarks` and `ages`.
+A bridge that fetches messages also uses `bookmarks` and `ages`. Version 3 adds three things:
+
+- `stamps` shorten the trail and the identity.
+- With `highway-qos`, the session of a gateway passes a command only when the gateway has stored it, whatever its QoS.
+- The bridge also takes the time after the CONNACK: in a PUBLISH with QoS 0 on TIME_TOPIC, as the payload.
 
 Subscribers get the trail. If one of them copies it into a message of its own, that is a new message, which has crossed
 no bridge: its record gets FLAG_COPIED_TRAIL. But another broker's bridge, which brings a message back in a loop, looks
@@ -36,17 +42,19 @@ from highway.mqtt import (
     publish_properties,
 )
 
-from .bookmarks import BOOKMARK, VISIT
+from .bookmarks import BOOKMARK, VISIT, values_of
 from .generations import Generations
 from .replay_requests import user_property
 
 VERSION = "2"
+VERSION_3 = "3"
 ORIGIN = "highway-origin"
-WANTS_TIME = "bridge-time"
+QOS = "highway-qos"
 TIME_TOPIC = b"$SYS/highway/time"  # no client can publish there
 FLAG_COPIED_TRAIL = 0b0010_0000
 # The producer of a retained message that a bridge sends again, because the other broker may have lost it.
 RESTORING = "$retained"
+HAS_QOS_0 = user_property(QOS, "0")
 
 ORIGINAL_TIME = user_property("original-time", "")[:-1]  # up to the last byte of the value's length
 _MAX_TIME_DIGITS = 13
@@ -65,11 +73,17 @@ class BridgeKind(enum.IntEnum):
     HIGHWAY_1 = 3
     HIGHWAY_2 = 4
     BOOKMARKING = 5  # version 2, with `bookmarks`
+    ACKNOWLEDGING = 6  # version 3, with `bookmarks` and a session: it gets the messages with QoS 0 with QoS 1
 
     @property
     def is_highway(self) -> bool:
         """Whether the client gets the origin of each stored message."""
         return self >= BridgeKind.HIGHWAY_1
+
+
+def has_version_3(properties: Properties) -> bool:
+    """Return whether a CONNECT offers version 3, or a CONNACK accepts it."""
+    return VERSION_3 in values_of(properties, "bridge")[1:]
 
 
 def bridge_kind(packet: ConnectPacket, *, is_internal: bool) -> BridgeKind:
@@ -80,7 +94,8 @@ def bridge_kind(packet: ConnectPacket, *, is_internal: bool) -> BridgeKind:
     if version is not None and is_internal:
         return BridgeKind.LOCAL
     if version == VERSION and packet.properties.first_user_property(VISIT):
-        return BridgeKind.BOOKMARKING
+        is_acknowledging = has_version_3(packet.properties) and not packet.clean_start
+        return BridgeKind.ACKNOWLEDGING if is_acknowledging else BridgeKind.BOOKMARKING
     return {"1": BridgeKind.HIGHWAY_1, VERSION: BridgeKind.HIGHWAY_2}.get(version or "", BridgeKind.NONE)
 
 

@@ -31,6 +31,7 @@
     b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.upgrades`
     R/                                       retained topics of a bridge: see `highway.bridge.remote_values`
     C/                                       what bridges fetch: see `highway.bridge.bookmarks` and `bridge.set_aside`
+    U/                                       retained values that a bridge fetches again: see `bridge.retained_refresh`
     G/                                       see `generations`
     T/                                       see `extensions.bookmarks`
     A/, L/                                   silent sensors: see `operations.alarms` and `operations.broker_uptime`
@@ -204,6 +205,7 @@ _NAMES = {
     b"G/": "generation of the logs",
     b"T/": "secret of bookmarks",
     b"C/": "bookmarks or refused message of bridge {}",
+    b"U/": "outdated retained values of bridge {}",
     b"x/": "ban of {} {}",
     b"k/": "kept message of log {}",
     b"K/": "note of harmless deletions in log {}",

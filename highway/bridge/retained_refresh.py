@@ -1,0 +1,87 @@
+"""After a gap in the logs of another Highway, let this broker end with the retained values of that one.
+
+The gap may have had a new value, or a deletion. So the bridge subscribes to the retained messages again, and this broker
+ignores those that it has. When a bookmark shows that all were sent, the bridge deletes the values that haven't come.
+
+    U/<bridge>      JSON: the filters whose values may be out of date
+
+Owner: the event loop.
+"""
+
+import json
+from collections.abc import Iterable
+from functools import partial
+
+from highway.broker.core import Core
+from highway.config.bridges import BridgeSection, rule_for
+from highway.mqtt import PublishPacket, publish_first_byte
+from highway.storage import Durability
+
+from .inbound import Inbound
+from .local_client import client_prefix
+
+
+class RetainedRefresh:
+    """The retained values that one bridge has to fetch again. A round that a connection doesn't finish begins anew."""
+
+    def __init__(self, core: Core, bridge: str, section: BridgeSection) -> None:
+        self._core = core
+        self._key = b"U/" + bridge.encode()
+        self._publisher = client_prefix(bridge)
+        self._rules = [rule for rule in section.rules() if rule.inbound and section.retain == "keep"]
+        self._filters = {rule.topic_filter.decode() for rule in self._rules}
+        self.outdated = self._filters.intersection(json.loads(core.storage.meta.get(self._key) or b"[]"))
+        self.round: set[str] = set()  # the filters whose values were asked for
+        self._unfinished: set[str] = set()  # those of them whose values may still be on their way
+        self._received: set[bytes] = set()  # in this round, by the topic name here
+
+    def _store(self) -> None:
+        value = json.dumps(sorted(self.outdated)).encode() if self.outdated else None
+        self._core.store([(self._key, value)], Durability.FAST)
+
+    def note_gap(self) -> None:
+        """Note that messages of any filter may be missing."""
+        self.outdated = set(self._filters)
+        self.begin_round(())
+        self._store()
+
+    def begin_round(self, topic_filters: Iterable[str]) -> None:
+        """Note that the retained messages of some filters are asked for now. Without any, only end the last round."""
+        self.round = set(topic_filters)
+        self._unfinished = set(self.round)
+        self._received = set()
+
+    def received(self, packet: PublishPacket) -> None:
+        """Note a message of the other broker."""
+        if self.round and packet.retain and (rule := rule_for(self._rules, packet.topic_name)):
+            self._received.add(rule.rename(packet.topic_name))
+
+    def all_were_sent(self, topic_filter: str, inbound: Inbound) -> None:
+        """Note that no retained message of a filter is on its way. After the last filter, publish the deletions."""
+        if topic_filter not in self._unfinished:
+            return
+        self._unfinished.remove(topic_filter)
+        if self._unfinished:
+            return
+        for remote_name in self._deleted():
+            inbound.publish(PublishPacket(remote_name, publish_first_byte(0, retain=True), b""))
+        inbound.when_stored(partial(self._end_round, self.round))
+
+    def _end_round(self, finished: set[str]) -> None:
+        if finished is self.round:  # otherwise there was another gap meanwhile
+            self.outdated -= finished
+            self.begin_round(())
+            self._store()
+
+    def _deleted(self) -> list[bytes]:
+        """Return the other broker's names of the values that have come from it, and that it doesn't have any more."""
+        retained, deleted = self._core.retained, []
+        for rule in self._rules:
+            if rule.topic_filter.decode() not in self.round:
+                continue
+            for topic_name in set(retained.find(rule.rename(rule.topic_filter))) - self._received:
+                remote_name = rule.remove + topic_name.removeprefix(rule.add)
+                is_fetched = retained[topic_name].publisher.startswith(self._publisher)
+                if is_fetched and rule_for(self._rules, remote_name) is rule:
+                    deleted.append(remote_name)
+        return deleted

@@ -1,0 +1,89 @@
+"""After a gap at the centre, the gateway ends with the centre's retained values."""
+
+import pytest
+
+from tests.bridge.conftest import LAYOUTS
+from tests.bridge.in_process import Fetching, delete_everything, fetch, new_bridge, publish
+from tests.bridge.test_commands import ALL, FRESH, PRESS, command, end_session, in_loop, losses, stored
+
+
+def retained(harness):
+    return {name.decode(): one.payload for name, one in harness.broker.core.retained.items() if name[:1] != b"$"}
+
+
+async def miss_changes(gateway, centre, *entries, **settings):
+    """Let a gateway get three values, and then miss a change, a deletion and a new value."""
+    for topic in ("same", "press/changed", "press/deleted"):
+        command(centre, topic, b"old", retain=True)
+    await fetch(gateway, centre, *entries, **settings)
+    publish(centre, "commands/press/changed", b"new", retain=True)
+    command(centre, "press/deleted", b"", retain=True)
+    command(centre, "added", b"new", retain=True)
+    delete_everything(centre)
+
+
+@pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
+@pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
+@pytest.mark.parametrize("entries", [[ALL], [PRESS, ALL]], ids=["one filter", "two filters"])
+@in_loop
+async def test_changes_and_deletions_arrive_once(gateway, centre, has_ended, entries):
+    await miss_changes(gateway, centre, *entries)
+    if has_ended:
+        end_session(centre)
+    for _ in range(2):
+        await fetch(gateway, centre, *entries)
+        assert retained(gateway) == retained(centre)
+        assert sorted(stored(gateway)) == [b"", b"new", b"new", b"old", b"old", b"old"]
+    assert not list(gateway.storage.meta.items(b"U/"))
+
+
+@in_loop
+async def test_a_wider_filter_deletes_no_value_that_the_centre_has(gateway, centre):
+    command(centre, "press/same", b"old", retain=True)
+    await miss_changes(gateway, centre, PRESS)
+    end_session(centre)
+    await fetch(gateway, centre, ALL)
+    assert retained(gateway) == retained(centre)
+
+
+@in_loop
+async def test_only_fetched_values_are_deleted_under_their_names_here(gateway, centre):
+    entry = "# in 1 here/ commands/"
+    publish(gateway, "here/own", b"own", retain=True)
+    await miss_changes(gateway, centre, entry)
+    await fetch(gateway, centre, entry)
+    assert retained(gateway) == {
+        "here/own": b"own",
+        "here/same": b"old",
+        "here/press/changed": b"new",
+        "here/added": b"new",
+    }
+
+
+@in_loop
+async def test_the_values_arrive_if_the_gateway_is_killed_after_the_notice(gateway, centre):
+    await miss_changes(gateway, centre, ALL)
+    bridge = await new_bridge(gateway, topics=[ALL])
+    bridge._subscriptions.tick = lambda _: None
+    connection = Fetching(gateway, bridge, centre)
+    await connection.begin()
+    connection.end()
+    assert losses(bridge) == {"lost": 3}
+    assert retained(gateway) != retained(centre)
+    gateway.kill()
+    await fetch(gateway, centre, ALL)
+    assert retained(gateway) == retained(centre)
+
+
+@in_loop
+async def test_a_value_beyond_max_age_does_not_arrive_and_one_that_is_here_stays(gateway, centre):
+    await miss_changes(gateway, centre, FRESH)
+    assert losses(await fetch(gateway, centre, FRESH)) == {"lost": 3, "expired": 2}
+    assert retained(gateway) == {"commands/same": b"old", "commands/press/changed": b"old"}
+
+
+@in_loop
+async def test_a_gateway_that_retains_nothing_gets_no_command_again(gateway, centre):
+    await miss_changes(gateway, centre, ALL, retain="drop")
+    await fetch(gateway, centre, ALL, retain="drop")
+    assert stored(gateway) == [b"old"] * 3
