@@ -16,6 +16,7 @@ bridges:
   central:
     addresses: [central.example:8883]
     tls: {} # certificates from an authority that the system trusts; or {cafile: ca.pem}
+    # client_id: site7 # the centre's rules can then name the topic of its state
     # username: site7
     # password: {file: site7.password}
     topics:

@@ -1,10 +1,14 @@
-"""The figures of `absolutes` for one sensor: the memory of its connection and session, and its bytes on a bridge."""
+"""The figures of `absolutes` for one sensor: the memory of its connection and session, and its bytes on a bridge and a card."""
 
 from __future__ import annotations
 
+import re
 import ssl
+import time
 from contextlib import ExitStack
 from pathlib import Path
+
+import yaml
 
 from tests.benchmarks.fleet_clients import Client, Clients
 from tests.benchmarks.peers import mosquitto, program
@@ -12,12 +16,12 @@ from tests.benchmarks.rows import varied_readings
 from tests.benchmarks.running import Running
 from tests.bridge.conftest import Bridged
 from tests.harness.access import SiteBroker
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.certificates import Authority
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.web_socket import WebSocket
 
-__all__ = ["connections", "link", "sessions"]
+__all__ = ["card", "connections", "link", "sessions"]
 
 LIMITS = {"connect_rate_per_address": "unlimited"}
 
@@ -63,9 +67,12 @@ def sessions(folder: Path, count: int = 20_000) -> dict[str, float]:
 
 
 def link(folder: Path, count: int = 20_000) -> dict[str, float]:
-    """Return the bytes of MQTT, in both directions, for each reading of a backlog that a bridge sends."""
+    """Return the bytes of MQTT, in both directions, for each reading that a bridge sends: of a backlog, and live."""
     with BrokerProcess(folder) as central:
-        found = {"a reading on a bridge to Highway, bytes": _link_bytes(folder / "gateway", central.port, "5", count)}
+        found = {
+            "a reading on a bridge to Highway, bytes": _link_bytes(folder / "gateway", central.port, "5", count),
+            "a live reading on a bridge to Highway, bytes": _live_bytes(folder / "live", central.port, count // 100),
+        }
     if path := program("mosquitto"):
         with Running(mosquitto(path), folder / "mosquitto") as other:
             other.start()
@@ -73,6 +80,18 @@ def link(folder: Path, count: int = 20_000) -> dict[str, float]:
                 name = f"a reading on a bridge to mosquitto, MQTT {protocol}, bytes"
                 found[name] = _link_bytes(folder / protocol, other.port, protocol, count)
     return found
+
+
+def _live_bytes(folder: Path, port: int, count: int) -> float:
+    with FaultProxy(port) as proxy:
+        gateway = Bridged(folder, proxy.port, topics=[{"from": "highway/#", "to": "%t"}], notifications="off")
+        with gateway.process, gateway.process.client("devices") as devices:
+            gateway.wait_until_connected()
+            before = proxy.bytes_forwarded
+            for number, reading in enumerate(varied_readings(count)):
+                devices.publish(f"highway/{number % 500:03}/readings", reading)
+                gateway.wait_until_sent()
+            return (proxy.bytes_forwarded - before) / count
 
 
 def _link_bytes(folder: Path, port: int, protocol: str, count: int) -> float:
@@ -87,3 +106,40 @@ def _link_bytes(folder: Path, port: int, protocol: str, count: int) -> float:
             gateway.command("resume", "up")
             gateway.wait_for(lambda status: status["acknowledged"] >= count)
             return proxy.bytes_forwarded / count
+
+
+def card(folder: Path, seconds: int = 300) -> dict[str, float]:
+    """Return what gateways with config/gateway.yaml write in a day, as Linux counts it, at several rates of readings."""
+    shipped = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text("utf-8"))
+    settings = {key: shipped[key] for key in ("storage", "memory_budget", "limits")}
+    (plant,) = shipped["topics"]
+    loads = [(0, "BALANCED"), (1, "BALANCED"), (10, "BALANCED"), (1, "SAFE")]
+    readings = iter(varied_readings(sum(rate for rate, _ in loads) * seconds))
+    with BrokerProcess(folder) as central, ExitStack() as stack:
+        gateways, devices = [], []
+        for rate, durability in loads:
+            own = folder / f"{rate}-{durability}"
+            own.mkdir()
+            bridge = {"addresses": [f"127.0.0.1:{central.port}"], "topics": shipped["bridges"]["central"]["topics"]}
+            gateway = BrokerProcess(
+                own, topics=[plant | {"durability": durability}], bridges={"up": bridge}, **settings
+            )
+            gateways.append(stack.enter_context(gateway))
+            devices.append(stack.enter_context(gateway.client("devices", keep_alive=0)))
+        before, started = list(map(_written_bytes, gateways)), time.monotonic()
+        for tick in range(10 * seconds):
+            time.sleep(max(0, started + tick / 10 - time.monotonic()))
+            for (rate, _), device in zip(loads, devices, strict=True):
+                if rate and not tick % (10 // rate):
+                    device.publish(f"plant/{tick % 500:03}/readings", next(readings), qos=0)
+        days = (time.monotonic() - started) / 86_400
+        return {
+            f"written in a day at {rate} readings/s, {durability}, MB": (_written_bytes(gateway) - first) / days / 1e6
+            for (rate, durability), gateway, first in zip(loads, gateways, before, strict=True)
+        }
+
+
+def _written_bytes(broker: BrokerProcess) -> int:
+    assert broker.process is not None
+    counts = Path(f"/proc/{broker.process.pid}/io").read_text("ascii")
+    return int(re.findall(r"^write_bytes: (\d+)", counts, re.MULTILINE)[0])

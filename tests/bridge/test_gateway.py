@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from tests.bridge.conftest import TOPICS, Bridged, Pair
+from tests.harness import packets
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
@@ -398,3 +399,39 @@ def test_a_gateway_takes_less_than_60_mb_at_rest_and_120_mb_with_1000_messages_a
             assert resident_bytes() < 120_000_000
             wait_until(lambda: len(stored(central)) == 3000, every=0.2)
             assert stored(central) == numbers(3000)
+
+
+def test_a_live_reading_takes_less_than_twice_the_bytes_of_a_plain_publish(new_pair: Callable[..., Pair]):
+    pair = new_pair(notifications="off")
+    publish(pair.gateway, "plant/a", b"first")
+    pair.wait_until_sent()
+    before = pair.proxy.bytes_forwarded
+    for payload in numbers(10):
+        publish(pair.gateway, "plant/a", payload)
+        pair.wait_until_sent()
+    plain = len(packets.publish("site7/plant/a", b"0", qos=1, packet_id=1)) + 4  # with its PUBACK
+    assert pair.proxy.bytes_forwarded - before < 10 * 2 * plain
+    found = replay(pair.central, "earliest", "site7/#", 11)
+    assert [list(properties) for _, _, properties in found] == [["hops", "original-time"]] * 11
+
+
+def test_the_rules_of_the_guide_let_a_gateway_set_only_its_own_state(tmp_path: Path):
+    centre_text, gateway_text, *_ = (ROOT / "docs" / "gateways.md").read_text("utf-8").split("```yaml")[1:]
+    rules = yaml.safe_load(centre_text.partition("```")[0])["auth"]["acl"]
+    bridge = yaml.safe_load(gateway_text.partition("```")[0])["bridges"]["central"]
+    code, out, err = highway("users", "generate", "site7", "--file", tmp_path / "passwd")
+    assert code == 0, err
+    password = out.decode().partition("site7,")[2].strip()
+    (tmp_path / "site7.password").write_text(password)
+    (tmp_path / "site7.password").chmod(0o600)
+    del bridge["tls"], bridge["addresses"]
+    bridge["password"] = {"file": str(tmp_path / "site7.password")}
+    with BrokerProcess(tmp_path, auth={"password_file": str(tmp_path / "passwd"), "acl": rules}) as central:
+        gateway = Bridged(tmp_path / "gateway", central.port, **bridge)
+        with gateway.process:
+            gateway.wait_until_connected()  # so its will is allowed
+            publish(gateway.process, "plant/a", b"1")
+            assert gateway.wait_until_sent()["error"] is None
+        with RawClient5.connected(central.port, "site8", username="site7", password=password.encode()) as client:
+            assert client.publish("$SYS/broker/connection/site7/state", b"1") < 0x80
+            assert client.publish("$SYS/broker/connection/site8/state", b"0") == 0x87
