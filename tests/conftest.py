@@ -12,6 +12,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
+from highway.cli import installed
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.fork_server import ForkServer
 
@@ -21,6 +22,8 @@ EXAMPLES = os.environ.get("HIGHWAY_EXAMPLES")
 
 # Where CI is set, pytest shows all differences of two values. For long lists of payloads, that takes minutes.
 os.environ.pop("CI", None)
+# No command of a test may find a broker that is installed on this machine.
+os.environ[installed.ROOT] = os.devnull
 
 settings.register_profile(
     "highway",

@@ -14,7 +14,7 @@ from urllib.parse import quote, urlencode
 
 import click
 
-from highway.cli.exits import CommandError, Exit
+from highway.cli.exits import USE_SUDO, CommandError, Exit
 from highway.errors import ConfigError, MqttError
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
@@ -116,7 +116,7 @@ def _request(data_dir: Path, method: str, url: str) -> tuple[int, Any]:
             response = connection.getresponse()
             body = response.read()
     except PermissionError as error:
-        why = f"can't open {data_dir / ADMIN_SOCKET}: {error.strerror}; run this command as the broker's user"
+        why = f"can't open {data_dir / ADMIN_SOCKET}: {error.strerror}; {USE_SUDO}"
         raise CommandError(why, Exit.REFUSED) from error
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
         missing = "" if data_dir.is_dir() else f": {error.strerror}"

@@ -16,12 +16,16 @@ from highway.cli.config_search import (
     choose_data_directory,
     config_option,
     data_dir_option,
+    find_data_directory,
     warn_of_other_directory,
 )
 from highway.cli.data_directory import check_directory, finding_fields, finding_lines, verification_fields
 from highway.cli.exits import CommandError, Exit
+from highway.cli.installed import installed_broker, installed_with
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, progress, remark
+from highway.cli.ownership import keeping_owner
+from highway.cli.terminal import say
 from highway.config.last_run import copy_last_run
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.manifest import Manifest
@@ -105,17 +109,14 @@ def restore(
     Exit code 3 when SRC is not a backup, 5 when a file is damaged or offsets are missing, 6 when the data directory
     isn't empty.
     """
-    if target is not None:
-        if data_dir or config_file:
-            raise click.UsageError("TARGET excludes --data-dir and -c")
-        data_dir = target
-    elif data_dir or config_file or "HIGHWAY__DATA_DIR" in os.environ:
-        data_dir = choose_data_directory(config_file, data_dir)
-    else:
-        data_dir = DEFAULT_DATA_DIR  # a directory that is in use isn't empty
-        warn_of_other_directory()
+    if target is not None and (data_dir or config_file):
+        raise click.UsageError("TARGET excludes --data-dir and -c")
+    data_dir = target or _choose_target(config_file, data_dir)
     cluster = cluster_of(data_dir) if config_file else None
-    with nullcontext(data_dir) if cluster is None else scratch_directory(data_dir) as directory:
+    with (
+        keeping_owner(data_dir),
+        nullcontext(data_dir) if cluster is None else scratch_directory(data_dir) as directory,
+    ):
         try:
             with progress("restored", directory_bytes(source)) as advance:
                 restored = restore_backup(
@@ -125,7 +126,7 @@ def restore(
             raise _no_backup(source) from error
         if cluster is not None:
             move_to_cluster(directory, cluster)
-    copy_last_run(source, data_dir)
+        copy_last_run(source, data_dir)
     if not restored.offsets_skipped:
         remark(
             "warning: Highway 0.1.0 made this backup, so new messages may get offsets that were already used after it. "
@@ -144,6 +145,22 @@ def restore(
     lines = [*_log_lines(manifest), *finding_lines(restored.findings), _SINKS_NOTE, f"{data_dir}: {_size(manifest)}"]
     print_object(fields, lines)
     return Exit.DAMAGED if restored.findings else Exit.SUCCESS
+
+
+def _choose_target(config_file: Path | None, data_dir: Path | None) -> Path:
+    """Return where a restore without TARGET goes. Only -c or --data-dir leads to the installed broker."""
+    if data_dir or "HIGHWAY__DATA_DIR" in os.environ:
+        return choose_data_directory(config_file, data_dir)
+    if config_file is None:
+        chosen = DEFAULT_DATA_DIR  # a directory that is in use isn't empty
+        warn_of_other_directory()
+    else:
+        chosen = find_data_directory(config_file)
+    # Its file is the only sign of an installed broker whose data was moved away for the restore.
+    installed = installed_broker() if config_file is None else installed_with(config_file)
+    if installed is not None and os.path.lexists(installed.file) and chosen != installed.data_dir:
+        say(f"highway: restoring to {chosen}; for the installed broker, add: --data-dir {installed.data_dir}", err=True)
+    return chosen
 
 
 @backup.command()

@@ -1,6 +1,7 @@
 """`highway config`: check, show and compare configurations."""
 
 import json
+import os
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from highway.cli.config_search import (
     config_option,
     data_dir_option,
     find_configuration,
+    find_installed,
     unused_file_hint,
     warn_of_other_file,
 )
@@ -128,7 +130,11 @@ def diff(file: Path | None, against: Path | None, config_file: Path | None, data
         print_plan(make_plan(Source(against).load(), new).to_json(), nothing="nothing would change")
         return
     if file is not None and not (data_dir or config_file):
-        data_dir = find_data_dir(Source(file))
+        # A draft for the installed broker names no data directory that exists.
+        is_draft = (
+            find_installed(None) and not find_installed(file) and not os.path.lexists(find_data_dir(Source(file)))
+        )
+        config_file = None if is_draft else file
     data_dir = choose_data_directory(config_file, data_dir)
     plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))
     if file is None:

@@ -1,4 +1,7 @@
-"""How every command finds its configuration and its data directory. `highway.config.last_run` has the rule.
+"""How every command finds its configuration and its data directory.
+
+`highway.config.last_run` has the rule for the broker of a folder, which is all that `highway serve` knows. The other
+commands turn to the installed broker where that rule finds none.
 
 Importing pydantic takes longer than most commands, so the configuration is only read where it can change the result.
 """
@@ -15,6 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from highway.cli.exits import CommandError, Exit
+from highway.cli.installed import Installed, installed_broker, installed_brokers, installed_with
 from highway.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -27,8 +32,8 @@ _LAST_RUN = "LAST_RUN"
 _UNREADABLE = (OSError, ValueError, LookupError, TypeError)
 
 RULE = (
-    "Without -c FILE, a command uses the configuration that the broker in this folder last ran with, or else the "
-    "built-in one."
+    "Without -c FILE, a command uses the configuration that the broker in this folder last ran with, or else that "
+    "of the installed broker, or else the built-in one. `serve` never turns to the installed broker."
 )
 
 config_option = functools.partial(
@@ -37,7 +42,7 @@ config_option = functools.partial(
     "--config",
     "config_file",
     type=click.Path(path_type=Path),
-    help="The broker's configuration.  [default: the one that it last ran with in this folder]",
+    help="The broker's configuration.  [default: the one that it last ran with in this folder, or the installed one]",
 )
 
 
@@ -56,15 +61,59 @@ UNUSED_OPTION = click.Option(
 )
 
 
-def find_configuration(config_file: Path | None) -> Source:
+def find_installed(config_file: Path | None) -> Installed | None:
+    """Return the installed broker if a command with this -c means it, because no other broker is in the way."""
+    if "HIGHWAY__DATA_DIR" in os.environ:
+        return None
+    if config_file is not None:
+        return _installed_reader_of(config_file)
+    if os.path.lexists(DEFAULT_DATA_DIR):
+        return None
+    if _has_local_file():
+        return _installed_reader_of(_LOCAL_FILE)
+    installed = installed_broker()
+    if not installed.exists():
+        return None
+    with suppress(*_UNREADABLE):
+        file = _last_file(installed.data_dir)
+        if file is not None and file.is_file():  # a container may have been started with another file
+            return installed._replace(file=file)
+    return installed
+
+
+def _installed_reader_of(file: Path) -> Installed | None:
+    """Return the installed broker that reads `file`, unless the directory that the file names is another one that exists."""
+    installed = installed_with(file)
+    if installed is None or not installed.exists():
+        return None
+    from highway.config.sources import Source, named_data_dir  # noqa: PLC0415  slow to import
+
+    named = named_data_dir(Source(file))
+    has_own_data = named is not None and os.path.lexists(named) and not _is_same(named, installed.data_dir)
+    return None if has_own_data else installed
+
+
+def _is_same(one: Path, other: Path) -> bool:
+    return os.path.realpath(one) == os.path.realpath(other)
+
+
+def find_configuration(config_file: Path | None, *, is_quiet: bool = False) -> Source:
     """Return the configuration that -c names, or else the one that is in use here. Raises ConfigError."""
     from highway.config import Source, last_run  # noqa: PLC0415  slow to import
 
+    if config_file is None and (installed := find_installed(None)):
+        if not is_quiet:
+            advice = "" if os.access(installed.data_dir, os.R_OK) else "; its secrets may need sudo"
+            say(f"highway: using {installed.file} of the installed broker{advice}", err=True)
+        return Source(installed.file, installed.data_dir)
     return last_run.source_in_use(Source(config_file))
 
 
 def find_data_directory(config_file: Path | None) -> Path:
-    """Return the data directory of the configuration that `find_configuration` returns. Raises ConfigError."""
+    """Return the data directory of the broker that -c names, or else of the one that is in use here. Raises ConfigError."""
+    if installed := find_installed(config_file):
+        say(f"highway: using the installed broker in {installed.data_dir}", err=True)
+        return installed.data_dir
     may_be_elsewhere = "HIGHWAY__DATA_DIR" in os.environ or (_LOCAL_FILE.is_file() and not DEFAULT_DATA_DIR.exists())
     if config_file is None and not may_be_elsewhere:
         return DEFAULT_DATA_DIR
@@ -77,7 +126,7 @@ def may_find_file() -> bool:
     """Return False if the configuration that is in use here is certainly the built-in one."""
     with suppress(*_UNREADABLE):
         return _last_file(DEFAULT_DATA_DIR) is not None
-    return _has_local_file()
+    return _has_local_file() or installed_broker().exists()
 
 
 def _last_file(data_dir: Path) -> Path | None:
@@ -97,7 +146,7 @@ def other_data_directory() -> Path | None:
     from highway.config.sources import Source, named_data_dir  # noqa: PLC0415  slow to import
 
     named = named_data_dir(Source(_LOCAL_FILE))
-    return None if named is None or os.path.realpath(named) == os.path.realpath(DEFAULT_DATA_DIR) else named
+    return None if named is None or _is_same(named, DEFAULT_DATA_DIR) else named
 
 
 def warn_of_other_directory() -> None:
@@ -109,6 +158,19 @@ def warn_of_other_directory() -> None:
         say(f"highway: using {DEFAULT_DATA_DIR}, but {_LOCAL_FILE} names {other}; {advice}", err=True)
 
 
+def _warn_of_installed(config_file: Path | None, chosen: Path) -> None:
+    """Name the installed brokers that the user may mean, if no broker runs on the `chosen` directory."""
+    from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Windows can't import it, and `main` must say so
+
+    if "HIGHWAY__DATA_DIR" in os.environ:
+        return
+    candidates = installed_brokers() if config_file is None else [installed_with(config_file)]
+    directories = [one.data_dir for one in candidates if one is not None and one.exists()]
+    if directories and not any(_is_same(one, chosen) for one in directories) and not has_broker(chosen):
+        options = " or ".join(f"--data-dir {one}" for one in directories)
+        say(f"highway: using {chosen}; for an installed broker, add: {options}", err=True)
+
+
 def warn_of_other_file(data_dir: Path) -> None:
     """Warn if -c isn't the file of the broker. It only leads to the broker, which then reads its own file."""
     given: Path | None = click.get_current_context().params["config_file"]
@@ -116,7 +178,7 @@ def warn_of_other_file(data_dir: Path) -> None:
         return
     with suppress(*_UNREADABLE):
         file = _last_file(data_dir)
-        if file is None or os.path.realpath(file) != os.path.realpath(given):
+        if file is None or not _is_same(file, given):
             advice = "to use that file, restart the broker with it"
             say(f"highway: the broker reads {file or 'the built-in configuration'}, not {given}; {advice}", err=True)
 
@@ -141,16 +203,25 @@ def choose_data_directory(config_file: Path | None, data_dir: Path | None) -> Pa
         say(f"highway: -c names {config_file}, which doesn't exist; using the data directory {data_dir}", err=True)
     if config_file is None and data_dir is None and chosen == DEFAULT_DATA_DIR:
         warn_of_other_directory()
+    if data_dir is None:
+        _warn_of_installed(config_file, chosen)
     return chosen
 
 
 def broker_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options -c and --data-dir to `command`, which gets the broker's data directory as `data_dir`."""
+    """Add the options -c and --data-dir to `command`, which gets the broker's data directory as `data_dir`.
+
+    `--apply` deletes or rewrites messages without a question. In a wrong folder, that must not hit the installed broker.
+    """
 
     @config_option()
     @data_dir_option
     @functools.wraps(command)
     def with_broker(*args: Any, config_file: Path | None, data_dir: Path | None, **options: Any) -> Any:
+        is_named = config_file is not None or data_dir is not None or _has_local_file()
+        if options.get("apply_it") and not is_named and (installed := find_installed(None)):
+            advice = f"to change the installed broker, add: --data-dir {installed.data_dir}"
+            raise CommandError(f"--apply needs the name of a broker here; {advice}", Exit.USAGE)
         return command(*args, data_dir=choose_data_directory(config_file, data_dir), **options)
 
     return with_broker

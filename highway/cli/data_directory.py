@@ -1,7 +1,9 @@
 """What the commands for data directories share: checks, findings as text and JSON, and ranges of a log."""
 
+import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from functools import lru_cache, partial
 from pathlib import Path
@@ -25,7 +27,9 @@ from highway.storage.segment.records import Columns, Record
 
 
 def check_directory(directory: Path, logs: Sequence[str] = ()) -> None:
-    """Raise CommandError unless `directory` is a data directory with all these logs."""
+    """Raise CommandError unless `directory` is a data directory with all these logs; OSError if it is unreadable."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.listdir(directory)  # noqa: PTH208  without the right, it raises PermissionError, for which `main` has advice
     if not is_data_directory(directory):
         if cluster_of(directory) is not None:
             advice = "`highway backup create DIR` copies its data into one"

@@ -16,6 +16,8 @@ from highway.errors import (
 )
 from highway.log_lines import printable
 
+USE_SUDO = "run this command with sudo, or as the broker's user"
+
 
 class Exit(enum.IntEnum):
     """The exit codes of all commands."""

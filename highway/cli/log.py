@@ -22,6 +22,7 @@ from highway.cli.export import export_records, range_options
 from highway.cli.inspect import inspect
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, number, print_object, print_objects, progress, wants_json
+from highway.cli.ownership import keeping_owner
 from highway.cli.status import topics
 from highway.cli.terminal import say, shown_data, shown_lines
 from highway.exporting.export import TextOutput, encode_jsonl
@@ -147,7 +148,7 @@ def repair(data_dir: Path, *, apply_it: bool, write_off_unreadable: bool) -> int
         return Exit.DAMAGED if any(item.damaged for item in (*todo, *left)) else Exit.SUCCESS
     from highway.broker.sessions.stored_format import cautious_puts  # noqa: PLC0415  slow to import, and only needed here
 
-    with progress("verified", 2 * directory_bytes(data_dir)) as advance:
+    with keeping_owner(data_dir), progress("verified", 2 * directory_bytes(data_dir)) as advance:
         result = offline_repair.repair(
             data_dir, write_off_unreadable=write_off_unreadable, restore=cautious_puts, on_bytes=advance
         )
@@ -221,7 +222,7 @@ def compact(names: tuple[str, ...], data_dir: Path, *, apply_it: bool) -> int:
     if not apply_it:
         found = offline_compaction.plan(data_dir, unique)
     else:
-        with progress("compacted", len(unique)) as advance:
+        with keeping_owner(data_dir), progress("compacted", len(unique)) as advance:
             found = offline_compaction.compact(data_dir, unique, on_log=advance)
     for one in found:
         print_object(one._asdict() | {"applied": apply_it}, [_compaction_line(one)])

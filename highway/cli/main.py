@@ -10,7 +10,7 @@ import click
 
 from highway import __version__, speedups
 from highway.cli.config_search import RULE, UNUSED_OPTION
-from highway.cli.exits import Exit, exit_code_of
+from highway.cli.exits import USE_SUDO, Exit, exit_code_of
 from highway.cli.help_texts import EXIT_CODES, complete_help
 from highway.cli.nouns import command_first
 from highway.cli.terminal import say, say_lines
@@ -114,7 +114,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return Exit.USAGE
     except OSError as error:
         text = str(error) if error.filename is None else f"can't use {error.filename}: {error.strerror}"
-        say(f"highway: {text}", err=True)
+        lacks_right = isinstance(error, PermissionError) and os.geteuid() != 0
+        say(f"highway: {text}; {USE_SUDO}" if lacks_right else f"highway: {text}", err=True)
         return Exit.FAILURE
     return result if isinstance(result, int) else Exit.SUCCESS
 

@@ -6,13 +6,23 @@ from pathlib import Path
 
 import click
 
-from highway.cli.config_search import config_option, find_configuration
+from highway.cli.config_search import config_option, find_configuration, find_installed
 from highway.cli.exits import Exit
 from highway.cli.output import json_option, print_object, progress
-from highway.config import Source
+from highway.cli.ownership import keeping_owner
+from highway.cli.terminal import say
+from highway.config import Settings, Source
 from highway.migration import migrate as run_migration
 
 _config = click.Path(path_type=Path)
+
+
+def _settings_of(file: Path | None) -> Settings:
+    """Return the settings of a broker, with the data directory of its unit if it is an installed one."""
+    if file is not None and (installed := find_installed(file)):
+        say(f"highway: using the installed broker in {installed.data_dir} for {file}", err=True)
+        return Source(file, installed.data_dir).load()
+    return find_configuration(file).load()
 
 
 @click.command()
@@ -31,9 +41,10 @@ def migrate(source: Path | None, target: Path, config_file: Path | None) -> int:
     """
     if source is not None and config_file not in (None, source):
         raise click.UsageError(f"{source} and {config_file} are two old configurations; give --from or -c, not both")
-    old = find_configuration(source or config_file)
+    old, new = _settings_of(source or config_file), _settings_of(target)
     started = time.monotonic()
-    moved = asyncio.run(run_migration(old.load(), Source(target).load(), progress))
+    with keeping_owner(old.data_dir), keeping_owner(new.data_dir):
+        moved = asyncio.run(run_migration(old, new, progress))
     seconds = time.monotonic() - started
     fields = {**moved._asdict(), "logs": [log._asdict() for log in moved.logs], "seconds": round(seconds, 3)}
     state = f"{moved.sessions:,} sessions and {moved.retained:,} retained messages"
@@ -41,7 +52,9 @@ def migrate(source: Path | None, target: Path, config_file: Path | None) -> int:
         *(f"log {log.name}: {log.messages:,} messages, the next offset is {log.end_offset}" for log in moved.logs),
         *(f"damaged in the source: {line}" for line in moved.damaged),
         f"moved and verified in {seconds:.1f} s, with {state}",
-        f"start the new broker with: highway serve -c {target}",
+        "start the service of the new broker"
+        if find_installed(target)
+        else f"start the new broker with: highway serve -c {target}",
     ]
     print_object(fields, lines)
     return Exit.DAMAGED if moved.damaged else Exit.SUCCESS

@@ -125,12 +125,12 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _address_in_use(usual: tuple[str, int], *, secure: bool) -> tuple[str, int]:
-    """Return the address of the broker in this folder, unless another one has the `usual` address.
+    """Return the address of the broker that is in use here, unless another one has the `usual` address.
 
     A script that names no broker must reach the same one in every folder, and whatever is wrong with a file there.
     """
     try:
-        source = find_configuration(None)
+        source = find_configuration(None, is_quiet=True)
         found = usual if source.path is None else _address(source, secure=secure)
     except (ConfigError, click.UsageError):
         return usual
@@ -139,6 +139,8 @@ def _address_in_use(usual: tuple[str, int], *, secure: bool) -> tuple[str, int]:
     with socket.socket() as probe:
         probe.settimeout(ANSWER_TIMEOUT_S)
         if probe.connect_ex(usual) != 0:
+            if source.data_dir is not None:  # only that of the installed broker has one
+                remark(f"highway: using the installed broker at {found[0]}:{found[1]}")
             return found
     remark(f"highway: using {usual[0]}:{usual[1]}; for the broker at {found[0]}:{found[1]}, add: -c {source}")
     return usual

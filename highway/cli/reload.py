@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from highway.cli.admin_socket import ask
+from highway.cli.admin_socket import ask, listed
 from highway.cli.config_search import broker_options, warn_of_other_file
 from highway.cli.output import json_option, print_object, remark
 
@@ -23,8 +23,8 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
 
     The broker reads the files that it was started with, whatever -c names. It reports errors in them, or applies the
     changes. It disconnects only clients whose listener was removed, or that could no longer log in.
-    `highway config diff` prints the changes without making them. SIGHUP and `systemctl reload` do the same as this
-    command.
+    `highway config diff` prints the changes without making them. `systemctl reload` runs this command. SIGHUP does
+    the same, but only the broker's log has the result.
 
     Without --allow-trim, the broker refuses two kinds of changes: those that delete stored messages, such as a shorter
     retention, and those that send new messages of a SAFE log to a log that isn't SAFE, for example because a topic
@@ -33,7 +33,9 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
     plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")
     warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing has changed")
-    if plan["changes"]:
+    if plan["needs_restart"]:
+        remark(f"the new configuration is in force, except for what needs a restart: {listed(plan['needs_restart'])}")
+    elif plan["changes"]:
         remark("the new configuration is in force")
 
 

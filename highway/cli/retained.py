@@ -38,16 +38,16 @@ def list_(topic_filter: str, data_dir: Path) -> None:
 
 @retained.command()
 @click.argument("topic_filter", metavar="FILTER")
-@click.option("--apply", "is_applied", is_flag=True, help="Delete without confirmation.")
+@click.option("--apply", "apply_it", is_flag=True, help="Delete without confirmation.")
 @broker_options
 @json_option
-def rm(topic_filter: str, data_dir: Path, *, is_applied: bool) -> None:
+def rm(topic_filter: str, data_dir: Path, *, apply_it: bool) -> None:
     """Delete the retained messages whose topics match FILTER. Subscribers get an empty message on each topic.
 
     Without --apply, the command asks for confirmation; in a script it only prints their number.
     """
     check_topic_filter(topic_filter)
-    if not is_applied:
+    if not apply_it:
         matching = counted(ask(data_dir, "GET", "retained", topic=topic_filter, limit="0")["total"], "retained message")
         if not sys.stdin.isatty() or not click.confirm(f"Delete {matching}?", err=True):
             raise CommandError(f"nothing was deleted; --apply deletes {matching}", Exit.REFUSED)

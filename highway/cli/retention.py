@@ -44,10 +44,10 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
 @retention.command()
 @click.argument("log")
 @click.option("--before", type=POSITION, required=True, help="First record to keep.")
-@click.option("--apply", "is_applied", is_flag=True, help="Delete without confirmation.")
+@click.option("--apply", "apply_it", is_flag=True, help="Delete without confirmation.")
 @broker_options
 @json_option
-def trim(data_dir: Path, log: str, before: str, *, is_applied: bool) -> None:
+def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
     """Delete the segments of LOG that end before FROM. This can't be undone.
 
     Without --apply, the command prints what it would delete and asks for confirmation; in a script it only prints. The
@@ -55,7 +55,7 @@ def trim(data_dir: Path, log: str, before: str, *, is_applied: bool) -> None:
     """
     query = {"log": log, "before": before}
     planned = ask(data_dir, "GET", "retention", **query)
-    if not planned or is_applied:
+    if not planned or apply_it:
         done = ask(data_dir, "POST", "retention/trim", **query) if planned else []
         why = f"no segment ends before {before}, and the broker deletes only whole segments"
         print_objects(done, _row, f"{_NOTHING}: {why}")

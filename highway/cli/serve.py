@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from highway.cli.config_search import DEFAULT_DATA_DIR, config_option, other_data_directory, unused_file_hint
+from highway.cli.ownership import keeping_owner
 from highway.config import Settings, Source
 from highway.config.last_run import find_source
 from highway.config.other_log import describe_unmatched
@@ -13,7 +14,7 @@ from highway.log_lines import LogHandler, counted
 
 
 @click.command()
-@config_option()
+@config_option(help="The broker's configuration.  [default: the one that it last ran with in this folder]")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Data directory, overriding the file.")
 @click.option("--listen", metavar="HOST:PORT", help="MQTT listener, replacing those of the file.")
 @click.option("--http", metavar="HOST:PORT", help="Address of the HTTP API, overriding the file.")
@@ -60,7 +61,8 @@ def serve(
     log_handler.announce(_access_summary(settings))
     log_handler.announce(describe_unmatched(settings.file))
     log_handler.flush()  # the broker writes its lines with another handler
-    return daemon.run(settings, source)
+    with keeping_owner(settings.data_dir):
+        return daemon.run(settings, source)
 
 
 def _access_summary(settings: Settings) -> str:

@@ -71,13 +71,6 @@ def test_the_units_are_hardened(name: str) -> None:
     assert float(found[1]) <= MAX_EXPOSURE / 10
 
 
-def test_a_reload_checks_the_configuration_first() -> None:
-    assert values("highway.service", "Type") == ["notify"]
-    check, hup = values("highway.service", "ExecReload")
-    assert check.startswith("/usr/bin/highway config check ")
-    assert hup == "/bin/kill -HUP $MAINPID"
-
-
 def test_the_unit_for_instances_equals_the_normal_one() -> None:
     instance = [
         (key, value.replace("/etc/highway/%i.", "/etc/highway/highway.")) for key, value in settings("highway@.service")
@@ -128,6 +121,24 @@ def test_the_commands_of_the_units_work(tmp_path: Path) -> None:
     assert backup.name in kept
     assert "19900119T000000Z" in kept
     assert "19900110T000000Z" not in kept
+
+
+def test_a_reload_fails_unless_the_broker_takes_the_change(tmp_path: Path) -> None:
+    assert values("highway.service", "Type") == ["notify"]  # so that the admin socket is there for the first reload
+    entry = {"topic": "#", "log": "all", "durability": "SAFE"}
+    broker = BrokerProcess(tmp_path)
+    broker.data = tmp_path / "highway"
+    broker.write_config({"topics": [entry]})
+    reload = command("highway.service", "ExecReload", tmp_path)
+    with broker, broker.client("sensor") as client:
+        client.publish("a", b"1")
+        broker.write_config({"topics": []})  # a valid file, which only the running broker can refuse
+        refused = run(reload)
+        assert (refused.returncode, "--allow-trim" in refused.stderr) == (6, True)
+        broker.write_config({"topics": [entry], "limits": {"max_packet": "2MiB"}, "memory_budget": "128MiB"})
+        taken = run(reload)
+        assert (taken.returncode, "limits.max_packet" in taken.stdout) == (0, True)
+        assert "except for what needs a restart: memory_budget" in taken.stderr
 
 
 def allowed_system_calls() -> set[str]:
