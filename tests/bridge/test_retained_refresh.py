@@ -1,5 +1,8 @@
 """After a gap at the centre, the gateway ends with the centre's retained values."""
 
+import random
+from functools import partial
+
 import pytest
 
 from tests.bridge.conftest import LAYOUTS
@@ -87,3 +90,38 @@ async def test_a_gateway_that_retains_nothing_gets_no_command_again(gateway, cen
     await miss_changes(gateway, centre, ALL, retain="drop")
     await fetch(gateway, centre, ALL, retain="drop")
     assert stored(gateway) == [b"old"] * 3
+
+
+@pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
+@pytest.mark.parametrize("seed", range(2))
+@in_loop
+async def test_after_random_faults_each_command_has_come_once_or_is_counted(gateway, centre, seed):
+    rng, sent = random.Random(seed), []
+    entries = rng.choice([[ALL], [PRESS, ALL], ["commands/# in 0"]])
+
+    def send():
+        topic, retain = rng.choice(["commands/a", "commands/b", "commands/press/a"]), rng.random() < 0.5
+        payload = b"" if retain and rng.random() < 0.3 else b"%d" % len(sent)
+        sent.append(payload)
+        publish(centre, topic, payload, qos=rng.randrange(2), packet_id=1, retain=retain)
+        centre.advance(0.01)
+
+    await fetch(gateway, centre, *entries)
+    for _ in range(6):
+        connection = Fetching(gateway, await new_bridge(gateway, topics=entries), centre)
+        if rng.random() < 0.7:
+            await connection.begin()
+            send()
+            await connection.flow()
+        for _ in range(rng.randrange(3)):
+            send()
+        connection.end()
+        for fault in rng.choices([send, centre.restart, gateway.kill, partial(end_session, centre)], k=2):
+            fault()
+        if rng.random() < 0.3:
+            delete_everything(centre)
+    lost = losses(await fetch(gateway, centre, *entries)).get("lost", 0)
+    arrived = [payload for payload in stored(gateway) if payload]
+    assert retained(gateway) == retained(centre)
+    assert len(arrived) == len(set(arrived))
+    assert len(set(sent) - {b"", *arrived}) <= lost

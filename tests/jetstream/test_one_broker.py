@@ -9,6 +9,7 @@ import pytest
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
+from tests.harness.fault_proxy import FaultProxy
 from tests.harness.http import Events, request
 from tests.harness.publisher import publish_all
 from tests.jetstream.server import NatsServer
@@ -138,3 +139,26 @@ def test_a_gateway_continues_at_its_bookmark_on_another_node(new_node):
     second.client("site7").close()  # ends the session
     with gateway.start().client("machine", clean=False) as machine:
         assert [machine.message().payload for _ in range(2)] == [b"1", b"2"]
+
+
+def test_commands_with_qos_0_on_a_dead_link_come_from_another_node(new_node):
+    first, second = new_node().start(), new_node().start()
+    with FaultProxy(first.port) as proxy:
+        addresses = [f"127.0.0.1:{port}" for port in (proxy.port, second.port)]
+        bridge = {"addresses": addresses, "topics": ["commands/# in 1", "plant/# out 1"], "backoff": "20ms..100ms"}
+        first.client("office").publish("commands/a", b"retained", retain=True)
+        gateway = new_node(storage={}, bridges={"up": bridge}).start()
+        with gateway.client("machine") as machine, first.client("office") as office:
+            office.subscribe(("plant/#", 0))
+            machine.subscribe(("commands/#", 0))
+            assert machine.message().payload == b"retained"
+            for payload in (b"1", b"2"):  # the second has a short stamp
+                machine.publish("plant/a", payload)
+                assert office.message().payload == payload
+            proxy.stall()
+            office.subscribe(("commands/b", 0))
+            office.publish("commands/b", b"on the link", qos=0)
+            office.message()
+            proxy.refuse()
+            office.publish("commands/b", b"later")
+            assert [machine.message().payload for _ in range(2)] == [b"on the link", b"later"]
