@@ -209,10 +209,43 @@ def devices(directory: Path) -> None:
         photograph(port, "week", path="#/log/telemetry/highway%2FA6%2Ftelemetry?from=7d", height=900, watch_s=2)
 
 
+def sensors(directory: Path) -> None:
+    """Show a small site: a warm freezer, a leak, and a sensor that has gone silent."""
+    port, rng = free_port(), random.Random(1)
+    cold = {"temp": {"unit": "°C", "alarm": {"above": -15, "for": "10m"}}, "battery": {"unit": "V"}}
+    air = {"temp": {"unit": "°C"}, "humidity": {"unit": "%"}, "co2": {"unit": "ppm"}}
+    water = {"leak": {"type": "boolean", "alarm": {"equals": True}}, "battery": {"unit": "V"}}
+    meter = {"energy": {"unit": "kWh"}, "power": {"unit": "kW"}}
+    topics = [
+        {"topic": f"{log}/+", "log": log, "time_field": "ts", "silent_after": "30m", "fields": fields}
+        for log, fields in {"freezer": cold, "greenhouse": air, "cellar": water, "meter": meter}.items()
+    ]
+    broker = BrokerProcess(directory, topics=topics, http={"port": port})
+    clock = ManualClock(int(time.time() - 3 * 3600) * 1000)
+    storage = StorageHarness(DISK, StorageSettings(), clock, broker.data)
+    storage.open([LogSettings("greenhouse")])
+    storage.store("greenhouse", b'{"temp":19.4,"humidity":71,"co2":655}', topic=b"greenhouse/west")
+    storage.close()
+    with broker, broker.client("gateway") as gateway:
+        for minutes_ago in range(40, -1, -1):
+            readings = {
+                "freezer/kitchen": {"temp": round(max(-19.0, -8.3 - minutes_ago * 0.3), 1), "battery": 3.02},
+                "freezer/store": {"temp": -21.399999618530273, "battery": 2.96},
+                "greenhouse/north": {"temp": 21.899999618530273, "humidity": 64, "co2": 612},
+                "greenhouse/south": {"temp": 24.3, "humidity": 58, "co2": 587},
+                "cellar/boiler": {"leak": minutes_ago < 5, "battery": 3.11},
+                "meter/main": {"energy": 48213.7, "power": 6.42},
+            }
+            for topic, values in readings.items():
+                sent_s = int(time.time()) - 60 * minutes_ago - rng.randrange(50)
+                gateway.publish(topic, json.dumps({"ts": sent_s, **values}).encode())
+        photograph(port, "sensors", height=545, watch_s=8)
+
+
 def main() -> None:
     TARGET.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="highway-") as folder:
-        for scene in (idle_load_and_catching_up, attention, devices):
+        for scene in (idle_load_and_catching_up, attention, devices, sensors):
             directory = Path(folder) / scene.__name__
             directory.mkdir()
             scene(directory)

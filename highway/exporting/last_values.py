@@ -33,10 +33,10 @@ class Recent:
         self.description = description
         self.values: dict[str, LastValue] = {}
         self.future = 0  # readings after the horizon
+        self.readings = 0
         self._horizon_ms = horizon_ms
         self._needs_field = needs_field
         self._described = next(iter(charted_fields(description)), None)
-        self._readings = 0
         self._stored_ms = 0  # of the message that was added last
         self._deciding = 0
         self._places: defaultdict[str, list[int]] = defaultdict(list)  # of a field in each deciding payload
@@ -45,7 +45,7 @@ class Recent:
     @property
     def is_behind_backlog(self) -> bool:
         """Whether the search has reached its limit while an earlier message could still have a newer value."""
-        return self._readings >= _MAX_READINGS and self._may_find_newer
+        return self.readings >= _MAX_READINGS and self._may_find_newer
 
     @property
     def _may_find_newer(self) -> bool:
@@ -53,15 +53,21 @@ class Recent:
 
     @property
     def has_enough(self) -> bool:
-        has_last_values = self._readings - self.future >= _RECENT_READINGS and not self._may_find_newer
-        if has_last_values or self._readings >= _MAX_READINGS:
+        has_last_values = self.readings - self.future >= _RECENT_READINGS and not self._may_find_newer
+        if has_last_values or self.readings >= _MAX_READINGS:
             return bool(self._described or self._ranks) or not self._needs_field
         return self._horizon_ms is None and (self._described is not None or self._deciding >= _DECIDING_READINGS)
+
+    @property
+    def has_described_values(self) -> bool:
+        """Whether each described field has its last value; without a description, whether the newest reading is found."""
+        has_all = all(field.name in self.values for field in self.description.fields)
+        return bool(self.values) and has_all and not self._may_find_newer
 
     def add(self, content: Any, time_ms: int, stored_ms: int) -> None:
         """Add the parsed payload of the reading that arrived before the others, with its own time and its commit time."""
         self._stored_ms = stored_ms
-        self._readings += 1
+        self.readings += 1
         if self._described is None and self._deciding < _DECIDING_READINGS:
             self._note_places(content, time_ms)
         if self._horizon_ms is None:

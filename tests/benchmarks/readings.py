@@ -1,4 +1,4 @@
-"""Measure history, SQL and the list of devices: `python -m tests.benchmarks.readings DIRECTORY [MESSAGES]`.
+"""Measure history, SQL, devices and sensors: `python -m tests.benchmarks.readings DIRECTORY [MESSAGES]`.
 
 The first run stores a week of readings of 1,000 sensors in DIRECTORY, and exports them. Later runs use these files.
 A client sends PINGREQ every 5 ms during each measurement.
@@ -23,7 +23,7 @@ from playwright.sync_api import sync_playwright
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.benchmarks.replay import say
 from tests.harness import packets
-from tests.harness.broker_process import PROGRAM, BrokerProcess, free_port
+from tests.harness.broker_process import PROGRAM, BrokerProcess, free_port, wait_until
 from tests.harness.clock import ManualClock
 from tests.harness.http import request
 from tests.storage.harness import StorageHarness
@@ -139,6 +139,34 @@ def measure_devices(directory):
         assert request(port, "/api/v1/devices").json()["total"] == DEVICE_TOPICS
 
 
+def measure_sensors(directory):
+    """Each topic has 20 readings. A described field that is never sent makes the broker search the longest."""
+    port, names = free_port(), [f"highway/{number}/air" for number in range(DEVICE_TOPICS)]
+    random.Random(1).shuffle(names)
+    one_round = b"".join(packets.publish(name, b'{"temp":21.5,"humidity":60}') for name in names)
+    for fields in (["temp", "humidity"], ["temp", "absent"]):
+        topics = [{**TOPICS[0], "silent_after": "1h", "fields": {name: {"unit": "x"} for name in fields}}]
+        broker = BrokerProcess(directory, topics=topics, http={"port": port})
+        rounds = 0 if broker.data.exists() else 20
+        with broker, broker.client("gateway") as gateway, browser_page() as page:
+            for _ in range(rounds):
+                gateway.send(one_round)
+                gateway.ping()
+            wait_until(lambda: request(port, "/api/v1/sensors").json()["total"] == DEVICE_TOPICS)
+            with measured(f"a minute with the fields {fields} and no page", broker):
+                time.sleep(60)
+            for _ in range(3):
+                page.goto("about:blank")
+                with measured(f"  page of {DEVICE_TOPICS:,} sensors in Chromium", broker):
+                    page.goto(f"http://127.0.0.1:{port}/")
+                    page.wait_for_function("() => document.querySelector('.sensors .reading')")
+            with measured("  a minute with the open page", broker):
+                page.wait_for_timeout(60_000)
+            with measured("  a search", broker):
+                page.fill("#search", "/7777/")
+                page.wait_for_function("() => document.querySelector('#status').textContent === '1 ok'")
+
+
 def main(directory, messages=10_000_000):
     directory.mkdir(parents=True, exist_ok=True)
     port, export = free_port(), directory / "export.parquet"
@@ -152,8 +180,9 @@ def main(directory, messages=10_000_000):
     with broker:
         measure_history(broker, port, messages)
         measure_query(broker, export)
-    with tempfile.TemporaryDirectory() as folder:
-        measure_devices(Path(folder))
+    for measure in (measure_devices, measure_sensors):
+        with tempfile.TemporaryDirectory() as folder:
+            measure(Path(folder))
 
 
 if __name__ == "__main__":

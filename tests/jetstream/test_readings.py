@@ -24,6 +24,7 @@ def test_a_node_answers_for_the_sensors_of_another(server, tmp_path):
         publish_all(one.port, "road/1", [b"1", b"2"])
         wait_until(lambda: [point["value"] for point in get("history?topic=road/1&aggregate=mean")] == [1.5])
         wait_until(lambda: [row["topic"] for row in get("devices")["devices"]] == ["road/1"])
+        assert [value["value"] for row in get("sensors")["sensors"] for value in row["values"]] == [2]
         ran = highway("query", "select avg(value) as mean from readings", "--format", "csv", "-c", two.config)
         assert ran.out == b"mean\n1.5\n", ran.err
 
@@ -98,6 +99,9 @@ def test_one_node_checks_the_values_and_all_know_the_open_alarms(new_node):  # n
         assert next_change(pager) == ("above", 21)
         pager.disconnect()
     wait_until(lambda: open_at(one) == open_at(two) == [21])
+    for node in (one, two):
+        (row,) = ask(node, "sensors")["sensors"]
+        assert (row["state"], row["alarms"][0]["limit"]) == ("alarm", 10)
     one.stop()
     with two.client("pager", clean=False) as pager:
         publish_all(two.port, "plant/pressure", [b"23", b"1"])

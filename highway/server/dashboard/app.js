@@ -8,6 +8,7 @@ import { h, put, show } from "./dom.js";
 import { span } from "./format.js";
 import { LogPage } from "./log.js";
 import { Overview } from "./overview.js";
+import { SensorsPage } from "./sensors.js";
 import { TreePage } from "./tree.js";
 
 const HOUR_MS = 3_600_000;
@@ -25,6 +26,11 @@ let shown = null;
 let shownPath = null;
 
 function route() {
+  // An address that names no page opens the sensors if entries describe them. The first state tells that.
+  if (!location.hash) {
+    if (!model.state) return;
+    history.replaceState(null, "", model.state.has_fields ? "#/sensors" : "#/");
+  }
   const { path, kind, log, topic } = currentAddress();
   if (path === shownPath && shown instanceof LogPage) {
     shown.followAddress();
@@ -34,6 +40,7 @@ function route() {
   if (shown) shown.close();
   page.replaceChildren();
   if (kind === "log" && log) shown = new LogPage(page, log, topic);
+  else if (kind === "sensors") shown = new SensorsPage(page);
   else if (kind === "topics") shown = new TreePage(page);
   else if (kind === "devices") shown = new DevicesPage(page);
   else shown = kind === "clients" ? new ClientsPage(page) : new Overview(page);
@@ -65,7 +72,8 @@ function onEvent(event, value) {
   else if (value.attention.length) setHealth("needs attention", worst ? "bad" : "warn");
   else setHealth("taking messages", "good");
   put(uptime, `up ${span(value.uptime_seconds)}`);
-  shown.update(model);
+  if (shown && location.hash) shown.update(model);
+  else route();
 }
 
 function addSample(sample) {

@@ -2,7 +2,7 @@
 /* global uPlot */
 
 import { color, h, show } from "./dom.js";
-import { day, rate, time } from "./format.js";
+import { day, rate, tickLabels, time } from "./format.js";
 
 const FONT = "12px system-ui, sans-serif";
 const DIGIT_PX = 7.5;
@@ -117,7 +117,7 @@ export class Chart {
       scales: { x, y },
       axes: [
         { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds) },
-        { ...axis, grid, size: labelWidth, values: (_, splits) => splits.map((value) => format(value)) },
+        { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits) },
       ],
       series: [{}, ...lines],
       plugins: [tip(colors, (at, value) => `${seconds ? time(at * 1000).slice(0, 8) : day(Math.round(at * 1000))}   ${format(value)}`), ...(onZoom ? [zoom(onZoom)] : [])],

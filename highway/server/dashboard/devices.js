@@ -1,15 +1,15 @@
 // The page of all devices, silent ones first, with forms to publish and to delete retained messages.
 
 import { request } from "./api.js";
-import { h, put, show } from "./dom.js";
+import { h, put, show, showChanged } from "./dom.js";
 import { ago, day, number, span } from "./format.js";
 import { Guard, checkRights } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
+import { PILLS, alarmLine, stateCounts } from "./states.js";
 
 const ROWS = 50;
 const REFRESH_MS = 5000;
 const TYPING_MS = 200;
-export const PILLS = { silent: "bad", overdue: "warn", refused: "warn", ok: "good" };
 const COLUMNS = ["Topic", "State", "Last message", "Usually every", "Client", "Waiting", "Last refusal", ""];
 const BANS = {
   user: { noun: "user", effect: "Every device that logs in with this name is refused." },
@@ -77,8 +77,7 @@ export class DevicesPage {
     }
     if ([...rows.keys()].join() !== [...this.rows.keys()].join()) show(this.body, [...rows.values()].map((row) => row.element));
     this.rows = rows;
-    const counts = Object.entries(states).filter(([, count]) => count).map(([state, count]) => `${number(count)} ${state}`);
-    put(this.status, `${counts.join(", ") || "none"}${complete ? "" : " so far"}`);
+    put(this.status, stateCounts(states, complete));
     this.previous.hidden = !this.skip;
     this.next.hidden = this.skip + ROWS >= total;
   }
@@ -87,18 +86,20 @@ export class DevicesPage {
     const cells = COLUMNS.map((name) => h("td", { "data-label": name }));
     const [name, state, last, interval, publisher, waiting, refusal, actions] = cells;
     const pill = h("span");
+    const alarms = h("div", { class: "notes" });
     const online = h("small", { class: "muted" });
     const reason = h("span");
     const when = h("small", { class: "muted" });
     const forget = h("button", { type: "button" });
     const href = log && `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
-    show(name, topic ? h("a", { class: "mono", href }, topic) : h("span", { class: "muted" }, "no message"));
+    show(name, topic ? h("a", { class: "mono", href }, topic) : h("span", { class: "muted" }, "no message"), alarms);
     show(state, pill);
     show(publisher, client || "–", online);
     show(refusal, reason, when);
     const ban = h("button", { type: "button", hidden: !client }, "Ban");
     show(actions, h("div", { class: "group" }, ban, forget));
     const set = (device) => {
+      showChanged(alarms, device.alarms.map(alarmLine));
       put(pill, device.state);
       pill.className = `pill ${PILLS[device.state]}`;
       put(last, device.last_ms === null ? "–" : ago(device.last_ms));

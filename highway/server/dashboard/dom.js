@@ -27,6 +27,13 @@ export function show(parent, ...children) {
   parent.replaceChildren(...children.flat().filter(Boolean));
 }
 
+// Like `show`, but only if the content has changed, so that an update doesn't clear a selection.
+export function showChanged(parent, ...children) {
+  const next = parent.cloneNode(false);
+  show(next, ...children);
+  if (!next.isEqualNode(parent)) show(parent, [...next.childNodes]);
+}
+
 // Selects an option, and adds it first unless the list has it.
 export function choose(select, value, label = value) {
   if (![...select.options].some((option) => option.value === value)) select.append(h("option", { value }, label));

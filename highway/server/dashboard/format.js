@@ -31,6 +31,26 @@ export function reading(value) {
   return value.toLocaleString("en-US", magnitude >= 1e5 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 8 });
 }
 
+// A value at a glance: six digits, which is all that a 32-bit float has, but every whole digit and two decimals of a meter.
+export function rounded(value) {
+  const magnitude = Math.abs(value);
+  if (magnitude >= 1e15 || (magnitude && magnitude < 1e-6)) return value.toExponential(5).replace(/\.?0*e/, "e");
+  return (value + 0).toLocaleString("en-US", magnitude >= 1e4 ? { maximumFractionDigits: 2 } : { maximumSignificantDigits: 6 });
+}
+
+// The text of a number, rounded. An integer stays as it is, because it may be an id with more digits than a float has.
+export const roundedText = (text) => (/[.e]/i.test(text) && Number.isFinite(+text) ? rounded(+text) : text);
+
+// One of the broker's last values. Text such as the version "1.10" is no number.
+export const valueText = ({ value, text }) => (typeof value === "number" ? roundedText(text) : text);
+
+// The labels of an axis. Its ticks are round numbers, so they need no rounding, which would give neighbours the same label.
+export function tickLabels(ticks) {
+  const largest = Math.max(...ticks.map(Math.abs));
+  const label = (tick) => (largest >= 1e15 || largest < 1e-6 ? String(+tick.toPrecision(15)) : (tick + 0).toLocaleString("en-US", { maximumSignificantDigits: 15 }));
+  return ticks.map(label).map((text, at, all) => (text === all[at - 1] ? "" : text));
+}
+
 export const fieldName = (field) => (field === "." ? "(value)" : field ?? "");
 
 // [number, unit]

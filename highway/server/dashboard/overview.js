@@ -1,4 +1,4 @@
-// The first page: what needs attention, seven numbers, two charts, the logs and their subscribers.
+// The overview: what needs attention, seven numbers, two charts, the logs and their subscribers.
 
 import { Chart } from "./chart.js";
 import { h, put, show, svg } from "./dom.js";
@@ -11,12 +11,14 @@ const MAX_BARS = 40;
 const KINDS = {
   "read-only": "Read-only", disk: "Disk", damaged: "Damaged", reload: "Reload", certificate: "Certificate",
   bridge: "Bridge", missed: "Missed", stuck: "Stuck", behind: "Behind", unreadable: "Unreadable", silent: "Silent",
+  alarm: "Alarm", unchecked: "Unchecked",
 };
+const PAGES = { silent: "#/devices", alarm: "#/sensors" }; // with the details of a kind
 
 export function attentionItem(item) {
   return h("li", { class: item.level, "data-kind": item.kind },
     h("b", {}, KINDS[item.kind] || item.kind),
-    item.kind === "silent" ? h("a", { href: "#/devices" }, item.text) : h("span", {}, item.text),
+    item.kind in PAGES ? h("a", { href: PAGES[item.kind] }, item.text) : h("span", {}, item.text),
     item.when_ms ? h("span", { class: "when" }, `${span(Math.max(0, (Date.now() - item.when_ms) / 1000))} ago`) : null);
 }
 

@@ -2,7 +2,7 @@
 
 import { Chart } from "./chart.js";
 import { h, put, show } from "./dom.js";
-import { fieldName, reading } from "./format.js";
+import { fieldName, reading, roundedText } from "./format.js";
 import { outages, outagesOfSteps, thinningMs } from "./outages.js";
 
 export const POINTS = 2000; // of a series: two for each pixel
@@ -35,7 +35,7 @@ function lineOf({ points, messages, missing, unconverted }, step) {
 
 function legendEntry({ label, color, last, unit }, isFirst) {
   return h("span", {}, h("i", { class: `swatch ${color}` }), h("span", {}, label),
-    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, last ?? ""), unit ? h("span", { class: "muted" }, unit) : null);
+    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, roundedText(last ?? "")), unit ? h("span", { class: "muted" }, unit) : null);
 }
 
 // Names a series by what tells it from the others.

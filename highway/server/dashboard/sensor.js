@@ -1,12 +1,13 @@
 // The top of a sensor's page: its state, and the last value of each field.
 
 import { request } from "./api.js";
-import { PILLS } from "./devices.js";
-import { h, put, show } from "./dom.js";
-import { ago, day, fieldName, number, span } from "./format.js";
+import { h, put, show, showChanged } from "./dom.js";
+import { ago, day, fieldName, number, span, valueText } from "./format.js";
 import { Refresher } from "./refresher.js";
+import { PILLS, alarmLine } from "./states.js";
 
 const IDLE_MS = 10_000; // a sensor goes silent without a message
+const TILE_CHARS = 9; // a longer value gets the room of two
 const FIRST_VALUES = matchMedia("(max-width: 720px)").matches ? 6 : 12; // more would push the chart out of sight
 
 export class SensorCard {
@@ -16,15 +17,17 @@ export class SensorCard {
     this.onField = onField;
     this.tiles = new Map(); // field -> tile
     this.values = [];
+    this.alarms = [];
     this.charted = new Set();
     this.most = FIRST_VALUES;
     this.pill = h("span", { id: "sensor-state", hidden: true });
     this.about = h("p", { class: "note", id: "sensor-about" });
+    this.alarmLines = h("div", { class: "notes", id: "sensor-alarms" });
     this.problem = h("p", { class: "problem", role: "alert" });
     this.list = h("div", { class: "values", id: "values" });
     this.more = h("button", { type: "button", hidden: true, onclick: () => { this.most = Infinity; this.showValues(); } });
     this.element = h("section", { class: "card sensor" },
-      h("div", { class: "head" }, h("h1", { class: "mono" }, topic), this.pill), this.about, this.problem, this.list, this.more);
+      h("div", { class: "head" }, h("h1", { class: "mono" }, topic), this.pill), this.about, this.alarmLines, this.problem, this.list, this.more);
     this.refresher = new Refresher((signal) => this.load(signal), () => IDLE_MS);
     this.refresher.now();
   }
@@ -43,6 +46,8 @@ export class SensorCard {
     try {
       const [{ values, future, complete }, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
       this.values = values;
+      this.alarms = device?.alarms ?? [];
+      showChanged(this.alarmLines, this.alarms.map(alarmLine));
       this.showValues();
       this.showState(device, future, complete);
       put(this.problem, "");
@@ -82,12 +87,14 @@ export class SensorCard {
   // A value that can be charted is a button.
   tile({ field, number: level }) {
     const [text, unit, age] = [h("b"), h("small"), h("span", { class: "muted" })];
-    const parts = [h("span", { class: "muted" }, fieldName(field)), h("span", { class: "reading" }, text, " ", unit), age];
+    const parts = [h("span", { class: "muted" }, fieldName(field)), h("span", { class: level === null ? "reading words" : "reading" }, text, " ", unit), age];
     const element = level === null
       ? h("div", { "data-field": field }, parts)
       : h("button", { type: "button", "data-field": field, onclick: () => this.onField(field) }, parts);
     const set = (value) => {
-      put(text, value.text);
+      put(text, valueText(value));
+      element.classList.toggle("long", text.textContent.length > TILE_CHARS);
+      element.classList.toggle("alarmed", this.alarms.some((alarm) => alarm.field === field));
       put(unit, value.unit ?? "");
       put(age, ago(value.time));
       element.title = `${fieldName(field)}: ${value.text.slice(0, 500)}\n${day(value.time)}`;

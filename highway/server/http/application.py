@@ -16,7 +16,21 @@ from aiohttp import web
 from highway.server.limits import max_http_connections
 from highway.server.reloader import Reloader
 
-from . import bans, configuration, devices, events, history, messages, metrics, records, rights, sessions, status, tree  # noqa: F401  they fill ROUTES
+from . import (  # noqa: F401  they fill ROUTES
+    bans,
+    configuration,
+    devices,
+    events,
+    history,
+    messages,
+    metrics,
+    records,
+    rights,
+    sensors,
+    sessions,
+    status,
+    tree,
+)
 from .api import Api
 from .authorisation import authorise, is_over_tcp
 from .openapi import ROUTES

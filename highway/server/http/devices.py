@@ -103,6 +103,12 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
     return found
 
 
+async def topics_by_state(api: Api, search: str) -> dict[str, list[bytes]]:
+    """Return the topics in each state that a search for a casefolded text finds."""
+    found = await _find_rows(api, search, await _last_refusals(api))
+    return {state: rows.topics for state, rows in zip(STATES, found, strict=True)}
+
+
 def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]:
     """Return the row of one topic like `_find_rows`, without a look at the others."""
     found = [_Rows([], []) for _ in STATES]

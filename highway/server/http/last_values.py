@@ -11,7 +11,7 @@ from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of
 from highway.errors import OffsetError
 from highway.exporting.batched_readings import split
-from highway.exporting.last_values import Recent
+from highway.exporting.last_values import LastValue, Recent
 from highway.exporting.readings import Decoder, as_columns, parse_payload
 from highway.exporting.times import CLOCK_TOLERANCE_MS
 from highway.exporting.values import to_text
@@ -19,12 +19,13 @@ from highway.mqtt.topics import has_wildcard
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record, RecordBatch
 
+from . import models
 from .api import Api, topic_filter_in
 from .openapi import json_of, operation, query
 from .problems import Problem
 from .turns import Turns
 
-_MAX_SEARCH_S = 60.0
+MAX_SEARCH_S = 60.0
 _BATCHES_PER_FILTER = 8  # the index resolves each new set of topics, which takes time
 
 
@@ -50,6 +51,11 @@ class RecentSearch:
         self._core, self._request = api.broker.core, request
         self._horizon_ms, self._with_numbers = horizon_ms, with_numbers
         self._turns = Turns()
+        self.messages_read = 0  # on any topic
+        self.readings_read = 0
+
+    def _has_enough(self, recent: Recent) -> bool:
+        return recent.has_enough
 
     async def run(self, feeds: Collection[Feed], topics: Collection[bytes]) -> dict[bytes, Recent]:
         """Return the readings of those topics that have messages. Raises ConnectionError if the client has gone."""
@@ -77,8 +83,9 @@ class RecentSearch:
                 times = decoder.decode(readings).times
                 for payload, time_ms in zip(reversed(readings.payloads), reversed(times), strict=True):
                     recent.add(parse_payload(payload), time_ms, readings.times[0])
+                    self.readings_read += 1
                     await self._turns.give_way()
-            if recent.has_enough:
+            if self._has_enough(recent):
                 wanted.discard(topic)
         return found
 
@@ -100,11 +107,25 @@ class RecentSearch:
             except OffsetError:
                 return
             assert batch is not None
+            self.messages_read += batch.count
             messages = batch.of_topic(next(iter(wanted))) if len(wanted) == 1 else batch.columns()
-            for record in reversed(messages.records()):
+            indexes = [index for index, topic in enumerate(messages.topics) if topic in wanted]
+            for record in reversed(messages.select(indexes).records()):
                 if record[TOPIC] in wanted and log.log_start_offset <= record[OFFSET] < before:
                     yield record
             before = min(before - 1, batch.base_offset)
+
+
+def describe_value(field: str, last: LastValue) -> models.LastValue:
+    """Return the last value of a field for the API."""
+    return {
+        "field": field,
+        "value": last.value,
+        "text": to_text(last.value) or "",
+        "number": last.number,
+        "unit": last.unit,
+        "time": last.time_ms,
+    }
 
 
 @operation("get", "/api/v1/values", json_of("LastValues"), query("topic", "Topic name", required=True))
@@ -114,20 +135,10 @@ async def values(api: Api, request: web.Request) -> web.Response:
     if has_wildcard(topic):
         raise Problem(400, "no topic name", "topic has a wildcard: name one topic, or ask history for aggregate=last")
     search = RecentSearch(api, request, horizon_ms=api.broker.core.clock.now_ms() + CLOCK_TOLERANCE_MS)
-    async with limited(api, _MAX_SEARCH_S, "try again when the broker is less busy"):
+    async with limited(api, MAX_SEARCH_S, "try again when the broker is less busy"):
         recent = (await search.run(list(api.broker.logs.holding([topic])), {topic})).get(topic)
     if recent is None:
         return web.json_response({"topic": topic.decode(), "field": None, "future": 0, "values": [], "complete": True})
-    found = [
-        {
-            "field": field,
-            "value": last.value,
-            "text": to_text(last.value),
-            "number": last.number,
-            "unit": last.unit,
-            "time": last.time_ms,
-        }
-        for field, last in recent.values.items()
-    ]
+    found = [describe_value(field, last) for field, last in recent.values.items()]
     answer = {"topic": topic.decode(), "field": recent.default_field, "future": recent.future, "values": found}
     return web.json_response(answer | {"complete": not recent.is_behind_backlog})

@@ -277,6 +277,30 @@ class Devices(TypedDict):
     devices: list[Device]
 
 
+class Sensor(TypedDict):
+    """A topic with its last values. `state` and `alarms` are those of its device.
+
+    `future` counts the readings left out as dated ahead. A text is cut after 200 characters.
+    """
+
+    topic: str
+    log: str | None
+    state: str
+    last_ms: int | None
+    alarms: list[OpenAlarm]
+    values: list[LastValue]
+    future: int
+
+
+class Sensors(TypedDict):
+    """A page of sensors. `states` counts all rows of the search; without `complete`, topics may be missing."""
+
+    total: int
+    states: dict[str, int]
+    complete: bool
+    sensors: list[Sensor]
+
+
 class Rights(TypedDict):
     """`lacks` is null, `full token` with the read-only one, or `configured token` if changes need one to be set."""
 

@@ -201,6 +201,7 @@ class Sampler:
             "logs": logs,
             "logs_hidden": len(broker.logs.feeds) - len(logs),
             "readers": readers,
+            "has_fields": any(entry.fields for entry in self._reloader.settings.file.topics),
             "commands_to_try": self._commands_to_try(),
             "attention": self.attention(readers),
         }

@@ -125,7 +125,7 @@ def test_an_outage_is_a_gap_and_a_reading_from_the_future_is_left_out(sensor):
     page.click("text=Add a series")
     page.get_by_label("Topic of series 2").fill("plant/press/inner")
     page.keyboard.press("Enter")
-    expect(page.locator(".legend")).to_have_text(["plant/press · temp21.5°Cplant/press/inner · temp30.0°C"])
+    expect(page.locator(".legend")).to_have_text(["plant/press · temp21.5°Cplant/press/inner · temp30°C"])
     assert painted_days(drawn(page)) == pytest.approx([1, 2, 5, 5, 6, 7], abs=0.06)
     page.locator("#plot .u-over").hover(position={"x": 3, "y": 50})
     expect(page.locator(".tip div")).to_have_text([re.compile(" 20$"), re.compile(" 30$")])

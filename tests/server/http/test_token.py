@@ -34,7 +34,9 @@ def broker(tmp_path_factory: pytest.TempPathFactory, http_port: int) -> Iterator
         yield running
 
 
-@pytest.mark.parametrize("path", ["/api/v1/status", "/metrics", "/api/v1/events", "/api/v1/nope", "/api/v1/sessions/x"])
+@pytest.mark.parametrize(
+    "path", ["/api/v1/status", "/metrics", "/api/v1/events", "/api/v1/nope", "/api/v1/sessions/x", "/api/v1/sensors"]
+)
 @pytest.mark.parametrize("shown", [None, "Bearer", "Bearer wrong", f"Basic {TOKEN}", f"Bearer {TOKEN}x", "Bearer \xe9"])
 def test_requests_without_the_token_are_refused(
     broker: BrokerProcess, http_port: int, path: str, shown: str | None

@@ -1,0 +1,126 @@
+// The page of all sensors: a row for each topic with its state and its last values, alarms first.
+
+import { currentAddress, topicAddress } from "./address.js";
+import { request } from "./api.js";
+import { h, put, show, showChanged } from "./dom.js";
+import { ago, day, fieldName, number, valueText } from "./format.js";
+import { Refresher } from "./refresher.js";
+import { PILLS, alarmLine, stateCounts } from "./states.js";
+
+const ROWS = 50;
+const REFRESH_MS = 3000;
+const TYPING_MS = 200;
+const OLDER_MS = 60_000; // a value that is so much older than the newest one of its row shows its own age
+
+function valueOf(value, newestMs, alarms) {
+  const hasAlarm = alarms.some(({ field }) => field === value.field);
+  return h("div", { class: hasAlarm ? "alarmed" : null, "data-field": value.field, title: `${value.text}\n${day(value.time)}` },
+    h("small", { class: "muted" }, fieldName(value.field), value.time < newestMs - OLDER_MS ? ` \u00b7 ${ago(value.time)}` : null),
+    h("span", { class: value.number === null ? "reading words" : "reading" }, h("b", {}, valueText(value)), " ", h("small", {}, value.unit)));
+}
+
+class Row {
+  constructor(topic) {
+    this.link = h("a", { class: "mono" }, topic);
+    this.notes = h("div", { class: "notes" });
+    this.pill = h("span");
+    this.values = h("div", { class: "current" });
+    this.age = h("td", { class: "right muted" });
+    this.element = h("tr", { "data-topic": topic }, h("td", {}, this.link, this.notes), h("td", {}, this.pill), h("td", {}, this.values), this.age);
+  }
+
+  set({ topic, log, state, last_ms: lastMs, values, future, alarms }) {
+    const newestMs = values.length ? Math.max(...values.map(({ time }) => time)) : lastMs;
+    if (log) this.link.href = topicAddress(log, topic);
+    this.element.dataset.state = state;
+    this.pill.className = `pill ${PILLS[state]}`;
+    put(this.pill, state);
+    showChanged(this.notes, [
+      ...alarms.map(alarmLine),
+      future ? h("div", { class: "muted" }, "readings dated in the future are left out") : null,
+    ]);
+    showChanged(this.values, values.length ? values.map((value) => valueOf(value, newestMs, alarms)) : h("span", { class: "muted" }, "no values"));
+    put(this.age, newestMs === null ? "–" : ago(newestMs));
+    this.age.title = lastMs === null ? "" : `Last message: ${day(lastMs)}`;
+  }
+}
+
+export class SensorsPage {
+  constructor(page) {
+    document.title = "Sensors · Highway";
+    const asked = new URLSearchParams(currentAddress().query);
+    this.skip = Math.max(0, parseInt(asked.get("skip"), 10) || 0);
+    this.rows = new Map(); // topic -> Row
+    this.search = h("input", { type: "search", id: "search", class: "wide", value: asked.get("search"), "aria-label": "Search", placeholder: "Topic or client", spellcheck: "false", autocomplete: "off", oninput: () => this.turn(0, TYPING_MS) });
+    this.status = h("span", { class: "muted", id: "status" });
+    this.problem = h("p", { class: "problem", role: "alert" });
+    this.body = h("tbody");
+    this.table = h("table", { class: "sensors", hidden: true },
+      h("thead", {}, h("tr", {}, ["Topic", "State", "Last values"].map((name) => h("th", {}, name)), h("th", { class: "right" }, "Age"))), this.body);
+    this.empty = h("p", { class: "empty", hidden: true });
+    this.previous = h("button", { type: "button", onclick: () => this.turn(this.skip - ROWS) }, "Previous");
+    this.next = h("button", { type: "button", onclick: () => this.turn(this.skip + ROWS) }, "Next");
+    this.place = h("span", { class: "muted", id: "place" });
+    this.pager = h("div", { class: "pager", hidden: true }, this.previous, this.place, this.next);
+    show(page, h("section", { class: "card" },
+      h("div", { class: "head" }, h("strong", {}, "Sensors"), this.status, h("span", { class: "spacer" }), this.search),
+      this.problem, this.table, this.empty, this.pager));
+    // A tab in the background costs the broker nothing.
+    this.refresher = new Refresher((signal) => this.load(signal), () => (document.hidden ? null : REFRESH_MS));
+    this.onVisible = () => document.hidden || this.refresher.soon();
+    document.addEventListener("visibilitychange", this.onVisible);
+    this.refresher.now();
+  }
+
+  update() {}
+
+  // The address keeps the search and the place, so that Back from a sensor's page returns to them.
+  turn(skip, delayMs = 0) {
+    this.refresher.stop();
+    clearTimeout(this.typing);
+    this.skip = Math.max(0, skip);
+    this.typing = setTimeout(() => {
+      const query = new URLSearchParams(Object.entries(this.asked()).filter(([, value]) => value));
+      history.replaceState(null, "", `#/sensors?${query}`.replace(/\?$/, ""));
+      scrollTo(0, 0);
+      this.refresher.now();
+    }, delayMs);
+  }
+
+  asked() {
+    return { search: this.search.value.trim(), skip: this.skip };
+  }
+
+  async load(signal) {
+    try {
+      const query = new URLSearchParams({ ...this.asked(), limit: ROWS });
+      this.set(await (await request(`sensors?${query}`, { signal })).json());
+      put(this.problem, "");
+    } catch (error) {
+      if (!signal.aborted) put(this.problem, `These values are not up to date: ${error.message}`);
+    }
+  }
+
+  // Keeps the elements of existing rows, so that a refresh keeps the focus.
+  set({ sensors, states, total, complete }) {
+    if (this.skip && !sensors.length && complete) this.turn(0); // the list has become shorter
+    const rows = new Map(sensors.map(({ topic }) => [topic, this.rows.get(topic) ?? new Row(topic)]));
+    for (const sensor of sensors) rows.get(sensor.topic).set(sensor);
+    if ([...rows.keys()].join("\0") !== [...this.rows.keys()].join("\0")) show(this.body, [...rows.values()].map(({ element }) => element));
+    this.rows = rows;
+    put(this.status, stateCounts(states, complete));
+    this.table.hidden = !sensors.length;
+    this.empty.hidden = total > 0;
+    put(this.empty, this.asked().search ? "No topic matches the search." : "No sensor has sent a message yet.");
+    this.pager.hidden = !this.skip && total <= ROWS;
+    this.previous.disabled = !this.skip;
+    this.next.disabled = this.skip + ROWS >= total;
+    put(this.place, `${number(this.skip + 1)} to ${number(this.skip + sensors.length)} of ${number(total)}`);
+  }
+
+  close() {
+    document.removeEventListener("visibilitychange", this.onVisible);
+    clearTimeout(this.typing);
+    this.refresher.stop();
+  }
+}

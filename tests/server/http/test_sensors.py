@@ -1,0 +1,221 @@
+"""The list of sensors, and its page in a headless Chromium, with a real broker."""
+
+import json
+import random
+import re
+import time
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.harness import packets
+from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.commands import highway
+from tests.harness.http import request
+from tests.harness.publisher import publish_all
+
+FIELDS = {"temp": {"unit": "°C"}, "leak": {"unit": "A"}, "firmware": {"type": "text"}, "sim": {"type": "integer"}}
+TOPICS = [
+    {"topic": "hall/#", "log": "hall", "time_field": "ts", "fields": FIELDS},
+    {"topic": "yard/+", "log": "yard", "silent_after": "1s", "fields": {"temp": {"unit": "°C"}}},
+]
+MARKUP = "<img src=x onerror=window.hacked=1>"
+HOSTILE_TOPIC = f"hall/{MARKUP}?%"
+NORTH = b'{"sim": 8949012345678901234, "temp": 21.899999618530273, "leak": 4.199999966658652e-05, "firmware": "1.10", "x": 1}'
+NORTH_SHOWN = ["21.9 °C", "0.000042 A", "1.10", "8949012345678901234"]
+MANY = 2100  # more than are sorted at once
+IS_CUT = "boxes => boxes.filter(box => box.scrollWidth > box.clientWidth).map(box => box.textContent)"
+
+
+def ask(broker, path):
+    return request(broker.data / "admin.sock", f"/api/v1/{path}").json()
+
+
+def values_of(row):
+    return [(value["field"], value["value"]) for value in row["values"]]
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory, http_port):
+    with BrokerProcess(tmp_path_factory.mktemp("sensors"), topics=TOPICS, http={"port": http_port}) as process:
+        with process.client("gateway") as gateway:
+            numbers = random.Random(1).sample(range(MANY), MANY)
+            gateway.send(b"".join(packets.publish(f"plain/{n:04}", b"%d" % n) for n in numbers))
+            gateway.publish("yard/gate", b'{"temp": 3}')
+            gateway.publish("hall/north", NORTH)
+            gateway.publish(HOSTILE_TOPIC, json.dumps({MARKUP: MARKUP * 100}).encode())
+        wait_until(lambda: ask(process, "sensors")["states"]["silent"])
+        yield process
+
+
+def test_rows_are_ordered_by_state_and_then_by_name(broker):
+    pages = [ask(broker, f"sensors?limit=500&skip={skip}") for skip in range(0, MANY + 500, 500)]
+    plain = [f"plain/{n:04}" for n in range(MANY)]
+    rows = [row for page in pages for row in page["sensors"]]
+    assert [row["topic"] for row in rows] == ["yard/gate", HOSTILE_TOPIC, "hall/north", *plain]
+    assert [values_of(row) for row in rows[3:]] == [[(".", n)] for n in range(MANY)]
+    assert (pages[0]["total"], rows[0]["state"], rows[0]["log"]) == (MANY + 3, "silent", "yard")
+    assert len(rows[1]["values"][0]["text"]) == 203
+
+
+def test_a_row_has_the_last_value_of_each_described_field_also_after_a_crash_and_a_reload(tmp_path):
+    rng, now = random.Random(2), int(time.time())
+    topics = [TOPICS[0], {"topic": "meter/+", "log": "meter", "per_topic": True, "time_field": "ts", "fields": FIELDS}]
+    newest = {}
+    with BrokerProcess(tmp_path, topics=topics) as broker:
+        with broker.client("gateway") as gateway:
+            # Readings arrive in any order, have only some of the fields, and may be dated ahead.
+            for seconds_ago in rng.sample([*range(1, 280), *range(-4000, -3980)], 299):
+                topic = f"{rng.choice(['hall', 'meter'])}/{rng.randrange(4)}"
+                sent = {field: rng.choice([None, rng.random()]) for field in rng.sample(["temp", "leak"], 1)}
+                gateway.publish(topic, json.dumps({"ts": now - seconds_ago, **sent}).encode())
+                for field, value in sent.items():
+                    if value is not None and 0 < seconds_ago < newest.get((topic, field), (1000,))[0]:
+                        newest[topic, field] = seconds_ago, value
+            gateway.publish("hall/0", b"offline")
+
+        def shown():
+            rows = ask(broker, "sensors")["sensors"]
+            return {(row["topic"], field): value for row in rows for field, value in values_of(row)}
+
+        expected = {key: value for key, (_, value) in newest.items()}
+        assert shown() == expected
+        broker.kill()
+        broker.start()
+        wait_until(lambda: shown() == expected)
+        renamed = [entry | {"fields": {"heat": {"path": "temp"}}} for entry in topics]
+        broker.write_config({"topics": renamed})
+        assert highway("reload", "-c", broker.config).code == 0
+        assert shown() == {(topic, "heat"): value for (topic, field), value in expected.items() if field == "temp"}
+
+
+def test_the_search_for_a_rare_field_ends_after_much_work(tmp_path):
+    with BrokerProcess(tmp_path, topics=TOPICS[:1]) as broker:
+        with broker.client("gateway") as gateway:
+            for payload in [b'{"leak": 1}', *[b'{"temp": 2}'] * 80]:
+                gateway.send(b"".join(packets.publish(f"hall/{n}", payload) for n in range(100)))
+            gateway.publish("hall/0", b"offline")
+        assert values_of(ask(broker, "sensors?limit=1")["sensors"][0]) == [("temp", 2), ("leak", 1)]
+        assert [values_of(row) for row in ask(broker, "sensors?limit=100")["sensors"]] == [[("temp", 2)]] * 100
+
+
+@pytest.mark.parametrize("width", [1280, 360])
+def test_the_dashboard_opens_on_rounded_values_with_their_units(broker, show, width):
+    page = show(width=width)
+    expect(page.locator("nav [aria-current=page]")).to_have_text("Sensors")
+    expect(page.locator("#status")).to_have_text("1 silent, 2,102 ok")
+    expect(page.locator("tbody tr").first).to_have_text(re.compile(r"^yard/gatesilenttemp3 °C[\d.]+ \w+ ago$"))
+    expect(page.locator('[data-topic="hall/north"] .reading')).to_have_text(NORTH_SHOWN)
+    assert page.locator(".reading, nav a").evaluate_all(IS_CUT) == []
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.get_by_role("link", name="hall/north").click()
+    expect(page.locator("#values .reading")).to_have_text([*NORTH_SHOWN, "1"])
+    expect(page.locator("#last-value")).to_have_text("21.9")
+    assert page.locator(".reading, .reading b").evaluate_all(IS_CUT) == []
+
+
+def test_the_overview_keeps_its_address(broker, show):
+    page = show("#/")
+    expect(page.locator("#in .sub")).to_contain_text("since the start")
+    page.get_by_role("link", name="Highway").click()
+    expect(page.locator(".sensors")).to_be_visible()
+    page.go_back()
+    expect(page.locator("#in")).to_be_visible()
+
+
+def test_topics_and_payloads_stay_text(broker, show):
+    page = show("#/sensors?search=IMG")
+    expect(page.locator("[data-field] > small")).to_have_text(MARKUP)
+    expect(page.locator(".reading")).to_contain_text(MARKUP)
+    assert page.locator("main img").count() == 0
+    page.get_by_role("link", name=HOSTILE_TOPIC).click()
+    expect(page.locator("h1")).to_have_text(HOSTILE_TOPIC)
+    assert page.evaluate("window.hacked") is None
+
+
+def test_back_returns_to_the_search_and_its_page(broker, show):
+    page = show("#/sensors?skip=9000")
+    expect(page.locator("#place")).to_have_text("1 to 50 of 2,103")
+    page.fill("#search", "nothing")
+    expect(page.locator(".empty")).to_have_text("No topic matches the search.")
+    page.fill("#search", "Plain/01")
+    expect(page.locator("#place")).to_have_text("1 to 50 of 100")
+    page.get_by_role("button", name="Next").click()
+    page.get_by_role("link", name="plain/0150").click()
+    expect(page.locator("h1")).to_have_text("plain/0150")
+    page.go_back()
+    expect(page.locator("#place")).to_have_text("51 to 100 of 100")
+    expect(page.get_by_role("button", name="Next")).to_be_disabled()
+
+
+def test_the_page_updates_by_itself_and_says_when_it_cannot(tmp_path, show):
+    port = free_port()
+    with BrokerProcess(tmp_path, topics=TOPICS, http={"port": port}) as broker:
+        page = show(port=port)
+        expect(page.locator(".empty")).to_have_text("No sensor has sent a message yet.")
+        old = json.dumps({"ts": int(time.time()) - 7200, "leak": 1}).encode()
+        publish_all(broker.port, "hall/south", [old, b'{"temp": 5}'])
+        expect(page.locator("[data-field]")).to_have_text(["temp5 °C", "leak · 2.0 h ago1 A"])
+    expect(page.locator(".problem")).to_contain_text("These values are not up to date")
+
+
+def test_an_open_alarm_comes_first_and_shows_on_every_page_until_it_ends(tmp_path, show):
+    port, fields = free_port(), {"temp": {"unit": "°C", "alarm": {"above": -15}}, "battery": {"unit": "V"}}
+    topics = [{"topic": "cold/+", "log": "cold", "fields": fields}, TOPICS[1] | {"topic": "+/gate", "fields": fields}]
+    with BrokerProcess(tmp_path, topics=topics, http={"port": port}) as broker, broker.client("gateway") as gateway:
+        for topic, temp in {"cold/a": -20, "cold/z": -3.5, "a/gate": -20, "z/gate": 1}.items():
+            gateway.publish(topic, json.dumps({"temp": temp, "battery": 3}).encode())
+        expected = [("cold/z", "alarm", 1), ("z/gate", "silent", 1), ("a/gate", "silent", 0), ("cold/a", "ok", 0)]
+
+        def rows():
+            return [(row["topic"], row["state"], len(row["alarms"])) for row in ask(broker, "sensors")["sensors"]]
+
+        wait_until(lambda: rows() == expected)
+        words = re.compile(r"^temp above -15 °C · began [\d.]+ \w+ ago$")
+        page = show("#/", port=port, width=360)
+        page.locator("[data-kind=alarm] a").first.click()
+        expect(page.locator("tbody tr").first.locator(".alarmed")).to_have_text([words, "temp-3.5 °C"])
+        page.click("nav >> text=Devices")
+        expect(page.locator(".devices tr", has_text="cold/z").locator(".alarmed")).to_have_text(words)
+        page.get_by_role("link", name="cold/z").click()
+        expect(page.locator("#sensor-state")).to_have_text("alarm")
+        expect(page.locator(".sensor .alarmed")).to_have_text([words, re.compile("^temp-3.5 °C")])
+        gateway.publish("cold/z", b'{"temp": -20}')
+        wait_until(lambda: rows()[-1] == ("cold/z", "ok", 0))
+        page.reload()
+        expect(page.locator("#sensor-state")).to_have_text("ok")
+        expect(page.locator(".sensor .alarmed")).to_have_count(0)
+
+
+def test_numbers_are_rounded_for_reading(broker, show):
+    shown = {
+        "21.89999": "21.9",
+        "-0.0": "0",
+        "1013.25": "1,013.25",
+        "1234567.891": "1,234,567.89",
+        "1.2345678e-09": "1.23457e-9",
+        "1e+20": "1e+20",
+        "2026": "2026",
+        "true": "true",
+    }
+    rounded = "async texts => texts.map((await import('./dashboard/format.js')).roundedText)"
+    assert show("#/clients").evaluate(rounded, list(shown)) == list(shown.values())
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "seconds"),
+    [(1e6, 1e6 + 0.002, 0), (21.9, 21.9000001, 0), (-2e-9, 1e-9, 0), (-1, 1, 0), (0, 0.2, 60), (0, 12, 60), (5, 5, 0)],
+)
+def test_an_axis_has_the_number_of_each_tick_once(broker, show, low, high, seconds):
+    draw = """async ([low, high, seconds]) => {
+      const {Chart} = await import("./dashboard/chart.js");
+      const box = Object.assign(document.body.appendChild(document.createElement("div")), {className: "plot"});
+      const chart = new Chart(box, {colors: ["in"], seconds});
+      chart.set([[[1, 2], [low, high]]], [1, 2]);
+      await new Promise(requestAnimationFrame);
+      return [chart.plot.axes[1]._splits, chart.plot.axes[1]._values];
+    }"""
+    ticks, labels = show("#/clients").evaluate(draw, [low, high, seconds])
+    assert len(set(labels)) == len(labels) > 1
+    assert "-0" not in labels
+    assert [float(label.replace(",", "")) for label in labels] == pytest.approx(ticks, rel=1e-14, abs=0)
