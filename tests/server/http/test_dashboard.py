@@ -242,6 +242,7 @@ def test_attention_list_has_a_damaged_range(tmp_path: Path, show: Callable[..., 
         expect(page.locator(".calm")).to_be_visible()
         with process.client("reader") as reader:
             reader.subscribe(("$replay/earliest/plant/#", 0))
+            reader.messages(3000)  # the broker finds the damage only when the reader has come that far
             damaged = page.locator("li[data-kind=damaged]")
             expect(damaged).to_contain_text("Log plant:")
         expect(page.locator("#health")).to_have_text("needs attention")
