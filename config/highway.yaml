@@ -104,8 +104,7 @@ limits:
   # Open connections from one IP address. All clients behind Docker's proxy, NAT or a load balancer have the same one.
   # Lower this if each client has its own address.
   max_connections_per_address: 10000
-  # Connections from one IP address that are not logged in. Further ones have 2 s for their CONNECT instead of
-  # `connect_timeout`.
+  # Has no effect. Every connection has `connect_timeout`, and the oldest that is not logged in makes room.
   max_half_open_per_address: 1000
   # Time from the connection to a complete CONNECT, including TLS and WebSocket handshakes. The default is long enough
   # for a bad radio link.

@@ -86,7 +86,8 @@ def _clean_up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def _fork_server() -> Iterator[None]:
     """Fork the brokers of all tests from one process, which halves the time of the whole suite."""
     with ForkServer() as fork_server:
-        BrokerProcess.fork_server = fork_server
+        # Some builds of Python, such as conda's, lack what it takes to wait for the child of another process.
+        BrokerProcess.fork_server = fork_server if hasattr(os, "pidfd_open") else None
         yield
         BrokerProcess.fork_server = None
 

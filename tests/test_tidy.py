@@ -51,6 +51,7 @@ RANKS = {
     "log_lines": 1,
     "process": 1,
     "speedups": 1,
+    "tls": 1,
     "errors": 0,
     "record_fields": 0,
 }
@@ -290,6 +291,14 @@ def test_the_fields_of_clients_sessions_and_readers_change_only_in_their_own_mod
 def test_changes_of_foreign_fields_are_found(statement):
     code = f"class Group:\n  def wake(self):\n    self.dirty = True\n    {statement}"
     assert len(foreign_changes("broker/delivery/groups/group.py", code)) == 1
+
+
+MAKES_CONTEXT = re.compile(r"\b(SSLContext\(|create_default_context|_create_\w+_context)|from ssl import")
+
+
+def test_only_one_module_makes_tls_contexts():
+    makers = [name_of(path) for path in MODULES if MAKES_CONTEXT.search(path.read_text(encoding="utf-8"))]
+    assert makers == ["highway/tls.py"]
 
 
 def test_functions_stay_short():

@@ -77,12 +77,14 @@ groups:
           description: The last reload was refused. `highway config check` says what is wrong.
 
       - alert: HighwayCertificateExpires
-        expr: highway_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: >-
+          highway_tls_file_expiry_timestamp_seconds{key!~".*crlfile"} - time() < 14 * 86400
+          or highway_tls_file_expiry_timestamp_seconds - time() < 3 * 86400
         for: 1h
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.instance }}: the certificate of listener {{ $labels.listener }} expires in {{ $value | humanizeDuration }}"
-          description: Replace the file and run `highway reload`. This disconnects no client.
+          summary: "{{ $labels.instance }}: {{ $labels.key }} expires in {{ $value | humanizeDuration }}"
+          description: Replace the file and run `highway reload`. Clients with valid certificates stay connected.
 
       - alert: HighwayDropped
         expr: sum by (instance, reason) (increase(highway_publish_dropped_total[15m])) > 0

@@ -5,6 +5,7 @@ Owner: the event loop.
 
 import asyncio
 import contextlib
+import ssl
 import time
 from collections.abc import AsyncIterator
 
@@ -15,12 +16,13 @@ from websockets.protocol import State
 from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
-from highway.config.bridges import BridgeSection, client_context
+from highway.config.bridges import BridgeSection
 from highway.config.units import parse_address
 from highway.errors import HighwayError, MqttError
 from highway.mqtt import PINGREQ, ConnackPacket, ConnectPacket, DisconnectPacket, ReasonCode
 from highway.mqtt.client import ClientProtocol
 from highway.mqtt.packets import Packet, PingrespPacket
+from highway.tls import explain
 
 from .traffic import Traffic
 
@@ -134,6 +136,8 @@ class Connection:
                     break
         except MqttError as error:
             raise ConnectionFailedError(f"the other broker sent an invalid packet: {error}") from error
+        except ssl.SSLError as error:  # in TLS 1.3, a broker refuses a certificate only after the handshake
+            raise ConnectionFailedError(_tls_failure(error), by_peer=True) from error
         except OSError as error:
             raise ConnectionFailedError(f"connection lost: {error}", by_peer=True) from error
         if self._fault:
@@ -224,13 +228,18 @@ def words(reason_code: int) -> str:
     return ReasonCode(reason_code).name.lower().replace("_", " ")
 
 
+def _tls_failure(error: OSError) -> str:
+    what = "certificate verify failed" if isinstance(error, ssl.SSLCertVerificationError) else "TLS failed"
+    return f"{what}: {explain(error, '`tls: cafile:`')}"
+
+
 async def _open(
     address: str, section: BridgeSection, timeout_s: float
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect with TCP, and then with TLS. Raises OSError, TimeoutError or CertificateError."""
-    context = None if section.tls is None else await asyncio.to_thread(client_context, section.tls)
+    """Connect with TCP, and then with TLS. Raises OSError, ConnectionFailedError or CertificateError."""
     local_address = None if section.bind is None else (section.bind, 0)
     host, port = parse_address(address)
+    context = None if section.tls is None else await asyncio.to_thread(section.tls.context, host)
     async with asyncio.timeout(timeout_s):
         reader, writer = await asyncio.open_connection(host, port, local_addr=local_address)
     if context is not None:
@@ -238,8 +247,10 @@ async def _open(
             async with asyncio.timeout(timeout_s):
                 # The event loop has a limit of its own, which must not come first.
                 await writer.start_tls(context, server_hostname=host, ssl_handshake_timeout=2 * timeout_s)
-        except BaseException:
+        except BaseException as error:
             writer.transport.abort()
+            if isinstance(error, OSError) and not isinstance(error, TimeoutError):
+                raise ConnectionFailedError(_tls_failure(error)) from error
             raise
     return reader, writer
 
@@ -267,7 +278,7 @@ async def connect(
     except TimeoutError as error:
         raise NoAnswerError(f"no answer within {timeout_s:.4g} s") from error
     except OSError as error:
-        raise ConnectionFailedError(str(error.strerror or error)) from error
+        raise ConnectionFailedError(error.strerror or str(error) or "closed by the other broker") from error
     connection.round_trip_s = connection.received_at - asked_at
     if not isinstance(connack, ConnackPacket) or connack.reason_code:
         connection.abort("refused")

@@ -2,6 +2,7 @@
 
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -61,7 +62,7 @@ def check(file: Path | None, config_file: Path | None) -> int:
     """
     try:
         source = _find(file, config_file)
-        settings = source.load()
+        settings = replace(source, refuses_expired=True).load()
     except ConfigError as error:
         if not wants_json():
             raise

@@ -24,7 +24,8 @@ from paho.mqtt.properties import Properties
 from highway.cli.config_search import find_configuration, may_find_file
 from highway.cli.exits import CommandError, Exit
 from highway.cli.output import remark
-from highway.errors import ConfigError
+from highway.errors import CertificateError, ConfigError
+from highway.tls import client_context, explain
 
 if TYPE_CHECKING:
     from highway.config import Source
@@ -102,13 +103,15 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         if ask and username is None:
             raise click.UsageError("--password needs a user name (-u)")
-        tls = _tls_context(cafile, cert, key)
-        password = _ask_password() if ask else None
-        address = _HOST, _PORT if tls is None else _TLS_PORT
+        if cafile is None and (cert or key):
+            raise click.UsageError("--cert and --key need --cafile")
+        if key and not cert:
+            raise click.UsageError("--key needs --cert")
+        address = _HOST, _PORT if cafile is None else _TLS_PORT
         if config_file is not None:
-            address = _address(find_configuration(config_file), secure=tls is not None)
+            address = _address(find_configuration(config_file), secure=cafile is not None)
         elif host is None and port is None and may_find_file():
-            address = _address_in_use(address, secure=tls is not None)
+            address = _address_in_use(address, secure=cafile is not None)
         host, port = host or address[0], port or address[1]
         try:
             host.encode("idna")  # as for a look-up
@@ -118,6 +121,8 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
         for option, value in ("--username", username), ("--id", client_id):
             if len(os.fsencode(value or "")) > _MAX_STRING_BYTES:
                 raise click.BadParameter(f"it has more than {_MAX_STRING_BYTES} bytes", param_hint=option)
+        tls = None if cafile is None else _tls_context(host, cafile, cert, key)
+        password = _ask_password() if ask else None
         connection = Connection(host, port, username, password, client_id, tls)
         return command(*args, connection=connection, **options)
 
@@ -156,25 +161,13 @@ def _address(source: "Source", *, secure: bool) -> tuple[str, int]:
     raise click.UsageError(f"{source} has no listener for {'TLS' if secure else 'TCP without TLS'}{hint}")
 
 
-def _tls_context(cafile: str | None, cert: str | None, key: str | None) -> ssl.SSLContext | None:
-    """Return the TLS context for these files, or None without any. Raises UsageError if one can't be used."""
-    if cafile is None:
-        if cert or key:
-            raise click.UsageError("--cert and --key need --cafile")
-        return None
-    if key and not cert:
-        raise click.UsageError("--key needs --cert")
-    option, files = "--cafile", cafile
+def _tls_context(host: str, cafile: str, cert: str | None, key: str | None) -> ssl.SSLContext:
+    """Return the TLS context for these files. Raises UsageError if one can't be used."""
     try:
-        context = ssl.create_default_context(cafile=cafile)
-        if cert:
-            option, files = "--cert, --key", f"{cert}, {key or cert}"
-            context.load_cert_chain(cert, key)
-    except OSError as error:
-        is_unusable = isinstance(error, ssl.SSLError)
-        fault = "not a PEM file, or the key doesn't belong to the certificate" if is_unusable else error.strerror
-        raise click.BadParameter(f"{files}: {fault}", param_hint=option) from error
-    return context
+        return client_context(cafile or None, cert or None, key or None, broker_host=host, password=None)
+    except CertificateError as error:
+        option = "--cafile" if error.key == "cafile" else "--cert, --key"
+        raise click.BadParameter(error.detail, param_hint=option) from error
 
 
 def _ask_password() -> str:
@@ -195,9 +188,9 @@ def explained(connection: Connection) -> Iterator[None]:
     except TimeoutError as error:
         raise CommandError(f"no answer from {connection}", Exit.TIME_OUT) from error
     except ssl.SSLCertVerificationError as error:
-        raise CommandError(f"the certificate of {connection} is invalid: {error.verify_message}") from error
+        raise CommandError(f"the certificate of {connection} is invalid: {explain(error, '--cafile')}") from error
     except ssl.SSLError as error:
-        text = f"TLS handshake with {connection} failed: {error.reason or error}; is that a TLS port?"
+        text = f"TLS handshake with {connection} failed: {explain(error, '--cafile')}"
         raise CommandError(text) from error
     except OSError as error:
         text = f"no connection to {connection}: {error.strerror or error}; is a broker running there?"

@@ -22,6 +22,7 @@ from highway.broker.access.token_bucket import Rate
 from highway.config.problems import KeyPath
 from highway.config.sections import (
     Backoff,
+    Ciphers,
     FilePath,
     Host,
     SecretFileSection,
@@ -35,6 +36,7 @@ from highway.config.units import parse_address
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError, MqttError
 from highway.mqtt.topics import intersection, matches, validate_topic_name
+from highway.tls import client_context
 
 _WHOLE_TOPIC = "%t"
 _DIRECTIONS = ("out", "in", "both")
@@ -169,6 +171,15 @@ class BridgeTlsSection(Section):
     """Private key of certfile. Default: it is in certfile."""
     alpn: Annotated[str, matching("[!-~]{1,255}", "is not the name of a protocol, such as mqtt")] | None = None
     """Protocol to name in the handshake. AWS IoT Core needs x-amzn-mqtt-ca on port 443."""
+    ciphers: Ciphers | None = None
+    """Ciphers of TLS 1.2, as for a listener. DEFAULT:@SECLEVEL=0 also accepts short keys and SHA-1."""
+
+    def context(self, host: str | None = None) -> ssl.SSLContext:
+        """Read the files, for a connection to `host`. Raises CertificateError if one can't be used."""
+        context = client_context(self.cafile, self.certfile, self.keyfile, ciphers=self.ciphers, broker_host=host)
+        if self.alpn is not None:
+            context.set_alpn_protocols([self.alpn])
+        return context
 
 
 BridgeTopic = Annotated[
@@ -270,33 +281,13 @@ def rule_for(rules: Iterable[TopicRule], topic_name: bytes) -> TopicRule | None:
     return None
 
 
-def client_context(tls: BridgeTlsSection) -> ssl.SSLContext:
-    """Read the files of a bridge. Raises CertificateError if one can't be used."""
-    key = "cafile"
-    try:
-        context = ssl.create_default_context(cafile=tls.cafile)
-        key = "certfile"
-        if tls.certfile is not None:
-            context.load_cert_chain(tls.certfile, tls.keyfile, password=_no_password)
-    except (OSError, ValueError) as error:  # SSLError is an OSError
-        reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
-        raise CertificateError(key, f"{getattr(tls, key)} can't be used: {reason}") from error
-    if tls.alpn is not None:
-        context.set_alpn_protocols([tls.alpn])
-    return context
-
-
-def _no_password() -> str:
-    raise ValueError("the private key has a password; store it without one")
-
-
 def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None:
     """Add to the problems of `document` what is wrong with files, and warn of topics that may surprise."""
     for name, section in bridges.items():
         path: KeyPath = ("bridges", name)
         if section.tls is not None:
             try:
-                client_context(section.tls)
+                section.tls.context()
             except CertificateError as error:
                 document.add((*path, "tls", error.key), error.detail)
         for number, text in [*_stale_lines(section), *_echoes(section), *_unknown_ages(section), *_alarms(section)]:

@@ -1,29 +1,31 @@
 """Loads the files of `tls:`, and reports which of them can't be used, and why.
 
 The check is a handshake in memory with a client that trusts only this certificate. So OpenSSL refuses here what it
-would later refuse to each client: an expired certificate, one that isn't for servers, or a key that is too short.
+would later refuse to each client: a certificate that isn't for servers, or a key that is too short. A certificate that
+has expired can be used: only the clients that check it fail. See `expiry`.
 """
 
 import ssl
+import time
 from pathlib import Path
 
 from highway.config.schema import TlsSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.errors import CertificateError
+from highway.tls import probing_context, server_context
 
 _CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
 _KEY = b"PRIVATE KEY-----"
 _MAX_FILE_BYTES = 64 * 1024 * 1024  # a cafile may have a self-signed certificate of each device
 
-# Codes of X509_verify_cert with their own error messages.
-_NOT_YET_VALID = 9
-_EXPIRED = 10
+_NO_CHECK_TIME = 0x200000  # a flag of X509_verify_cert for which the ssl module has no name
 
 # Part of OpenSSL's reason -> error message.
 _EXPLANATIONS = {
     "KEY_VALUES_MISMATCH": "is not the key of the certificate",
     "KEY_TYPE_MISMATCH": "is not the key of the certificate",
     "NO_CERTIFICATE_ASSIGNED": "is not the key of the certificate",  # of another kind: RSA, where the other is EC
+    "CA_KEY_TOO_SMALL": "has an issuer whose key is too short for TLS; `ciphers: DEFAULT:@SECLEVEL=1` accepts 1,024 bits",
     "EE_KEY_TOO_SMALL": "holds a key that is too short for TLS; make one of 256 bits (EC) or 2048 (RSA)",
     "DH_KEY_TOO_SMALL": "holds a key that is too short for TLS; make one of 256 bits (EC) or 2048 (RSA)",
     "CA_MD_TOO_WEAK": "is signed with a hash that TLS doesn't accept any more; have it signed with SHA-256",
@@ -45,49 +47,46 @@ def check_files(tls: TlsSection) -> tuple[float, list[CertificateError]]:
     except CertificateError as error:
         faults.append(error)
     try:
-        _load_authorities(_new_context(), tls)
+        _load_authorities(server_context(), tls)
     except CertificateError as error:
         faults.append(error)
     return end, faults
 
 
 def certificate_end(tls: TlsSection) -> float:
-    """Return when the certificate expires, as Unix time. Raises CertificateError if it has expired or can't be used.
+    """Return when the certificate expires, as Unix time. Raises CertificateError if it can't be used.
 
     For a certificate that isn't valid yet, the result is 0.0: a gateway whose clock has no battery must start before it
     knows the time.
     """
     server = _certificate_context(tls)
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname = False
-    client.verify_mode = ssl.CERT_NONE
+    client = probing_context()
     try:
         shown = _shake_hands(server, client).getpeercert(binary_form=True)
         assert shown is not None
         client.load_verify_locations(cadata=shown)
         client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust in the certificate itself is enough
+        client.verify_flags |= _NO_CHECK_TIME
         client.verify_mode = ssl.CERT_REQUIRED
         verified = _shake_hands(server, client).getpeercert()
     except ssl.SSLCertVerificationError as error:
-        if error.verify_code == _NOT_YET_VALID:
-            return 0.0
-        if error.verify_code == _EXPIRED:
-            raise CertificateError("certfile", f"{tls.certfile} has expired; renew it") from error
         raise CertificateError("certfile", f"{tls.certfile} is not for servers: {error.verify_message}") from error
     except ssl.SSLError as error:
         raise CertificateError("certfile", f"{tls.certfile} {_explain(error)}") from error
+    if tls.ciphers is not None:
+        _check_ciphers(server, tls.certfile)
     assert verified is not None
-    end = verified["notAfter"]
-    assert isinstance(end, str)
-    return float(ssl.cert_time_to_seconds(end))
+    begin, end = (ssl.cert_time_to_seconds(str(verified[date])) for date in ("notBefore", "notAfter"))
+    return float(end) if begin <= time.time() else 0.0
 
 
-def _new_context() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # A client with TLS 1.2 could request many handshakes, each as expensive as a new connection.
-    context.options |= ssl.OP_NO_RENEGOTIATION
-    return context
+def _check_ciphers(server: ssl.SSLContext, certfile: str) -> None:
+    """Raise CertificateError if no client could use TLS 1.2, which the later checks of client certificates need too."""
+    try:
+        _shake_hands(server, probing_context(only_tls_1_2=True))
+    except ssl.SSLError as error:
+        remedy = "add one with ECDHE for its kind of key, or ECDHE+AESGCM for any"
+        raise CertificateError("ciphers", f"none of them works with {certfile}; {remedy}") from error
 
 
 def _certificate_context(tls: TlsSection) -> ssl.SSLContext:
@@ -100,7 +99,7 @@ def _certificate_context(tls: TlsSection) -> ssl.SSLContext:
         raise CertificateError(
             key_name, f"{key_file} holds no private key in PEM form (-----BEGIN {_KEY.decode()}){hint}"
         )
-    context = _new_context()
+    context = server_context(tls.ciphers)
 
     def no_password() -> str:
         # Otherwise OpenSSL would ask on the terminal, which a service doesn't have.
@@ -112,13 +111,18 @@ def _certificate_context(tls: TlsSection) -> ssl.SSLContext:
         if not _is_readable(tls.certfile):
             raise CertificateError("certfile", f"{tls.certfile} is damaged") from error
         raise CertificateError(key_name, f"{key_file} {_explain(error)}") from error
+    if tls.chainfile is not None:
+        if tls.cafile is not None:
+            raise CertificateError("chainfile", "can't be used with cafile; append its certificates to certfile")
+        # OpenSSL completes a chain from the authorities that it trusts. They sign no clients, because none is asked.
+        _trust(context, "chainfile", tls.chainfile)
     return context
 
 
 def _is_readable(certfile: str) -> bool:
     """Return whether the certificates in a file are readable, because OpenSSL doesn't say which file has the error."""
     try:
-        _new_context().load_verify_locations(certfile)
+        server_context().load_verify_locations(certfile)
     except ssl.SSLError:
         return False
     return True
@@ -141,15 +145,19 @@ def _load_authorities(context: ssl.SSLContext, tls: TlsSection) -> None:
             if is_set:
                 raise CertificateError(key, "cafile is missing: the authorities whose certificates clients may show")
         return
-    _read("cafile", tls.cafile)
-    try:
-        context.load_verify_locations(tls.cafile)
-    except ssl.SSLError as error:
-        text = f"{tls.cafile} holds no certificate in PEM form ({_CERTIFICATE.decode()}), or a damaged one"
-        raise CertificateError("cafile", text) from error
+    _trust(context, "cafile", tls.cafile)
     context.verify_mode = ssl.CERT_REQUIRED if tls.require_certificate else ssl.CERT_OPTIONAL
     if tls.crlfile is not None:
         _load_revocations(context, tls.crlfile)
+
+
+def _trust(context: ssl.SSLContext, key: str, path: str) -> None:
+    _read(key, path)
+    try:
+        context.load_verify_locations(path)
+    except ssl.SSLError as error:
+        text = f"{path} holds no certificate in PEM form ({_CERTIFICATE.decode()}), or a damaged one"
+        raise CertificateError(key, text) from error
 
 
 def _load_revocations(context: ssl.SSLContext, crlfile: str) -> None:
@@ -174,11 +182,11 @@ def _read(key: str, path: str) -> bytes:
     return data
 
 
-def _shake_hands(server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> ssl.SSLObject:
+def _shake_hands(of_server: ssl.SSLContext, of_client: ssl.SSLContext) -> ssl.SSLObject:
     """Return the client's side after a handshake in memory."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = server_context.wrap_bio(to_server, to_client, server_side=True)
-    client = client_context.wrap_bio(to_client, to_server)
+    server = of_server.wrap_bio(to_server, to_client, server_side=True)
+    client = of_client.wrap_bio(to_client, to_server)
     waiting = [client, server]
     while waiting:
         side = waiting.pop(0)

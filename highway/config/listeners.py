@@ -17,11 +17,8 @@ from highway.config.yaml_loader import Document
 
 S = TypeVar("S", bound=Section)
 
-# Enough to renew a certificate by hand. Automatic renewal happens earlier (Let's Encrypt: 30 days).
-EXPIRY_WARNING_DAYS = 14
 
-
-def check_listeners(document: Document) -> None:
+def check_listeners(document: Document, *, refuses_expired: bool) -> None:
     """Check the listeners, and which clients may use them.
 
     The document may be wrong in other ways, which are reported elsewhere.
@@ -37,7 +34,7 @@ def check_listeners(document: Document) -> None:
             continue
         path: KeyPath = ("listeners", name)
         if listener.tls is not None:
-            _check_tls(document, (*path, "tls"), listener.tls)
+            _check_tls(document, (*path, "tls"), listener.tls, refuses_expired=refuses_expired)
         _check_logins(document, path, listener)
         if listener.socket is None:
             _check_address(document, path, listener.bind, listener.port, seen)
@@ -120,8 +117,10 @@ def _check_address(
     seen[host, port] = path
 
 
-def _check_tls(document: Document, path: KeyPath, tls: TlsSection) -> None:
+def _check_tls(document: Document, path: KeyPath, tls: TlsSection, *, refuses_expired: bool) -> None:
     end, faults = check_files(tls)
+    if refuses_expired and 0 < end < time.time():
+        document.add((*path, "certfile"), f"{tls.certfile} has expired; renew it")
     for fault in faults:
         document.add((*path, fault.key), fault.detail)
     if faults:
@@ -134,12 +133,8 @@ def _check_tls(document: Document, path: KeyPath, tls: TlsSection) -> None:
     key, file = ("keyfile", tls.keyfile) if tls.keyfile is not None else ("certfile", tls.certfile)
     if fault_of_key := secret_file_fault(Path(file)):  # no error, because tools that make keys leave them so
         document.warn((*path, key), f"{file} holds a private key: {fault_of_key}")
-    days = int(end - time.time()) // 86_400
     if not end:
         document.warn((*path, "certfile"), "the certificate is not valid yet: is the clock right?")
-    elif days < EXPIRY_WARNING_DAYS:
-        when = time.strftime("%Y-%m-%d", time.gmtime(end))
-        document.warn((*path, "certfile"), f"the certificate expires on {when}, in {days} days")
 
 
 def _check_auth(document: Document, listeners: dict[str, Any]) -> bool:

@@ -56,6 +56,8 @@ _EFFECTS = {
     "listeners.tls": RESTART,
     "listeners.tls.certfile": NEW_CONNECTIONS,
     "listeners.tls.keyfile": NEW_CONNECTIONS,
+    "listeners.tls.chainfile": NEW_CONNECTIONS,
+    "listeners.tls.ciphers": NEW_CONNECTIONS,
     "listeners.tls.cafile": "",
     "listeners.tls.require_certificate": "",
     "listeners.tls.crlfile": "",

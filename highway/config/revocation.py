@@ -17,7 +17,6 @@ from highway.errors import CertificateError
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024
 _LIST = re.compile(rb"-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----")
-_EXPIRY_WARNING = dt.timedelta(days=3)  # many authorities issue lists for a week
 
 
 def list_dates(crlfile: str) -> list[float]:
@@ -45,14 +44,12 @@ def read_lists(crlfile: str) -> list[x509.CertificateRevocationList]:
 
 
 def revocation_warnings(crlfile: str, cafile: str) -> list[str]:
-    """Return the reasons for which clients with valid certificates are refused, or soon will be."""
+    """Return the reasons for which clients with valid certificates are refused, apart from those in `expiry`."""
     lists, now = read_lists(crlfile), dt.datetime.now(dt.UTC)
     warnings = []
     for revocations in lists:
-        name, end = revocations.issuer.rfc4514_string(), revocations.next_update_utc
-        if end is not None and end < now + _EXPIRY_WARNING:
-            warnings.append(f"the list of {name} ends on {end:%Y-%m-%d}; renew it, or all its clients are refused")
-        elif revocations.last_update_utc > now:
+        if revocations.last_update_utc > now:
+            name = revocations.issuer.rfc4514_string()
             warnings.append(f"the list of {name} is not valid yet, so all its clients are refused: is the clock right?")
     try:
         authorities = x509.load_pem_x509_certificates(Path(cafile).read_bytes())

@@ -19,6 +19,7 @@ from highway.broker.settings import BrokerSettings
 from highway.config.bridges import BridgeSection
 from highway.config.descriptions import DescriptionKeys
 from highway.config.sections import (
+    Ciphers,
     FilePath,
     Host,
     SecretFileSection,
@@ -74,11 +75,18 @@ class TlsSection(Section):
     """Where the user name comes from. certificate: from its common name; a user name and password are ignored.
     password: from the login; with require_certificate, a client needs a certificate too. either (the default): from the
     login if the client sends a password, otherwise from the certificate."""
+    chainfile: FilePath | None = None
+    """Certificates of the issuers, for a certfile that has only the server's own. A listener with cafile finds them
+    there instead."""
+    ciphers: Ciphers | None = None
+    """Ciphers of TLS 1.2, as a list of OpenSSL such as ECDHE+AESGCM. Default: AES and ChaCha20, also without forward
+    secrecy."""
 
     @property
     def files(self) -> list[Path]:
         """All files that are named."""
-        return [Path(file) for file in (self.certfile, self.keyfile, self.cafile, self.crlfile) if file is not None]
+        named = self.certfile, self.keyfile, self.chainfile, self.cafile, self.crlfile
+        return [Path(file) for file in named if file is not None]
 
 
 class ListenerAuthSection(Section):
@@ -270,8 +278,7 @@ class LimitsSection(Section):
     """Open connections from one IP address. All clients behind Docker's proxy, NAT or a load balancer have the same
     one. Lower this if each client has its own address."""
     max_half_open_per_address: int = Field(_BROKER.max_half_open_per_address, ge=1, le=1_000_000)
-    """Connections from one IP address that are not logged in. Further ones have 2 s for their CONNECT instead of
-    `connect_timeout`."""
+    """Has no effect. Every connection has `connect_timeout`, and the oldest that is not logged in makes room."""
     connect_timeout: Annotated[int, duration("100ms", "10m")] = _BROKER.connect_timeout_ms
     """Time from the connection to a complete CONNECT, including TLS and WebSocket handshakes. The default is long
     enough for a bad radio link."""

@@ -41,6 +41,7 @@ from highway.config.units import (
 )
 from highway.errors import MqttError
 from highway.mqtt.topics import validate_topic_filter
+from highway.tls import server_context
 
 _SIZE_PATTERN = "[0-9]{1,19} ?(B|[kMGT]B|[KMGT]iB)"
 
@@ -95,6 +96,18 @@ def _measure(value: Any) -> float:
     if isinstance(value, Rate):
         return value.amount / value.seconds
     return float(value[0] if isinstance(value, tuple) else value)
+
+
+def _check_ciphers(text: str) -> str:
+    try:
+        server_context(text)
+    except (OSError, ValueError):  # SSLError is an OSError
+        example = "such as ECDHE+AESGCM; `openssl ciphers` lists their names, and those of TLS 1.3 can't be chosen"
+        raise ValueError(f"{text!r} selects no cipher of TLS 1.2: write a list of OpenSSL, {example}") from None
+    return text
+
+
+Ciphers = Annotated[str, AfterValidator(_check_ciphers)]
 
 
 def valid_filter(text: str) -> str:

@@ -11,7 +11,6 @@ from pydantic import AfterValidator, Field, model_validator
 
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.descriptions import Description
-from highway.config.bridges import BridgeTlsSection, client_context
 from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
 from highway.config.problems import KeyPath
 from highway.config.secret_files import SecretError
@@ -22,6 +21,7 @@ from highway.errors import CertificateError
 from highway.exporting.rows import RESERVED_NAMES
 from highway.extras import install_command
 from highway.mqtt.topics import intersection
+from highway.tls import client_context
 
 TARGETS = ("parquet", "postgresql", "influxdb", "http", "notify")
 _LIBRARIES = {
@@ -109,8 +109,8 @@ class PostedSection(Section):
     """Authorities that the server's certificate comes from, in PEM form. Default: the system's."""
 
     def tls_context(self) -> ssl.SSLContext | None:
-        """Return the context that trusts `cafile`, if there is one. Raises CertificateError."""
-        return None if self.cafile is None else client_context(BridgeTlsSection.model_construct(cafile=self.cafile))
+        """Return the context for `url`, or None if that has no TLS. Raises CertificateError."""
+        return client_context(self.cafile) if urlsplit(self.url).scheme == "https" else None
 
 
 class HttpSinkSection(PostedSection):

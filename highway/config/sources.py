@@ -23,6 +23,7 @@ from pydantic import ValidationError
 from highway.config.access import read_access
 from highway.config.bridges import check_bridges
 from highway.config.descriptions import check_description
+from highway.config.expiry import warn_of_expiry
 from highway.config.likely_mistakes import warn_of_likely_mistakes
 from highway.config.listeners import check_listeners
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
@@ -71,6 +72,7 @@ class Source:
     is_isolated: bool = False  # whether the bridges and sinks of the file stay off
     values: Mapping[str, Any] | None = None  # the keys that a program gives instead of a file
     allows_trim: bool = False  # whether a node's start may put topic entries in force that keep less
+    refuses_expired: bool = False  # whether a listener's expired certificate is an error, and not only a warning
 
     def load(self, instead: Path | None = None) -> Settings:
         """Return the settings as the files are now, or those in the file `instead`. Raises ConfigError."""
@@ -96,7 +98,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     if len(document.problems) > MAX_PROBLEMS:
         document.fail_if_wrong()
     # These check the document and not the model, which doesn't exist if there is an error anywhere.
-    check_listeners(document)
+    check_listeners(document, refuses_expired=source.refuses_expired)
     check_topic_entries(document)
     for number, entry in enumerate(model.topics):
         check_description(document, ("topics", number), entry)
@@ -111,6 +113,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     check_cluster(document, model)
     document.fail_if_wrong()
     warn_of_likely_mistakes(document, model)
+    warn_of_expiry(document, model)
     return load_settings(model, document, auth), document
 
 

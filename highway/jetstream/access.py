@@ -8,8 +8,9 @@ from base64 import b32decode, b64encode
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from highway.errors import StorageError
+from highway.errors import CertificateError, StorageError
 from highway.storage.settings import StorageSettings
+from highway.tls import client_context
 
 _MAX_FILE_BYTES = 1 << 20
 _JWT = re.compile(rb"BEGIN NATS USER JWT-+\s+([\w.=-]+)")
@@ -34,15 +35,9 @@ class Access(NamedTuple):
         if self.cafile is None and self.certfile is None:
             return None
         try:
-            context = ssl.create_default_context(cafile=self.cafile)
-            if self.certfile is not None:
-                # Without a password, OpenSSL would ask for that of an encrypted key on the terminal.
-                context.load_cert_chain(self.certfile, self.keyfile, password="")
-        except OSError as error:
-            files = ", ".join(filter(None, (self.cafile, self.certfile, self.keyfile)))
-            hint = "the files must be in PEM form, and the key must belong to the certificate and have no password"
-            raise StorageError(f"storage: can't use {files} for TLS: {error}", hint) from error
-        return context
+            return client_context(self.cafile, self.certfile, self.keyfile)
+        except CertificateError as error:
+            raise StorageError(f"storage.{error.key}: {error.detail}") from error
 
     def login(self) -> dict[str, Any]:
         """Return the options of nats-py for the credentials. Raises StorageError if the file is unusable.

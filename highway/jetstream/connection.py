@@ -20,6 +20,7 @@ from nats.errors import Error as NatsError, NoRespondersError
 
 from highway.errors import StorageError
 from highway.log_lines import hide_credentials
+from highway.tls import client_context, explain
 
 from .access import Access
 from .errors import NoResponderError, RefusedError, UnavailableError
@@ -33,7 +34,12 @@ _logger = logging.getLogger(__name__)
 
 
 class _Client(Client):
-    """The client of nats-py, with two of its private methods changed."""
+    """The client of nats-py, with its default for TLS and two of its private methods changed."""
+
+    @property
+    def ssl_context(self) -> ssl.SSLContext:
+        """The context for a server with TLS. The authorities of the system are slow to load, so that waits until now."""
+        return self.options.get("tls") or client_context()
 
     @property
     def server_id(self) -> str:
@@ -135,8 +141,11 @@ class Connection:
                 for subject, take in list(self._subscriptions.items()):
                     await client.subscribe(subject, cb=take)
         except ssl.SSLCertVerificationError as error:
-            why = f"the certificate of {shown} is not valid: {error.verify_message}"
-            raise StorageError(why, "storage.cafile names the authority of the NATS servers") from error
+            raise StorageError(
+                f"the certificate of {shown} is not valid: {explain(error, 'storage.cafile')}"
+            ) from error
+        except ssl.SSLError as error:
+            raise UnavailableError(f"can't connect to {shown} ({explain(error, 'storage.cafile')})") from error
         except (NatsError, OSError, RuntimeError) as error:
             why = hide_credentials(str(error)) or "no answer"
             if "authorization violation" in why.lower():

@@ -13,6 +13,7 @@ from typing import Any
 
 from highway.errors import StorageError
 from highway.log_lines import hide_credentials
+from highway.tls import client_context
 
 from .errors import UnavailableError
 
@@ -59,7 +60,8 @@ class Servers:
     """The servers with their last answers."""
 
     def __init__(self, monitors: Sequence[str], tls: ssl.SSLContext | None) -> None:
-        self._tls = tls
+        needs_tls = any(monitor.lower().startswith("https:") for monitor in monitors)
+        self._tls = tls or (client_context() if needs_tls else None)
         # By the name of each server that has said that it syncs: the monotonic time since when it doesn't say so.
         self._synced_until: dict[str, float] = {}
         self._answers: dict[str, dict[str, Any]] = {}

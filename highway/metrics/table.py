@@ -127,6 +127,9 @@ reload_success: gauge, 0 or 1
     0 if the last reload failed; 1 if it succeeded or there was none.
 certificate_expiry_timestamp_seconds{listener}: gauge, seconds
     Unix time at which the certificate of a TLS listener expires; absent if the certificate is not valid yet.
+tls_file_expiry_timestamp_seconds{key}: gauge, seconds
+    Unix time at which the first certificate, authority or revocation list in a file expires. The label is the key that
+    names the file, such as bridges.central.tls.certfile.
 plugin_decision_seconds: histogram, seconds
     Time that authentication and topic plugins took for a decision. Cached decisions are not measured.
 silent_topics{log}: gauge, topics

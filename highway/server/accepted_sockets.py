@@ -95,7 +95,7 @@ class Arrival:
 
     def expect_header(self) -> None:
         """Begin with step 1."""
-        timeout_s = self._connections.slots.login_timeout_s(self._slot)
+        timeout_s = self._connections.slots.login_timeout_s
         self._connections.deadlines.set_in(self, timeout_s, partial(self._refuse_header, "no PROXY header in time"))
 
     def _read_header(self, data: bytes) -> None:
@@ -144,7 +144,7 @@ class Arrival:
             return
         context, _ = tls
         self._handshake = Handshake(context)
-        timeout_s = self._connections.slots.login_timeout_s(self._slot)
+        timeout_s = self._connections.slots.login_timeout_s
         self._connections.deadlines.set_in(self, timeout_s, partial(self._handshake_timed_out, timeout_s))
         if self._unread:
             data, self._unread = self._unread, b""

@@ -190,7 +190,7 @@ class Connection:
         self._counters.connections += 1
         self._counters.connections_open = len(shared.open)
         transport.set_write_buffer_limits(high=min(MAX_WAITING_BYTES, self._core.settings.write_buffer_bytes))
-        due = self._accepted_at + shared.slots.login_timeout_s(self._slot)
+        due = self._accepted_at + shared.slots.login_timeout_s
         self._deadlines.set(self, due, self._login_timed_out)
 
     def data_received(self, data: bytes) -> None:

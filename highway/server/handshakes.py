@@ -104,7 +104,7 @@ _REASONS = {
     "UNSUPPORTED_PROTOCOL": "the client supports only TLS 1.1 or older",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client sent no certificate",
     "TLSV1_ALERT_UNKNOWN_CA": "the client doesn't trust the broker's certificate",
-    "NO_SHARED_CIPHER": "the client supports none of the broker's ciphers",
+    "NO_SHARED_CIPHER": "the client supports none of the broker's ciphers; see `tls: ciphers:`",
 }
 
 
@@ -118,4 +118,4 @@ def explain_failure(error: Exception | None) -> str:
         return _REASONS.get(error.reason, error.reason.lower().replace("_", " "))
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
-    return str(error)
+    return str(error) or "the client closed the connection"

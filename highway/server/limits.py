@@ -23,9 +23,6 @@ from highway.process import open_file_limit
 
 logger = logging.getLogger("highway.server")
 
-# Login timeout for an address with many half-open connections. A client sends its CONNECT right after it connects, but
-# the broker needs some time to read the CONNECTs of a whole fleet that reconnects at once.
-SHORT_LOGIN_TIMEOUT_S = 2.0
 # Incomplete packets of all half-open connections together. Most CONNECTs arrive complete and don't count.
 MAX_HALF_OPEN_BYTES = 64 * 1024 * 1024
 # An incomplete packet of another connection counts above this size, so that those of sensors never do.
@@ -152,20 +149,16 @@ class ConnectionSlots:
         settings = self._core.settings
         if slot.is_proxy or settings.connect_rate_per_address is None:
             return 0.0
-        timeout_s = settings.connect_timeout_ms / 1000
-        delay_s = self._connect_rates.take(slot.host, settings.connect_rate_per_address, 1, now, timeout_s)
+        delay_s = self._connect_rates.take(slot.host, settings.connect_rate_per_address, 1, now, self.login_timeout_s)
         if delay_s:
             self._core.counters.limited["connect_rate_per_address"] += 1
             logger.info("connection delayed: limits.connect_rate_per_address is reached", extra=about(peer=slot.peer))
         return delay_s
 
-    def login_timeout_s(self, slot: ConnectionSlot) -> float:
-        """Return how long the connection may stay half-open."""
-        settings = self._core.settings
-        if slot.is_proxy or len(self._hosts[slot.host].half_open) <= settings.max_half_open_per_address:
-            return settings.connect_timeout_ms / 1000
-        self._core.counters.limited["max_half_open_per_address"] += 1
-        return min(SHORT_LOGIN_TIMEOUT_S, settings.connect_timeout_ms / 1000)
+    @property
+    def login_timeout_s(self) -> float:
+        """How long a connection may stay half-open."""
+        return self._core.settings.connect_timeout_ms / 1000
 
     def set_buffered_bytes(self, slot: ConnectionSlot, size: int) -> None:
         """Record how many bytes the broker buffers for a half-open connection.

@@ -22,6 +22,7 @@ from highway.broker.access.authorisation import Right
 from highway.broker.core import serve
 from highway.config import Settings
 from highway.config.certificates import certificate_end
+from highway.config.expiry import ExpiringFile, files_of_listener
 from highway.config.schema import ANY_PATH, UNIX_PEER, ListenerSection
 from highway.config.units import format_address
 from highway.errors import HighwayError
@@ -58,11 +59,12 @@ _TRIALS = (None, "highway/A1/telemetry", "highway/#"), ("NAME", "highway/NAME/te
 Tls: TypeAlias = tuple[ssl.SSLContext, float]  # the context of a listener, and when its certificate expires
 
 
-def load_tls(listeners: Mapping[str, ListenerSection]) -> tuple[dict[str, Tls], dict[str, Trust]]:
+def load_tls(listeners: Mapping[str, ListenerSection]) -> tuple[dict[str, Tls], dict[str, Trust], list[ExpiringFile]]:
     """Read the files of all TLS listeners. Raises CertificateError if one can't be used."""
     sections = {name: item.tls for name, item in listeners.items() if item.tls}
     trusts = {name: load_trust(tls) for name, tls in sections.items()}
-    return {name: (trusts[name].context, certificate_end(tls)) for name, tls in sections.items()}, trusts
+    files = [file for name, tls in sections.items() for file in files_of_listener(name, tls)]
+    return {name: (trusts[name].context, certificate_end(tls)) for name, tls in sections.items()}, trusts, files
 
 
 class OpenListener:
@@ -246,6 +248,7 @@ class Listeners:
 
     def __init__(self, connections: Connections, report: Callable[[str], None]) -> None:
         """`report` gets a line for each listener that opens."""
+        self.expiring_files: list[ExpiringFile] = []  # as they were loaded
         self._connections = connections
         self._report = report
         self._poller = Poller(connections.loop, connections.handle_reads, connections.max_read_delay_ms)
@@ -284,7 +287,7 @@ class Listeners:
         the rest their new settings and certificates. If something can't be used, this raises HighwayError, and nothing
         has changed.
         """
-        tls, trusts = await asyncio.to_thread(load_tls, wanted)
+        tls, trusts, files = await asyncio.to_thread(load_tls, wanted)
         removed = {item.settings.socket_settings: name for name, item in self._open.items() if name not in wanted}
         added = [name for name in wanted if name not in self._open]
         renamed = {name: removed[key] for name in added if (key := wanted[name].socket_settings) in removed}
@@ -312,6 +315,7 @@ class Listeners:
                     connection.client.end(ReasonCode.ADMINISTRATIVE_ACTION)
             for name, listener in self._open.items():
                 listener.configure(name, wanted[name], tls.get(name), anonymous=anonymous)
+            self.expiring_files = files
             certificates = self._connections.certificates
             self._earlier_trusts, certificates.trusts = certificates.trusts, trusts
             for name in new:

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from highway.broker import Broker
 from highway.callbacks import result_of
 from highway.config import Settings
+from highway.config.expiry import ExpiringFile, files_of_clients
 from highway.config.last_run import LAST_GOOD, descriptions_after, record_run, write_if_changed
 from highway.config.plan import Plan, exposed_listeners, in_force, make_plan
 from highway.config.settings import digests_of
@@ -104,6 +105,10 @@ class Reloader:
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+    def expiring_files(self) -> list[ExpiringFile]:
+        """Return the TLS files in force."""
+        return [*self.listeners.expiring_files, *files_of_clients(self.settings.file)]
 
     async def plan(self, instead: Path | None = None) -> Plan:
         """Return what a reload would change now, or a reload from another file. Raises ConfigError with all errors."""

@@ -1,6 +1,7 @@
 """What the targets that get their rows by HTTP have in common. Owner: the event loop."""
 
 import asyncio
+import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from email.utils import mktime_tz, parsedate_tz
@@ -9,6 +10,7 @@ from typing import Any, NamedTuple
 
 from highway.config.sinks import PostedSection, SinkSection
 from highway.log_lines import hide_credentials
+from highway.tls import explain
 
 from .rows import Row
 from .sink import TargetError
@@ -97,9 +99,11 @@ class PostingTarget(ABC):
             ):
                 while not response.ok and (part := await response.content.read(_MAX_ANSWER_BYTES - len(body))):
                     body += part
-        except aiohttp.ClientConnectorCertificateError as error:
-            raise TargetError(str(error), "`cafile` names the authority of the server's certificate") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
+            # Only a TLS handshake ends with a reset while the connection is being made.
+            is_connecting = isinstance(error, aiohttp.ClientConnectorError)
+            if is_connecting and isinstance(cause := error.__cause__, ssl.SSLError | ConnectionResetError):
+                raise TargetError(f"TLS failed: {explain(cause, '`cafile`')}") from error
             raise TargetError(hide_credentials(str(error)) or "the server doesn't answer") from error
         text = body.decode(errors="replace").strip()
         return Answer(response.status, response.reason or "", text, retry_after_s(response.headers))

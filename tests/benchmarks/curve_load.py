@@ -131,7 +131,6 @@ class Bench:
         """Write the configuration for the next start."""
         limits = {
             "connect_rate_per_address": "unlimited",
-            "max_half_open_per_address": 10_000,
             "max_connections": 20_000,
             "max_connections_per_address": 20_000,
         }

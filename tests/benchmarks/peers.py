@@ -120,7 +120,6 @@ def highway(mode: str) -> Peer:
             # All clients connect from one address here.
             "limits": {
                 "connect_rate_per_address": "unlimited",
-                "max_half_open_per_address": 10_000,
                 "max_connections": 19_000,
                 "max_connections_per_address": 19_000,
             },

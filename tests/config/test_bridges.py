@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.token_bucket import Rate
-from highway.config.bridges import TopicRule, client_context
+from highway.config.bridges import TopicRule
 from highway.config.sources import Source
 from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
@@ -171,9 +171,9 @@ def test_a_schedule_may_include_midnight(load):
 def test_certificates_are_read_at_every_call(load, tmp_path):
     Authority(tmp_path)
     tls = load(bridge("      - a/#", "    tls: {cafile: ca.pem}\n"))["up"].tls
-    first = client_context(tls).get_ca_certs()
+    first = tls.context().get_ca_certs()
     Authority(tmp_path)
-    assert client_context(tls).get_ca_certs() != first
+    assert tls.context().get_ca_certs() != first
 
 
 def test_the_shipped_configuration_of_a_gateway_is_valid():

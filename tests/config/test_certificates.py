@@ -59,7 +59,7 @@ def write(tmp_path, authority, server):
 
 def problems_of(path):
     with pytest.raises(ConfigError) as caught:
-        Source(path, environ={}).load()
+        Source(path, environ={}, refuses_expired=True).load()
     return [line.removeprefix(f"{path}:") for line in caught.value.problems]
 
 
@@ -162,6 +162,8 @@ def test_an_expired_certificate_is_reported(write, authority):
     expired = authority.expired()
     path = write(certfile=expired.certfile, keyfile=expired.keyfile)
     assert the_problem(path, "certfile") == f"{expired.certfile} has expired; renew it"
+    (warning,) = Source(path, environ={}).load().warnings
+    assert f":{PLACES['certfile']}: listeners.secure.tls.certfile: the certificate has expired on " in warning
 
 
 def test_a_certificate_for_clients_only_is_reported(write, tmp_path):

@@ -25,6 +25,7 @@ SERIES = {
 ADDED = {"instance", "le", "job"}
 # Metrics for purposes other than operating, which README explains.
 NOT_SHOWN = {
+    "certificate_expiry_timestamp_seconds",  # tls_file_expiry_timestamp_seconds includes it
     "deleted_bytes_total",
     "deleted_messages_total",
     "offset_not_found_total",

@@ -114,9 +114,24 @@ def test_incomplete_logins_use_little_memory(crowd: list[socket.socket], tmp_pat
         broker.client("real").ping()
 
 
-def test_a_client_that_has_sent_its_connect_gets_the_whole_timeout_at_a_crowded_address(tmp_path) -> None:
-    limits = {"max_half_open_per_address": 1, "reconnect_rate": "20/m"}
-    with BrokerProcess(tmp_path, limits=limits) as broker, RawClient(broker.port):
-        for _ in range(21):  # the broker lets the last one wait for 3 s
-            with broker.client("sensor") as sensor:
-                sensor.ping()
+def test_a_slow_device_gets_the_whole_timeout_at_a_crowded_address(tmp_path) -> None:
+    limits = {"max_half_open_per_address": 1, "connect_timeout": "60s"}
+    with BrokerProcess(tmp_path, limits=limits) as broker, RawClient(broker.port), RawClient(broker.port) as slow:
+        assert select.select([slow.socket], [], [], 3)[0] == []
+        slow.login("slow")
+        slow.ping()
+
+
+def test_a_flood_beyond_the_slots_closes_only_its_own_connections(crowd: list[socket.socket], tmp_path) -> None:
+    """No time-out helps here. Each device sends its CONNECT after 100 further connections of the flood."""
+    limits = {"max_connections": 200, "connect_timeout": "10m"}
+    with BrokerProcess(tmp_path, limits=limits) as broker:
+        devices, flood = [], crowd[:2000]
+        for start in range(0, len(flood), 100):
+            devices.append(RawClient(broker.port))
+            connect(flood[start : start + 100], broker.port)
+            RawClient.connected(broker.port, "last in the queue").close()
+            devices[-1].login(f"device-{start}")
+        for device in devices:
+            device.ping()
+        assert closed(flood) >= len(flood) - 200

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from highway.server import limits
-from highway.server.limits import SHORT_LOGIN_TIMEOUT_S, ConnectionSlots, host_of
+from highway.server.limits import ConnectionSlots, host_of
 from tests.broker.harness import BrokerHarness
 
 
@@ -80,19 +80,6 @@ def test_the_limit_of_an_address_evicts_only_its_own_connections(make: Callable[
     assert Peer(slots).is_refused
     assert not Peer(slots, "10.0.0.2").is_refused
     assert slots._core.counters.limited["max_connections_per_address"] == 2
-
-
-def test_an_address_with_many_half_open_connections_has_a_shorter_login_timeout(
-    make: Callable[..., ConnectionSlots],
-) -> None:
-    slots = make(max_half_open_per_address=2)
-    mine = [Peer(slots) for _ in range(3)]
-    other = Peer(slots, "10.0.0.2")
-    assert slots.login_timeout_s(mine[2].slot) == SHORT_LOGIN_TIMEOUT_S
-    assert slots.login_timeout_s(other.slot) == 10.0
-    slots.logged_in(mine[0].slot)
-    assert slots.login_timeout_s(mine[2].slot) == 10.0
-    assert slots._core.counters.limited["max_half_open_per_address"] == 1
 
 
 def test_half_open_connections_together_buffer_no_more_than_the_limit(

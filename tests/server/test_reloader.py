@@ -489,12 +489,9 @@ def test_a_new_certificate_does_not_affect_connected_clients(
         assert shown() != old
         assert expiry() == end_of(second)
         before.ping()
-        new = shown()
         install(expired)
-        code, _, err = broker.reload()
-        assert code == 2
-        assert "has expired" in err
-        assert shown() == new
+        assert broker.reload()[0] == 0
+        assert expiry() == end_of(expired) < time.time()
         before.ping()
 
 

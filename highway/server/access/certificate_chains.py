@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 
+from highway.tls import probing_context
+
 # RFC 5246: the type and version of a record with handshake messages (6.2.1), and the type of the message (7.4).
 _HANDSHAKE_RECORD = b"\x16\x03\x03"
 _RECORD_BYTES = 16 * 1024
@@ -33,7 +35,7 @@ def chain_fault(context: ssl.SSLContext, chain: Iterable[bytes]) -> str:
     except ssl.SSLCertVerificationError as error:
         return error.verify_message
     except ssl.SSLError as error:
-        return f"it can't be checked: {error.reason}"
+        return f"it can't be checked: {error.reason or error}"
     return ""
 
 
@@ -43,9 +45,7 @@ def _with_length(data: bytes, size: int = 3) -> bytes:
 
 @cache
 def _client_hello() -> bytes:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context = probing_context(only_tls_1_2=True)
     outgoing = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()

@@ -16,8 +16,6 @@ from highway.server.devices import DeviceWatch
 from highway.server.reloader import Reloader
 from highway.server.value_alarms.check import ValueAlarms
 
-_DAY_S = 86_400.0
-CERTIFICATE_WARNING_S = 14 * _DAY_S
 DISK_WARNING_DAYS = 3.0
 WINDOW_FULL_S = 60.0  # a client that acknowledges nothing for this long is stuck, not slow
 _READ_ERROR_MS = 60_000  # readers retry every second, so without an error for a minute the disk works again
@@ -95,13 +93,11 @@ def _server(broker: Broker, reloader: Reloader) -> Iterator[dict[str, Any]]:
         yield _item(ERROR, "reload", text, when_ms=failure.when_ms)
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
         yield _item(WARNING, "topics", text[0].upper() + text[1:])
-    for listener, end in reloader.listeners.expiry_times().items():
-        left = end - now_ms / 1000
-        if left < 0:
-            yield _item(ERROR, "certificate", f"The certificate of listener {listener} has expired")
-        elif left < CERTIFICATE_WARNING_S:
-            days = left / _DAY_S
-            yield _item(WARNING, "certificate", f"The certificate of listener {listener} expires in {days:.0f} days")
+    now = now_ms / 1000
+    for file in reloader.expiring_files():
+        for expiry in file.due(now):
+            text = printable(expiry.describe(now, f" of {file.owner}"))
+            yield _item(ERROR if expiry.end < now else WARNING, "certificate", text[0].upper() + text[1:])
     for bridge in reloader.bridges.by_name.values():
         if bridge.state == "stopped":
             yield _item(ERROR, "bridge", f"{bridge.kind.capitalize()} {bridge.name} has stopped: {bridge.error}")

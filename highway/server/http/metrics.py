@@ -14,6 +14,7 @@ from prometheus_client.utils import floatToGoString
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Counts, Feed, messages_between
+from highway.config.problems import render_path
 from highway.config.schema import LimitsSection
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
@@ -23,8 +24,15 @@ from highway.storage import LogTotals
 from .api import Api
 from .openapi import PLAIN_TEXT, operation
 
-# Limits that change a value and refuse nothing. All others are counted.
-_UNCOUNTED = {"max_keep_alive", "max_read_delay", "session_expiry", "will_grace", "write_buffer"}
+# Limits that refuse nothing. All others are counted.
+_UNCOUNTED = {
+    "max_half_open_per_address",
+    "max_keep_alive",
+    "max_read_delay",
+    "session_expiry",
+    "will_grace",
+    "write_buffer",
+}
 _FAMILIES = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}
 
 
@@ -127,6 +135,9 @@ def _server(reloader: Reloader) -> dict[str, Any]:
     return {
         "reload_success": int(reloader.failure is None),
         "certificate_expiry_timestamp_seconds": reloader.listeners.expiry_times(),
+        "tls_file_expiry_timestamp_seconds": {
+            render_path(file.key): min(expiry.end for expiry in file.expiries) for file in reloader.expiring_files()
+        },
         "plugin_decision_seconds": reloader.plugin_seconds,
         "bridge_lag_records": {name: bridge.lag_records for name, bridge in bridges.items()},
         "bridge_lag_seconds": {name: bridge.lag_seconds for name, bridge in bridges.items()},

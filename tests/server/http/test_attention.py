@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 from highway.broker import Broker
+from highway.config.expiry import ExpiringFile, Expiry
 from highway.errors import StorageError
 from highway.server.http.attention import FAR_BEHIND, attention
 from highway.server.http.metrics import _storage
@@ -30,13 +31,10 @@ def harness(tmp_path: Path) -> Iterator[BrokerHarness]:
     harness.dispose()
 
 
-def server(
-    failure: ReloadFailure | None = None, expiry_times: dict[str, float] | None = None, **bridges: object
-) -> Reloader:
+def server(failure: ReloadFailure | None = None, files: Sequence[ExpiringFile] = (), **bridges: object) -> Reloader:
     """What the list of problems asks the server about."""
-    listeners = SimpleNamespace(expiry_times=lambda: expiry_times or {})
     parts = SimpleNamespace(
-        failure=failure, shared_topics=None, listeners=listeners, bridges=SimpleNamespace(by_name=bridges)
+        failure=failure, shared_topics=None, expiring_files=lambda: files, bridges=SimpleNamespace(by_name=bridges)
     )
     parts.settings = SimpleNamespace(file=SimpleNamespace(topics=[]))
     return cast("Reloader", parts)
@@ -64,7 +62,8 @@ def test_an_expiring_certificate_is_reported(
     harness: BrokerHarness, days: float, expected: list[tuple[str, str]]
 ) -> None:
     end = harness.broker.core.clock.now_ms() / 1000 + days * DAY_S
-    assert kinds(harness.broker, server(expiry_times={"secure": end})) == expected
+    file = ExpiringFile(("listeners", "secure", "tls", "certfile"), (Expiry("the certificate", end),))
+    assert kinds(harness.broker, server(files=[file])) == expected
 
 
 def test_a_failed_reload_is_reported_until_one_succeeds(harness: BrokerHarness) -> None:

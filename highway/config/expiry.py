@@ -1,0 +1,166 @@
+"""Finds what expires in the TLS files of a configuration: certificates, authorities and revocation lists.
+
+Nothing that has expired keeps a broker from starting or reloading: only the connections that depend on it fail. So the
+warnings of the configuration, the list of problems and the metrics announce it, all from here.
+"""
+
+import time
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from highway.config.problems import KeyPath
+from highway.config.schema import ConfigFile, TlsSection
+from highway.config.sinks import PostedSection
+from highway.config.text_files import TextFileError, read_bytes
+from highway.config.yaml_loader import Document
+from highway.errors import CertificateError
+
+_DAY_S = 86_400
+# Enough to renew a certificate by hand. Automatic renewal happens earlier (Let's Encrypt: 30 days).
+_WARNING_S = 14 * _DAY_S
+_LEAST_WARNING_S = 3 * _DAY_S  # for revocation lists, which many authorities issue for a week
+# A file with more is a collection of public authorities. One of them is always about to expire, and hardly the used one.
+_MAX_OWN_AUTHORITIES = 20
+_MAX_NAMED = 3  # of one file: a cafile may have a self-signed certificate of each device
+_MAX_FILE_BYTES = 64 * 1024 * 1024
+_BEGIN = b"-----BEGIN CERTIFICATE-----"
+
+
+class Expiry(NamedTuple):
+    """One certificate or revocation list."""
+
+    what: str  # such as "the authority CN=plant"
+    end: float  # Unix time
+    warning_s: float = _WARNING_S
+
+    def describe(self, now: float, owner: str = "") -> str:
+        """Return a sentence. `owner` follows `what`, such as " of listener secure"."""
+        day = time.strftime("%Y-%m-%d", time.gmtime(self.end))
+        if self.end < now:
+            return f"{self.what}{owner} has expired on {day}; renew it"
+        return f"{self.what}{owner} expires on {day}, in {int(self.end - now) // _DAY_S} days"
+
+
+class ExpiringFile(NamedTuple):
+    """The file that one key names."""
+
+    key: KeyPath
+    expiries: tuple[Expiry, ...]
+
+    @property
+    def owner(self) -> str:
+        """Such as "bridge central"."""
+        section, name = self.key[:2]
+        return "the storage" if section == "storage" else f"{str(section).removesuffix('s')} {name}"
+
+    def due(self, now: float) -> list[Expiry]:
+        """Return what to announce. What has expired long ago doesn't hide what expires next."""
+        found = [expiry for expiry in self.expiries if expiry.end < now + expiry.warning_s]
+        return sorted(found, key=lambda expiry: (expiry.end < now, abs(expiry.end - now)))[:_MAX_NAMED]
+
+
+def warn_of_expiry(document: Document, model: ConfigFile) -> None:
+    """Warn of all that has expired in the files of a valid configuration, or soon will."""
+    now, files = time.time(), list(files_of_clients(model))
+    for name, listener in model.listeners.items():
+        files += [] if listener.tls is None else files_of_listener(name, listener.tls)
+    for file in files:
+        for expiry in file.due(now):
+            document.warn(file.key, expiry.describe(now))
+
+
+def files_of_listener(name: str, tls: TlsSection) -> list[ExpiringFile]:
+    """Read the files of a listener."""
+    files = {
+        "certfile": _chain(tls.certfile),
+        "chainfile": _own_authorities(tls.chainfile),
+        "cafile": _authorities(_certificates(tls.cafile)),
+        "crlfile": _revocation_lists(tls.crlfile),
+    }
+    return [ExpiringFile(("listeners", name, "tls", key), found) for key, found in files.items() if found]
+
+
+def files_of_clients(model: ConfigFile) -> Iterator[ExpiringFile]:
+    """Yield the files of bridges, sinks and the storage as they are now, because each connect reads them again."""
+    named: list[tuple[KeyPath, str | None, str | None]] = [(("storage",), model.storage.cafile, model.storage.certfile)]
+    for name, bridge in model.bridges.items():
+        if bridge.tls is not None:
+            named.append((("bridges", name, "tls"), bridge.tls.cafile, bridge.tls.certfile))
+    for name, sink in model.sinks.items():
+        named += [(("sinks", name, kind), one.cafile, None) for kind, one in sink if isinstance(one, PostedSection)]
+    for path, cafile, certfile in named:
+        for key, found in ("cafile", _own_authorities(cafile)), ("certfile", _chain(certfile)):
+            if found:
+                yield ExpiringFile((*path, key), found)
+
+
+class _Certificate(NamedTuple):
+    subject: str
+    end: float
+
+
+def _chain(certfile: str | None) -> tuple[Expiry, ...]:
+    found = _certificates(certfile)
+    return (Expiry("the certificate", found[0].end), *_authorities(found[1:])) if found else ()
+
+
+def _own_authorities(path: str | None) -> tuple[Expiry, ...]:
+    found = _certificates(path)
+    return _authorities(found) if len(found) <= _MAX_OWN_AUTHORITIES else ()
+
+
+def _authorities(certificates: Iterable[_Certificate]) -> tuple[Expiry, ...]:
+    return _latest(Expiry(f"the authority {one.subject}", one.end) for one in certificates)
+
+
+def _latest(expiries: Iterable[Expiry]) -> tuple[Expiry, ...]:
+    """Leave out what was renewed: the old version often stays in the file."""
+    return tuple({expiry.what: expiry for expiry in sorted(expiries, key=lambda expiry: expiry.end)}.values())
+
+
+def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
+    if crlfile is None:
+        return ()
+    from highway.config.revocation import read_lists  # noqa: PLC0415  see there
+
+    found = []
+    with suppress(CertificateError):  # the check of the listener reports it
+        for one in read_lists(crlfile):
+            if one.next_update_utc is not None:
+                begin, end = one.last_update_utc.timestamp(), one.next_update_utc.timestamp()
+                warning_s = max(_LEAST_WARNING_S, min(_WARNING_S, (end - begin) / 2))
+                found.append(Expiry(f"the revocation list of {one.issuer.rfc4514_string()}", end, warning_s))
+    return _latest(found)
+
+
+def _certificates(path: str | None) -> tuple[_Certificate, ...]:
+    """Return the certificates in a file; none if it can't be read, which its user reports."""
+    if path is None:
+        return ()
+    try:
+        status = Path(path).stat()
+        return _read(path, (status.st_ino, status.st_size, status.st_ctime_ns))
+    except (OSError, TextFileError):
+        return ()
+
+
+@lru_cache(maxsize=256)  # the dashboard asks every few seconds
+def _read(path: str, _version: object) -> tuple[_Certificate, ...]:
+    from cryptography import x509  # noqa: PLC0415  takes memory that a broker without TLS doesn't need
+    from cryptography.utils import CryptographyDeprecationWarning  # noqa: PLC0415
+
+    # Some public authorities have the serial number 0. An operator can do nothing about that.
+    warnings.filterwarnings("ignore", category=CryptographyDeprecationWarning, module=__name__)
+
+    found = []
+    for block in read_bytes(Path(path), _MAX_FILE_BYTES).split(_BEGIN)[1:]:
+        with suppress(ValueError, x509.InvalidVersion):  # only OpenSSL can read it
+            certificate = x509.load_pem_x509_certificate(_BEGIN + block)
+            found.append(
+                _Certificate(certificate.subject.rfc4514_string(), certificate.not_valid_after_utc.timestamp())
+            )
+    return tuple(found)
