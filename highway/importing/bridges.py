@@ -122,8 +122,9 @@ def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
     for key in ("certfile", "keyfile"):
         if line := block.take(f"bridge_{key}"):
             tls[key] = draft.path_of(line)
-    if line := block.take("bridge_alpn"):
-        tls["alpn"] = Commented(line.value, line)
+    for key in ("alpn", "ciphers"):
+        if line := block.take(f"bridge_{key}"):
+            tls[key] = Commented(line.value, line)
     if (line := block.peek("bridge_insecure")) and block.switch("bridge_insecure"):
         block.report.note(line, "left out: the certificate of the other broker has to have the name in `address`")
     if (line := block.peek("bridge_require_ocsp")) and block.switch("bridge_require_ocsp"):

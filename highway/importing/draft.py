@@ -11,7 +11,7 @@ from typing import Any
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.variables import escape
 from highway.config.yaml_loader import resolve_plain
-from highway.importing.conf_file import ConfFile
+from highway.importing.conf_file import Block, ConfFile
 from highway.importing.lines import Line
 from highway.log_lines import printable
 
@@ -66,6 +66,14 @@ class Draft:
         self.files[f"{name}-ca.pem"] = b"\n".join(parts)
         self.conf.report.note(capath, f"its certificates are copied to {name}-ca.pem; add later ones there")
         return Commented(f"{name}-ca.pem", capath)
+
+    def issuers(self, name: str, certfile: Line, block: Block) -> Commented | None:
+        """Return the `chainfile` of a listener. mosquitto completes a single certificate from `cafile` and `capath`."""
+        if self.read(certfile, _MAX_CERTIFICATE_BYTES).count(b"-----BEGIN CERTIFICATE-----") != 1:
+            return None
+        capath = block.peek("capath")
+        has_folder = capath is not None and any(self._trusted(capath).glob(_HASHED_NAME))
+        return self.authorities(name, block.take("cafile"), block.take("capath") if has_folder else None)
 
     def is_of_system(self, line: Line) -> bool:
         """Return whether a line names all authorities of the system. A bundle that is there keeps its own path."""

@@ -22,7 +22,7 @@ SYNONYMS = {
 # They apply to the whole broker, or with `per_listener_settings` to a listener.
 OF_ACCESS = _words("acl_file allow_anonymous password_file")
 OF_LISTENER = _words("""
-    cafile capath certfile crlfile keyfile listener_allow_anonymous max_connections protocol require_certificate
+    cafile capath certfile ciphers crlfile keyfile listener_allow_anonymous max_connections protocol require_certificate
     socket_domain tls_version use_identity_as_username use_subject_as_username use_username_as_clientid websockets_origin
 """)
 # And all that begin with `bridge_`.
@@ -67,7 +67,8 @@ LEFT_OUT = _by_keyword(
         "autosave_interval autosave_on_changes": "each message is stored before it is acknowledged",
         "max_queued_messages max_queued_bytes": "messages wait in the log; see `retention_bytes`",
         "memory_limit max_inflight_bytes": "see the keys `memory_budget` and `limits.write_buffer`",
-        "ciphers ciphers_tls1.3 dhparamfile": "Highway offers Python's default ciphers of TLS 1.2 and 1.3",
+        "ciphers_tls1.3": "Highway offers the default ciphers of TLS 1.3",
+        "dhparamfile": "a listener has no key exchange with DHE, but with ECDHE and RSA",
         "tls_engine tls_engine_kpass_sha1 tls_keyform": "keys are files in PEM form",
         "disable_client_cert_date_checks": "expired certificates are refused",
         "max_qos retain_available": "clients may use QoS 2 and retained messages",

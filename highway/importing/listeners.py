@@ -16,6 +16,7 @@ from highway.importing.plugins import Kind, Plugin
 
 # Further rules go to files in conf.d, so that no file exceeds the size limit.
 _RULES_IN_A_FILE = 10_000
+_LOOPBACK_INTERFACES = ("lo", "lo0")
 _FILES = {"password_file": Kind.PASSWORD_FILE, "acl_file": Kind.ACL_FILE}
 
 
@@ -178,8 +179,14 @@ class Listeners:
             self._report.error(line, "a port from 1 to 65535 is expected, or 0 and the path of a socket")
         if bind_address is not None:
             hosts = bind_address.words[:1]
-        if not hosts:
-            ipv4, ipv6 = ("127.0.0.1", "::1") if self._is_local_only else ("0.0.0.0", "::")
+        # For WebSocket, mosquitto also takes the name of an interface.
+        is_on_loopback = bool(hosts) and hosts[0] in _LOOPBACK_INTERFACES
+        if hosts and not is_on_loopback and hosts[0] in {name for _, name in socket.if_nameindex()}:
+            self._report.error(
+                bind_address or line or self._conf.path, f"write the address of the interface {hosts[0]}"
+            )
+        if not hosts or is_on_loopback:
+            ipv4, ipv6 = ("127.0.0.1", "::1") if self._is_local_only or is_on_loopback else ("0.0.0.0", "::")
             domain = block.choice("socket_domain", "ipv4", "ipv6")
             hosts = [] if domain == "ipv6" else [ipv4]
             if domain == "ipv6" or (domain is None and _has_ipv6()):
@@ -194,6 +201,8 @@ class Listeners:
                 self._report.error(line, "TLS needs both certfile and keyfile below the same `listener`")
             return None
         tls: dict[str, Any] = {"certfile": self._draft.path_of(certfile), "keyfile": self._draft.path_of(keyfile)}
+        if ciphers := block.take("ciphers"):
+            tls["ciphers"] = Commented(ciphers.value, ciphers)
         version = block.take("tls_version")
         if version is not None and version.words[0] == "tlsv1.3":
             self._report.refuse(version, "remove it if clients may use TLS 1.2 as well")
@@ -203,7 +212,7 @@ class Listeners:
             # mosquitto asks for no certificate then. With a `cafile`, Highway would accept one in place of a password.
             for keyword in ("use_identity_as_username", "use_subject_as_username"):
                 self._refuse_if_on(block, keyword, "mosquitto admits no client without `require_certificate true`")
-            return tls
+            return tls | {"chainfile": self._draft.issuers(name, certfile, block)}
         names_user = block.switch("use_identity_as_username")
         if not names_user:
             self._refuse_if_on(block, "use_subject_as_username", "name users with `use_identity_as_username true`")

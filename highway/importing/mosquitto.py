@@ -20,6 +20,7 @@ from highway.importing.binary_database import read_database
 from highway.importing.conf_file import ConfFile
 from highway.importing.data_directory import Imported, store_state
 from highway.importing.database import Database
+from highway.importing.defaults import GUIDE
 from highway.importing.draft import Draft, yaml_lines
 from highway.importing.lines import Line, Report
 from highway.importing.plugins import Kind
@@ -59,9 +60,10 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
         imported = asyncio.run(store_state(database, translation, settings, note))
         record_run(settings, Source(target / CONFIG_FILE))
         differences = list(dict.fromkeys(report.notes))[:_NOTES_IN_FILE]
-        comments = "".join(f"# {line}\n" for line in ["Differences from mosquitto:", *(differences or ["none"])])
+        comments = "".join(f"# {line}\n" for line in ["Differences from mosquitto:", *differences, GUIDE])
         replace_file(DISK, target / CONFIG_FILE, (target / _UNFINISHED).read_bytes() + f"\n{comments}".encode())
         (target / _UNFINISHED).unlink()
+    report.notes.append(GUIDE)
     return imported
 
 

@@ -10,7 +10,7 @@ from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.importing.bridges import translate_bridges
 from highway.importing.conf_file import Block, ConfFile
 from highway.importing.database import Database, StoredMessage
-from highway.importing.defaults import note_defaults
+from highway.importing.defaults import note_qos_0
 from highway.importing.draft import Commented, Draft
 from highway.importing.lines import Line
 from highway.importing.listeners import Listeners
@@ -45,11 +45,12 @@ def translate(conf: ConfFile, database: Database) -> Translation:
     listeners.translate()
     bridge_ids = translate_bridges(draft, database.sessions)
     limits = _room_for(database) | _connection_limit(conf.broker, listeners.max_connections)
-    draft.tree["limits"] = limits | {"max_packet": _packet_limit(conf)} | _limits(conf.broker)
+    draft.tree["limits"] = limits | {"max_packet": _packet_limit(conf), "connect_timeout": _login_time(conf)}
+    draft.tree["limits"] |= _limits(conf.broker)
     draft.tree["auth"] = draft.tree.pop("auth")  # the longest section comes last
     conf.note_unused_lines()
     clients = {name: session for name, session in database.sessions.items() if name not in bridge_ids.values()}
-    note_defaults(conf, clients.values())
+    note_qos_0(conf, clients.values())
     owners = {name: listeners.owner(session) for name, session in clients.items()}
     return Translation(draft, owners, bridge_ids)
 
@@ -122,6 +123,13 @@ def _limits(broker: Block) -> dict[str, Any]:
         else:
             broker.report.error(line, "a number with h, d, w, m or y is expected")
     return limits
+
+
+def _login_time(conf: ConfFile) -> Commented:
+    """Until the CONNECT, mosquitto assumes a keep alive of 60 s, or from 2.1 on of 20 s, and waits half as long again."""
+    if conf.is_2_1:
+        return Commented("30s", "as long as mosquitto 2.1 waits")
+    return Commented("90s", "as long as mosquitto 2.0 waits")
 
 
 def _packet_limit(conf: ConfFile) -> Commented:

@@ -217,6 +217,28 @@ def test_both_brokers_admit_the_same_clients_over_tls(lines, admitted, tmp_path)
             assert [admits(proofs) for proofs in ("certificate", "password", "certificate and password")] == admitted
 
 
+def test_devices_that_know_only_the_root_get_the_chain_also_after_a_renewal(tmp_path):
+    root = Authority(tmp_path / "root")
+    certfile, keyfile, chain = (tmp_path / name for name in ("cert.pem", "privkey.pem", "chain.pem"))
+
+    def renew():
+        issuer = Authority(tmp_path / "issuer", root)
+        made = issuer.issue()
+        made.cert_chain_pems[0].write_to_path(certfile)
+        made.private_key_pem.write_to_path(keyfile)
+        chain.write_bytes(issuer.cafile.read_bytes())
+
+    renew()
+    site = Installation(tmp_path, f"allow_anonymous true\ncafile {chain}\ncertfile {certfile}\nkeyfile {keyfile}")
+    site.run_import()
+    device = ssl.create_default_context(cafile=root.cafile)
+    device.load_cert_chain(Authority(tmp_path / "maker").client("device").both)  # no broker may ask for it
+    for broker in (site.mosquitto, site.highway):
+        with broker(), RawClient(site.port, tls=device) as client:
+            client.login("device")
+        renew()
+
+
 def test_paho_connects_with_mqtt_5_after_an_import(tmp_path):
     site = Installation(tmp_path)
     with site.mosquitto():

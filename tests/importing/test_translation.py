@@ -288,7 +288,39 @@ def test_another_prefix_for_ids_is_listed_with_that_of_highway():
 
 
 @pytest.mark.parametrize("prefix", sorted({*RESERVED, ALARMS} - {b"$SYS/", b"$share/"}))  # mosquitto reserves these too
-def test_each_topic_on_which_clients_can_no_longer_publish_is_listed(prefix):
-    _, notes = imported("")
-    (note,) = [note for note in notes if "can't publish below" in note]
-    assert prefix.decode().removesuffix("/") in note
+def test_each_topic_on_which_clients_can_no_longer_publish_is_in_the_guide(prefix):
+    guide = (Path(__file__).parents[2] / "docs/from-mosquitto.md").read_text("utf-8")
+    (item,) = [item for item in guide.split("\n- ") if "can't publish below" in item]
+    assert f"`{prefix.decode().removesuffix('/')}`" in item
+
+
+def test_only_the_differences_of_this_site_are_printed_and_then_the_guide():
+    _, notes = imported("queue_qos0_messages true\nmax_qos 1")
+    assert [note.partition(": ")[0] for note in notes[:-1]] == ["m.conf:2", "m.conf"]
+    assert "without `persistence true`" in notes[1]
+    assert notes[-1].endswith("docs/from-mosquitto.md")
+
+
+@pytest.mark.parametrize(("lines", "time"), [("", 90_000), ("global_max_clients 5", 30_000)])
+def test_clients_keep_their_time_for_a_login(lines, time):
+    imported(lines)
+    assert Source(Path("new/highway.yaml")).load().broker.connect_timeout_ms == time
+
+
+def test_a_listener_on_the_loopback_interface_stays_local(monkeypatch):
+    tree, _ = imported("listener 9001 lo\nprotocol websockets\nallow_anonymous true")
+    assert [item["bind"] for item in tree["listeners"].values()] == ["127.0.0.1", "::1"]
+    assert not tree["insecure"]
+    monkeypatch.setattr(listeners.socket, "if_nameindex", lambda: [(2, "eth0")])
+    with pytest.raises(ConfigError, match=r"m\.conf:1: listener: write the address of the interface eth0"):
+        imported("listener 9001 eth0\nprotocol websockets", "other")
+
+
+def test_ciphers_are_kept_and_a_folder_without_issuers_is_left_out():
+    server = Authority(Path("tls")).server()
+    files = f"certfile {server.certfile}\nkeyfile {server.keyfile}\ncapath tls"
+    bridge = "connection up\naddress 127.0.0.1:1\ntopic # in\nbridge_cafile tls/ca.pem\nbridge_ciphers HIGH"
+    tree, notes = imported(f"listener 8883 ::1\nallow_anonymous true\n{files}\nciphers ECDHE+AESGCM\n{bridge}")
+    (listener,) = tree["listeners"].values()
+    assert (listener["tls"]["ciphers"], tree["bridges"]["up"]["tls"]["ciphers"]) == ("ECDHE+AESGCM", "HIGH")
+    assert any("capath: left out" in note for note in notes)
