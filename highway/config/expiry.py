@@ -5,19 +5,20 @@ warnings of the configuration, the list of problems and the metrics announce it,
 """
 
 import time
-import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from highway.config.certificate_fields import Certificate, read_certificates
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TlsSection
 from highway.config.sinks import PostedSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
+from highway.log_lines import counted
 
 _DAY_S = 86_400
 # Enough to renew a certificate by hand. Automatic renewal happens earlier (Let's Encrypt: 30 days).
@@ -27,13 +28,12 @@ _LEAST_WARNING_S = 3 * _DAY_S  # for revocation lists, which many authorities is
 _MAX_OWN_AUTHORITIES = 20
 _MAX_NAMED = 3  # of one file: a cafile may have a self-signed certificate of each device
 _MAX_FILE_BYTES = 64 * 1024 * 1024
-_BEGIN = b"-----BEGIN CERTIFICATE-----"
 
 
 class Expiry(NamedTuple):
     """One certificate or revocation list."""
 
-    what: str  # such as "the authority CN=plant"
+    what: str  # such as "the authority 'Plant CA'"
     end: float  # Unix time
     warning_s: float = _WARNING_S
 
@@ -42,7 +42,7 @@ class Expiry(NamedTuple):
         day = time.strftime("%Y-%m-%d", time.gmtime(self.end))
         if self.end < now:
             return f"{self.what}{owner} has expired on {day}; renew it"
-        return f"{self.what}{owner} expires on {day}, in {int(self.end - now) // _DAY_S} days"
+        return f"{self.what}{owner} expires on {day}, in {counted(int(self.end - now) // _DAY_S, 'day')}"
 
 
 class ExpiringFile(NamedTuple):
@@ -98,11 +98,6 @@ def files_of_clients(model: ConfigFile) -> Iterator[ExpiringFile]:
                 yield ExpiringFile((*path, key), found)
 
 
-class _Certificate(NamedTuple):
-    subject: str
-    end: float
-
-
 def _chain(certfile: str | None) -> tuple[Expiry, ...]:
     found = _certificates(certfile)
     return (Expiry("the certificate", found[0].end), *_authorities(found[1:])) if found else ()
@@ -113,8 +108,8 @@ def _own_authorities(path: str | None) -> tuple[Expiry, ...]:
     return _authorities(found) if len(found) <= _MAX_OWN_AUTHORITIES else ()
 
 
-def _authorities(certificates: Iterable[_Certificate]) -> tuple[Expiry, ...]:
-    return _latest(Expiry(f"the authority {one.subject}", one.end) for one in certificates)
+def _authorities(certificates: Iterable[Certificate]) -> tuple[Expiry, ...]:
+    return _latest(Expiry(f"the authority {one.subject!r}", one.end) for one in certificates)
 
 
 def _latest(expiries: Iterable[Expiry]) -> tuple[Expiry, ...]:
@@ -137,7 +132,7 @@ def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
     return _latest(found)
 
 
-def _certificates(path: str | None) -> tuple[_Certificate, ...]:
+def _certificates(path: str | None) -> tuple[Certificate, ...]:
     """Return the certificates in a file; none if it can't be read, which its user reports."""
     if path is None:
         return ()
@@ -149,18 +144,5 @@ def _certificates(path: str | None) -> tuple[_Certificate, ...]:
 
 
 @lru_cache(maxsize=256)  # the dashboard asks every few seconds
-def _read(path: str, _version: object) -> tuple[_Certificate, ...]:
-    from cryptography import x509  # noqa: PLC0415  takes memory that a broker without TLS doesn't need
-    from cryptography.utils import CryptographyDeprecationWarning  # noqa: PLC0415
-
-    # Some public authorities have the serial number 0. An operator can do nothing about that.
-    warnings.filterwarnings("ignore", category=CryptographyDeprecationWarning, module=__name__)
-
-    found = []
-    for block in read_bytes(Path(path), _MAX_FILE_BYTES).split(_BEGIN)[1:]:
-        with suppress(ValueError, x509.InvalidVersion):  # only OpenSSL can read it
-            certificate = x509.load_pem_x509_certificate(_BEGIN + block)
-            found.append(
-                _Certificate(certificate.subject.rfc4514_string(), certificate.not_valid_after_utc.timestamp())
-            )
-    return tuple(found)
+def _read(path: str, _version: object) -> tuple[Certificate, ...]:
+    return read_certificates(read_bytes(Path(path), _MAX_FILE_BYTES))

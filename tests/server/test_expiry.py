@@ -83,7 +83,7 @@ def test_authorities_are_announced_in_every_file_until_they_are_renewed(tmp_path
         "sinks": {"app": {"topics": ["a"], "http": {"url": "https://127.0.0.1:1/", "cafile": ending}}},
     }
     found = warnings_of(**values)
-    assert all(re.search(r": the authority OU=.* expires on .*, in 2 days$", line) for line in found)
+    assert all(re.search(r": the authority '.*Testing CA.*' expires on .*, in 2 days$", line) for line in found)
     keys = ["bridges.up.tls.cafile", "listeners.secure.tls.cafile", "listeners.secure.tls.certfile"]
     assert sorted(line.partition(": ")[0] for line in found) == [*keys, "sinks.app.http.cafile"]
     ending.write_bytes(issuer.cafile.read_bytes() + ending.read_bytes())
@@ -107,4 +107,4 @@ def test_a_large_file_causes_few_warnings(tmp_path):
         bridges={"up": {"addresses": ["127.0.0.1:1"], "topics": ["a out 1"], "tls": {"cafile": many}}},
     )
     assert [line.partition(": ")[0] for line in found] == ["listeners.secure.tls.cafile"] * 3
-    assert found[0].endswith("in 1 days")
+    assert found[0].endswith("in 1 day")

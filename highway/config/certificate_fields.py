@@ -1,0 +1,71 @@
+"""Reads the subject and the end of certificates (RFC 5280, 4.1), only to announce their expiry.
+
+The ssl module shows them only for authorities or after a handshake, and the library `cryptography` would take 7 MiB of
+every gateway with TLS. No decision about trust depends on this module.
+"""
+
+import base64
+import datetime as dt
+import re
+from contextlib import suppress
+from typing import NamedTuple
+
+_BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----")
+# Tags of DER.
+_VERSION, _UTC_TIME, _BMP_STRING = 0xA0, 0x17, 0x1E
+_LONG_LENGTH = 0x80  # the other bits are the number of the bytes of the length
+
+
+class Certificate(NamedTuple):
+    """What a warning says of one certificate."""
+
+    subject: str  # its values, such as "Example Ltd, Plant CA"
+    end: float  # Unix time
+
+
+class _Element(NamedTuple):
+    tag: int
+    content: bytes
+
+
+def read_certificates(pem: bytes) -> tuple[Certificate, ...]:
+    """Return the certificates in the content of a file, without damaged ones."""
+    found = []
+    for block in _BLOCK.findall(pem):
+        with suppress(ValueError, IndexError):
+            found.append(_certificate(base64.b64decode(block)))
+    return tuple(found)
+
+
+def _certificate(der: bytes) -> Certificate:
+    whole = _elements(der)[0]
+    signed_part = _elements(whole.content)[0]
+    fields = [field for field in _elements(signed_part.content) if field.tag != _VERSION]  # version 1 has none
+    _serial_number, _algorithm, _issuer, validity, subject = fields[:5]
+    _begin, end = _elements(validity.content)
+    attributes = [attribute for part in _elements(subject.content) for attribute in _elements(part.content)]
+    values = [_elements(attribute.content)[1] for attribute in attributes]
+    texts = [value.content.decode("utf-16-be" if value.tag == _BMP_STRING else "utf-8", "replace") for value in values]
+    return Certificate(", ".join(texts), _seconds(end))
+
+
+def _seconds(time: _Element) -> float:
+    text = time.content.decode()
+    if time.tag == _UTC_TIME:  # it has two digits for the years 1950 to 2049
+        text = ("20" if text < "50" else "19") + text
+    return dt.datetime.strptime(text, "%Y%m%d%H%M%S%z").timestamp()
+
+
+def _elements(data: bytes) -> list[_Element]:
+    """Return the elements that follow each other in `data`. Each has a tag, a length and its content."""
+    found, position = [], 0
+    while position < len(data):
+        tag, length = data[position : position + 2]
+        position += 2
+        if length & _LONG_LENGTH:
+            size = length - _LONG_LENGTH
+            length = int.from_bytes(data[position : position + size], "big")
+            position += size
+        found.append(_Element(tag, data[position : position + length]))
+        position += length
+    return found
