@@ -11,6 +11,53 @@ EXIT_CODES = (
     "5 damaged, 6 refused."
 )
 
+# What `highway --help` lists. Each summary repeats the first sentence of the command's help, because importing all
+# commands takes several times as long as the rest. A test compares them.
+SECTIONS = {
+    "Run the broker": {
+        "serve": "Run the broker until SIGTERM or SIGINT.",
+        "status": "Show the state of the running broker: clients, messages, and how much data a power cut would lose now.",
+        "reload": "Reload the configuration files of the running broker: all changes or none.",
+        "config": "Check, show and compare configurations.",
+    },
+    "Publish and read messages": {
+        "pub": "Publish to a topic, and exit when the broker has acknowledged everything.",
+        "sub": "Print messages as they arrive, one per line.",
+        "tail": "Print the last records of a log or topic, then each new one, until Ctrl-C.",
+        "fetch": "Print the payload of the message at OFFSET in the log of TOPIC, byte for byte.",
+        "query": "Run SQL over the stored messages, in the dialect of DuckDB.",
+        "export": "Export the records of a log or topic for other programs.",
+    },
+    "Look at sensors and clients": {
+        "devices": "List the topics and clients of the running broker, silent ones first.",
+        "sessions": "List, show, move and end the sessions of the running broker.",
+        "retained": "List and delete the retained messages of the running broker.",
+    },
+    "Control access": {
+        "users": "Manage the users in the password file of `auth: password_file:`.",
+        "acl": "Test the access rules, and import those of mosquitto.",
+        "ban": "Keep users, client ids and addresses from connecting to the running broker.",
+    },
+    "Forward messages": {
+        "bridge": "Show, pause and resume the bridges to other brokers, and test their topics.",
+        "sink": "Show, pause and test the sinks, which write to databases and files, or notify people.",
+    },
+    "Look after the stored data": {
+        "log": "List the logs, and inspect, check and repair them on disk.",
+        "topics": "List the logs of the running broker: topics, offsets, bytes, compression, rate, age, retention.",
+        "retention": "Show what the running broker will delete, and delete old messages by hand.",
+        "backup": "Make, check and restore copies of a data directory.",
+    },
+    "Move in or move on": {
+        "import": "Move in from another broker.",
+        "migrate": "Move everything that a broker has stored from a data directory to NATS servers, or back.",
+    },
+    "Tools": {
+        "bench": "Measure the disk of this machine, or a running broker.",
+        "completion": "Print the completion script for SHELL.",
+    },
+}
+
 # A line is shown in the help of the command that it calls.
 _EXAMPLES = r"""
 highway acl import /etc/mosquitto/acl > auth.yaml

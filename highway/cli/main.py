@@ -11,7 +11,7 @@ import click
 from highway import __version__, speedups
 from highway.cli.config_search import RULE, UNUSED_OPTION
 from highway.cli.exits import USE_SUDO, Exit, exit_code_of
-from highway.cli.help_texts import EXIT_CODES, complete_help
+from highway.cli.help_texts import EXIT_CODES, SECTIONS, complete_help
 from highway.cli.nouns import command_first
 from highway.cli.terminal import say, say_lines
 from highway.errors import ConfigError, HighwayError
@@ -20,18 +20,7 @@ from highway.log_lines import counted
 # Only `serve` prints log lines. The results of all other commands contain the same information.
 logging.getLogger("highway").addHandler(logging.NullHandler())
 
-# The headings of `highway --help`, and their commands.
-_SECTIONS = {
-    "Run the broker": ("serve", "status", "reload", "config"),
-    "Publish and read messages": ("pub", "sub", "tail", "fetch", "query", "export"),
-    "Look at sensors and clients": ("devices", "sessions", "retained"),
-    "Control access": ("users", "acl", "ban"),
-    "Forward messages": ("bridge", "sink"),
-    "Look after the stored data": ("log", "topics", "retention", "backup"),
-    "Move in or move on": ("import", "migrate"),
-    "Tools": ("bench", "completion"),
-}
-_COMMANDS = sorted(name for names in _SECTIONS.values() for name in names)
+_COMMANDS = sorted(name for names in SECTIONS.values() for name in names)
 
 
 def _join_family(command: click.Command, name: str) -> None:
@@ -62,12 +51,11 @@ class _Commands(click.Group):
         _join_family(command, f"highway {cmd_name}")
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002  see above
         width = max(map(len, _COMMANDS))
-        for heading, names in _SECTIONS.items():
-            commands = {name: self.get_command(ctx, name) for name in names}
+        for heading, summaries in SECTIONS.items():
             with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), one.short_help or "") for name, one in commands.items() if one])
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
 
 
 def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:  # noqa: FBT001  click's signature

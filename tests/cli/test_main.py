@@ -142,9 +142,10 @@ def test_python_m_highway_runs_the_command():
     assert (ran.returncode, ran.stdout) == (0, f"highway, version {__version__}\n")
 
 
-def test_help_does_not_load_the_broker_or_the_models():
-    code = "import sys; from highway.cli.main import run; run(['--version']); print(sorted(sys.modules))"
+@pytest.mark.parametrize("option", ["--version", "--help"])
+def test_help_does_not_load_the_commands_the_broker_or_the_models(option):
+    code = f"import sys; from highway.cli.main import run; run(['{option}']); print(sorted(sys.modules))"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "highway.cli.main" in ran.stdout
-    for module in ("pydantic", "paho", "highway.broker"):
+    for module in ("pydantic", "paho", "highway.broker", "highway.cli.status"):
         assert f"'{module}'" not in ran.stdout
