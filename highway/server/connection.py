@@ -323,6 +323,13 @@ class Connection:
         """Whether the CONNECT has arrived. From then on `max_packet` applies instead of `max_connect_packet`."""
         return self.client.inbox.protocol.version != 0
 
+    @property
+    def size_limit_key(self) -> str:
+        """The key in `limits:` that bounds the next packet. For CONNECT, it is the lower one of two."""
+        settings = self._shared.core.settings
+        is_connect_lower = settings.max_connect_packet_bytes <= settings.max_packet_bytes
+        return "max_connect_packet" if is_connect_lower and not self.connect_received else "max_packet"
+
     def move_to(self, address: tuple[str, int]) -> bool:
         """Use the address of the client instead of that of its proxy. Return False if a limit refuses it."""
         shared = self._shared
@@ -475,6 +482,9 @@ class Connection:
         return not self._paused & _UNREAD or self._unread_bytes < before
 
     def _close_after_error(self, error: MqttError) -> None:
+        fault = error.detail
         if error.reason_code == ReasonCode.PACKET_TOO_LARGE and not self.is_closing:
-            self._counters.limited["max_connect_packet" if self._is_half_open else "max_packet"] += 1
-        self.fail(error.detail, self.client.inbox.protocol.error_reply(connack_sent=self.client.connack_sent))
+            key = self.size_limit_key
+            self._counters.limited[key] += 1
+            fault += f" (limits.{key})"
+        self.fail(fault, self.client.inbox.protocol.error_reply(connack_sent=self.client.connack_sent))

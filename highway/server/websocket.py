@@ -93,7 +93,7 @@ class WebSocketTransport:
             connection.set_buffered_bytes(self._early_bytes)
             limit = HANDSHAKE_BYTES + self._core.settings.max_connect_packet_bytes
             if self._early_bytes > limit and not self._fault:
-                self._fault = f"no complete CONNECT in the first {limit} bytes"
+                self._fault = f"no complete CONNECT in the first {limit} bytes (limits.max_connect_packet)"
                 websocket.fail(CloseCode.MESSAGE_TOO_BIG)
         else:
             connection.set_frame_bytes(len(websocket.reader.buffer))
@@ -165,6 +165,8 @@ class WebSocketTransport:
         error = websocket.parser_exc or websocket.handshake_exc
         if error is not None and not self._fault:
             self._fault = f"WebSocket: {_without_headers(error)}"
+            if isinstance(error, PayloadTooBig):
+                self._fault += f" (limits.{self._connection.size_limit_key})"
         return b"".join(parts)
 
     def _answer_handshake(self, request: Request, *, is_alone: bool) -> None:

@@ -248,6 +248,26 @@ def test_only_messages_up_to_the_maximum_size_are_accepted(client: RawClient) ->
     assert client.expect_closed() == []
 
 
+@pytest.mark.parametrize(
+    ("listener", "is_logged_in", "data", "key"),
+    [
+        ("local", False, b"\x10\xff\xff\x7f", "max_connect_packet"),
+        ("local", True, b"\x30\xff\xff\x7f", "max_packet"),
+        ("web", True, frame(BINARY, b"\x30\xff\xff\x7f"), "max_packet"),
+        ("web", True, ENDS["1 GiB announced"][0], "max_packet"),
+    ],
+    ids=["CONNECT", "PUBLISH", "PUBLISH in a frame", "frame"],
+)
+def test_the_log_line_of_an_oversized_packet_names_the_key(
+    dial: Callable[..., RawClient], broker: BrokerProcess, listener: str, *, is_logged_in: bool, data: bytes, key: str
+) -> None:
+    client, mark = dial(listener), len(broker.stderr)
+    if is_logged_in:
+        client.login(f"oversized-{mark}")
+    (web_socket(client).send_raw if listener == "web" else client.send)(data)
+    broker.wait_for_line(rf" \(limits.{key}\)", since=mark)
+
+
 def test_data_before_connect_is_limited(dial: Callable[..., RawClient], broker: BrokerProcess) -> None:
     client = dial("web")
     socket = web_socket(client)
@@ -255,7 +275,9 @@ def test_data_before_connect_is_limited(dial: Callable[..., RawClient], broker: 
     socket.send_raw(frame(BINARY, bytes(1024 * 1024))[: 300 * 1024])
     assert client.expect_closed() == []
     assert socket.close_code == 1009
-    broker.wait_for_line("closed: no complete CONNECT in the first 131072 bytes", since=mark)
+    broker.wait_for_line(
+        r"closed: no complete CONNECT in the first 131072 bytes \(limits.max_connect_packet", since=mark
+    )
 
 
 def test_a_client_that_does_not_wait_for_connack_is_served(dial: Callable[..., RawClient]) -> None:
