@@ -5,6 +5,7 @@ listeners:
   home: {bind: 0.0.0.0, port: 1883}
 http: {bind: 127.0.0.1, port: 8080}
 auth: {anonymous: false, password_file: passwd}
+limits: {max_packet: 16MiB} # Zigbee2MQTT publishes the list of all its devices as one message, with up to 35 KB for each
 topics:
   - {topic: homeassistant/#, log: discovery, cleanup: compact} # the newest description of each device
   - {topic: zigbee2mqtt/bridge/#, log: zigbee-bridge, retention: 7d}

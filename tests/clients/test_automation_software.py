@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import queue
+import re
 import subprocess
 import time
 import tomllib
@@ -24,6 +25,7 @@ from paho.mqtt import client as paho, enums as paho_enums
 
 from tests.clients.conftest import CLIENTS
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
+from tests.harness.commands import highway
 from tests.harness.timing import PATIENCE_S
 
 EXAMPLES = ROOT / "examples"
@@ -173,7 +175,7 @@ def test_a_node_red_flow_receives_old_and_live_messages_also_after_the_broker_wa
         watcher.leave()
 
 
-def test_the_flow_of_the_example_shows_old_and_new_readings(
+def test_the_flow_of_the_example_shows_old_and_new_readings_once(
     broker: BrokerProcess, mqtt_js: str, tmp_path: Path
 ) -> None:
     flow = tmp_path / "flow.json"
@@ -181,13 +183,37 @@ def test_the_flow_of_the_example_shows_old_and_new_readings(
     flow.write_text(example.replace('"port": "1883"', f'"port": "{broker.port}"'))
     sensor = Client(broker.port, "sensor")
     sensor.publish("highway/A1/telemetry", '{"speed_kmh": 81}')
-    with node_red(mqtt_js, broker.port, tmp_path / "node-red", flow):
+    with node_red(mqtt_js, broker.port, tmp_path / "node-red", flow) as process:
         log = tmp_path / "node-red" / "log"
-        for speed in (81, 82):
-            wait_until(lambda text=f"speed_kmh: {speed}": text in log.read_text(), what="the reading")
-            sensor.publish("highway/A1/telemetry", '{"speed_kmh": 82}')
+
+        def shown() -> list[str]:
+            return re.findall(r"speed_kmh: (\d+)", log.read_text())
+
+        def is_acknowledged() -> bool:
+            session = highway("sessions", "show", "node-red-readings", "--json", "--data-dir", broker.data)
+            return not json.loads(session.out)["inflight"]
+
+        wait_until(shown, what="the old reading")
+        sensor.publish("highway/A1/telemetry", '{"speed_kmh": 82}')
+        sensor.leave()
+        wait_until(lambda: "82" in shown() and is_acknowledged(), what="the live reading")
+        broker.stop()
+        broker.start()
+        sensor = Client(broker.port, "sensor")
+        sensor.publish("highway/A1/telemetry", '{"speed_kmh": 83}')
+        wait_until(lambda: "83" in shown(), what="the reading after the reconnect")
+        assert shown() == ["81", "82", "83"]
         assert "topic: 'highway/A1/telemetry'" in log.read_text()
+        assert highway("sessions", "drop", "node-red-readings", "--data-dir", broker.data).code == 0
+        wait_until(lambda: shown() == ["81", "82", "83"] * 2 and is_acknowledged(), what="the replay of the guide")
+        process.terminate()
+        process.wait()
+    sensor.publish("highway/A1/telemetry", '{"speed_kmh": 84}')
     sensor.leave()
+    with node_red(mqtt_js, broker.port, tmp_path / "restarted", flow):
+        log = tmp_path / "restarted" / "log"
+        wait_until(lambda: "84" in shown(), what="the reading that Node-RED has missed")
+        assert shown() == ["84"]
 
 
 # Home Assistant.

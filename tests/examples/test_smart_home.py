@@ -11,6 +11,7 @@ from tests.harness.commands import highway
 from tests.harness.raw_client import RawClient
 
 FOLDER = ROOT / "examples" / "smart-home"
+DEVICES = "zigbee2mqtt/bridge/devices"
 
 
 def test_home_assistant_and_zigbee2mqtt_log_in_and_find_their_topics(tmp_path: Path) -> None:
@@ -25,13 +26,19 @@ def test_home_assistant_and_zigbee2mqtt_log_in_and_find_their_topics(tmp_path: P
     for user in ("homeassistant", zigbee["user"]):
         password = zigbee["password"].encode()
         assert highway("users", "add", user, "--file", tmp_path / "passwd", stdin=password + b"\n").code == 0
+    devices = b"x" * 400 * 35_000
     with broker:
         with RawClient.connected(
             broker.port, zigbee["client_id"], username=zigbee["user"], password=password
         ) as client:
             client.publish("zigbee2mqtt/lamp", b"on")
+            client.publish(DEVICES, devices, retain=True)
         with RawClient.connected(broker.port, "home", username="homeassistant", password=password) as client:
             topics = {sensor["state_topic"] for sensor in home["sensor"]}
             client.subscribe(*[(topic, 0) for topic in topics], ("$replay/7d/zigbee2mqtt/#", 0))
-            received = {message.topic: message.payload for message in client.messages(len(topics) + 1)}
-        assert received.keys() == {*topics, "$replay/7d/zigbee2mqtt/lamp"}
+            received = {message.topic: message.payload for message in client.messages(len(topics) + 2)}
+        assert received.keys() == {*topics, "$replay/7d/zigbee2mqtt/lamp", f"$replay/7d/{DEVICES}"}
+        broker.restart()
+        with RawClient.connected(broker.port, "home", username="homeassistant", password=password) as client:
+            client.subscribe(("zigbee2mqtt/#", 0))
+            assert [message.payload == devices for message in client.messages(1)] == [True]
