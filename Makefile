@@ -16,6 +16,7 @@ ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 .PHONY: run test quick speedups check lint types types-darwin dist generated bench crash fuzz fuzz-speedups model mutations clean
+.PHONY: wheels deb-tools
 
 run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
@@ -48,6 +49,14 @@ DIST := dist
 dist: | $(BIN)/pip ## Build a wheel and a source archive in dist/
 	$(PIP) 'hatchling>=1.27'
 	$(BIN)/python -m hatchling build --directory $(DIST)
+
+wheels: | $(BIN)/pip ## Build wheels in dist/ that other machines with this processor can use; needs Docker on Linux; ARGS="..." goes to cibuildwheel
+	$(PIP) 'cibuildwheel>=4,<5'
+	$(BIN)/python -m cibuildwheel --output-dir $(DIST) $(ARGS)
+
+deb-tools: ## As root, install what `make deb` needs
+	apt-get update
+	DEBIAN_FRONTEND=noninteractive apt-get build-dep --yes ./packaging
 
 generated: $(VENV)/.installed-test ## Write the files that are generated from the schema of the configuration and the table of metrics
 	$(BIN)/python -m tests.generated_files

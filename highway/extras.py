@@ -10,8 +10,8 @@ from pathlib import Path
 
 # Extra -> its requirements in pyproject.toml, separated by spaces.
 REQUIREMENTS = {
-    "jetstream": "nats-py>=2.17",
-    "notify": "apprise>=2.4",
+    "jetstream": "nats-py>=2.17,<2.18",
+    "notify": "apprise>=2.4,<2.5",
     "parquet": "pyarrow>=18",
     "postgresql": "asyncpg>=0.30",
     "query": "duckdb>=2 pyarrow>=18",

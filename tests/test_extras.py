@@ -17,9 +17,9 @@ ROOT = Path(__file__).parents[1]
 @pytest.mark.parametrize(
     ("tool", "command"),
     [
-        ("pip", "'/my env/python' -m pip install 'nats-py>=2.17'"),
-        ("pipx", "pipx inject highway-mqtt 'nats-py>=2.17'"),
-        ("uv", "uv pip install --python '/my env/python' 'nats-py>=2.17'"),
+        ("pip", "'/my env/python' -m pip install 'nats-py>=2.17,<2.18'"),
+        ("pipx", "pipx inject highway-mqtt 'nats-py>=2.17,<2.18'"),
+        ("uv", "uv pip install --python '/my env/python' 'nats-py>=2.17,<2.18'"),
     ],
 )
 def test_the_advice_fits_the_installation(tool, command, monkeypatch, tmp_path):

@@ -1,0 +1,72 @@
+# Builds the files of a release, and attaches them to the run. It publishes nothing: see docs/releasing.md.
+name: release
+
+on:
+  push:
+    tags: ["*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  wheels:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, macos-15-intel]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make wheels PYTHON=python
+      - uses: actions/upload-artifact@v5
+        with:
+          name: wheels-${{ matrix.os }}
+          path: dist/*.whl
+          if-no-files-found: error
+
+  packages:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
+        # A package runs only on the system that has built it.
+        system: [bookworm, trixie, noble] # Debian 12 and 13, Ubuntu 24.04
+        size: [full, small]
+    runs-on: ${{ matrix.os }}
+    container: buildpack-deps:${{ matrix.system }} # the plain system with make and git
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: make deb-tools
+      - run: make deb SMALL=${{ matrix.size == 'small' && '1' || '' }}
+      - uses: actions/upload-artifact@v5
+        with:
+          name: package-${{ matrix.system }}-${{ matrix.os }}-${{ matrix.size }}
+          path: dist/*.deb
+          if-no-files-found: error
+
+  image:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      # Docker's own builder can't write an image to a file.
+      - uses: docker/setup-buildx-action@v3
+        id: buildx
+      - run: make image ARGS="--output type=docker,dest=highway-image.tar"
+        env:
+          BUILDX_BUILDER: ${{ steps.buildx.outputs.name }}
+      - uses: actions/upload-artifact@v5
+        with:
+          name: image-${{ matrix.os }}
+          path: highway-image.tar
+          if-no-files-found: error
