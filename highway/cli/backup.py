@@ -11,6 +11,7 @@ import click
 
 from highway.cli.cluster_copy import cluster_of, move_to_cluster, readable_directory, scratch_directory
 from highway.cli.config_search import (
+    DATA_DIR,
     DEFAULT_DATA_DIR,
     broker_options,
     choose_data_directory,
@@ -19,7 +20,13 @@ from highway.cli.config_search import (
     find_data_directory,
     warn_of_other_directory,
 )
-from highway.cli.data_directory import check_directory, finding_fields, finding_lines, verification_fields
+from highway.cli.data_directory import (
+    check_directory,
+    check_readable,
+    finding_fields,
+    finding_lines,
+    verification_fields,
+)
 from highway.cli.exits import CommandError, Exit
 from highway.cli.installed import installed_broker, installed_with
 from highway.cli.nouns import Noun
@@ -79,7 +86,7 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
 
 @backup.command()
 @click.argument("source", metavar="SRC", type=_path)
-@click.argument("target", required=False, type=_path)
+@click.argument("target", required=False, type=DATA_DIR)
 @config_option()
 @data_dir_option
 @click.option("--accept-damage", is_flag=True, help="Restore also when files are missing or damaged.")
@@ -112,6 +119,7 @@ def restore(
     if target is not None and (data_dir or config_file):
         raise click.UsageError("TARGET excludes --data-dir and -c")
     data_dir = target or _choose_target(config_file, data_dir)
+    check_readable(data_dir)
     cluster = cluster_of(data_dir) if config_file else None
     with (
         keeping_owner(data_dir),

@@ -189,9 +189,12 @@ def unused_file_hint(source: Source) -> str:
     return f"using the built-in configuration; to use {_LOCAL_FILE}, add: -c {_LOCAL_FILE}" if is_unused else ""
 
 
+# Click's own error for a directory that can't be read wouldn't say what to do.
+DATA_DIR = click.Path(path_type=Path, readable=False)
+
 data_dir_option = click.option(
     "--data-dir",
-    type=click.Path(path_type=Path),
+    type=DATA_DIR,
     help="The broker's data directory.  [default: that of the configuration]",
 )
 

@@ -26,10 +26,15 @@ from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.segment.records import Columns, Record
 
 
+def check_readable(directory: Path) -> None:
+    """Raise PermissionError, for which `main` has advice, if the directory exists and this user may not read it."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.scandir(directory).close()
+
+
 def check_directory(directory: Path, logs: Sequence[str] = ()) -> None:
     """Raise CommandError unless `directory` is a data directory with all these logs; OSError if it is unreadable."""
-    with suppress(FileNotFoundError, NotADirectoryError):
-        os.listdir(directory)  # noqa: PTH208  without the right, it raises PermissionError, for which `main` has advice
+    check_readable(directory)
     if not is_data_directory(directory):
         if cluster_of(directory) is not None:
             advice = "`highway backup create DIR` copies its data into one"

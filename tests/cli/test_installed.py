@@ -202,11 +202,13 @@ def test_only_new_files_inside_the_directory_change_their_owner(tmp_path):
 def without_right_to(directory):
     directory.chmod(0)
     user = os.geteuid()
+    os.setreuid(user or OTHER_USER, -1)  # `os.access` goes by the real user
     os.seteuid(user or OTHER_USER)
     try:
         yield
     finally:
         os.seteuid(user)
+        os.setreuid(user, -1)
         directory.chmod(0o700)
 
 
@@ -225,7 +227,9 @@ def test_without_the_right_to_the_data_the_error_says_sudo(words, is_link, highw
         data_dir.symlink_to("private/highway")
     highway(*words.split(), "--help")  # another user may be unable to import the command
     with without_right_to(closed):
-        ran = highway(*words.split())
-    assert ran.code != 0
-    assert ran.err.startswith(using(installed_broker()))
-    assert "Permission denied; run this command with sudo" in ran.err
+        found, named = highway(*words.split()), highway(*words.split(), "--data-dir", data_dir)
+        restored = highway("backup", "restore", "saved", data_dir)
+    assert found.err.startswith(using(installed_broker()))
+    for ran in found, named, restored:
+        assert ran.code != 0
+        assert "Permission denied; run this command with sudo" in ran.err

@@ -14,6 +14,7 @@ import pytest
 
 from tests.crash.strace import needs_strace
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
+from tests.harness.certificates import Authority
 
 UNITS = ROOT / "systemd"
 SERVICES = sorted(path.name for path in UNITS.glob("*.service"))
@@ -139,6 +140,19 @@ def test_a_reload_fails_unless_the_broker_takes_the_change(tmp_path: Path) -> No
         taken = run(reload)
         assert (taken.returncode, "limits.max_packet" in taken.stdout) == (0, True)
         assert "except for what needs a restart: memory_budget" in taken.stderr
+
+
+def test_an_expired_certificate_does_not_block_a_reload(tmp_path: Path) -> None:
+    certificate = Authority(tmp_path / "authority").expired()
+    tls = {"certfile": str(certificate.certfile), "keyfile": str(certificate.keyfile)}
+    broker = BrokerProcess(tmp_path)
+    broker.data = tmp_path / "highway"
+    listeners = {"secure": {"bind": "127.0.0.1", "port": broker.port, "tls": tls}}
+    broker.write_config({"listeners": listeners})
+    with broker:
+        broker.write_config({"listeners": listeners, "limits": {"max_packet": "2MiB"}})
+        taken = run(command("highway.service", "ExecReload", tmp_path))
+    assert (taken.returncode, "limits.max_packet" in taken.stdout, "expired" in taken.stderr) == (0, True, True)
 
 
 def allowed_system_calls() -> set[str]:
