@@ -432,6 +432,7 @@ def test_the_alarms_are_those_of_a_plain_reference(site, seed, monkeypatch):
     for name, size in {"STEP_ALARMS": 3, "_STEP_RECORDS": 4, "_ROUND_RECORDS": 8, "_STORE_RECORDS": 20}.items():
         monkeypatch.setattr(check, name, size)
     monkeypatch.setattr(check, "_STORE_RECORDS_PER_TOPIC", 0)
+    monkeypatch.setattr(check, "_ROUND_TOPICS", 1)
     monkeypatch.setattr(check, "TURN_S", 0)
     run = Campaign(site, random.Random(seed))
     steps = [run.send, run.check, run.kill_during_a_check, run.stop, run.change_the_entry, run.remove_a_rule]

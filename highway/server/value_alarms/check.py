@@ -5,7 +5,7 @@ those that haven't ended.
 
     V/p NUL    JSON: by log, the offset below which all messages are checked, and all that they changed is stored
 
-The positions are stored rarely, because reading a message again does no harm.
+A checkpoint stores the positions. That is rare, because reading a message again does no harm.
 
 Owner: the event loop.
 """
@@ -16,14 +16,14 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
-from typing import TypeVar
+from itertools import zip_longest
+from typing import NamedTuple, TypeVar
 
 from highway.broker import Broker
 from highway.broker.descriptions import entry_of
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
 from highway.broker.logs.feed import NO_LIMIT, Feed
-from highway.broker.turns import MAX_TURNS, TURN_S
+from highway.broker.turns import TURN_S
 from highway.callbacks import result_of
 from highway.errors import StorageError
 from highway.forwarding.sources import LogSource
@@ -47,13 +47,24 @@ _POSITIONS = b"V/p\0"
 # Looking at the logs in intervals adds no work to the way of a message.
 CHECK_S, _CHECK_S_PER_LOG = 0.1, 0.00003
 RETRY_S = 2.0  # after a fault, and at a node that isn't in charge
+_CLOSE_S = 3.0
 _ROUND_RECORDS = 10_000  # of one log, before the others have their turn
+_ROUND_TOPICS = 2000  # that are stored before the check goes on
 _STEP_RECORDS, _STEP_BYTES = 500, 64 * 1024  # decoded at once
 _THREAD_BYTES = 4 * _STEP_BYTES  # so much is decoded in a thread
 # Storing costs time for each topic. These bound that share, and what is read again after a crash.
 STORE_S, _STORE_S_PER_TOPIC = 60.0, 0.003
 _STORE_RECORDS, _STORE_RECORDS_PER_TOPIC = 100_000, 10
 _CROWDED_TOPICS = MAX_TOPICS * 3 // 4
+# Checking a reading takes longer than storing it. With a smaller share, a busy broker would send its alarms ever later.
+_SHARE_OF_TURN, _MAX_TURN_S = 2, 0.025
+
+
+class _Checkpoint(NamedTuple):
+    """Positions, and the topics that must be stored before them. The check goes on while that is done."""
+
+    topic_names: list[bytes]
+    positions: bytes
 
 
 class ValueAlarms:
@@ -67,9 +78,13 @@ class ValueAlarms:
         self._epochs = Epochs(broker.core)
         self._sensors: Sensors | None = None  # None unless this node is in charge
         self._positions: dict[str, int] = {}  # by log
+        self._feeds: dict[bytes, list[Feed]] = {}  # by the key of an epoch
+        self._feeds_found_for: object = None
         self._unstored_records = 0
         self._stored_at = self._turn_ends = 0.0
-        self._faults: list[str] = []  # of the last round
+        self._checkpoint: _Checkpoint | None = None
+        self._unreadable: dict[str, str] = {}  # in this round: the error by log
+        self._fault = ""  # of the last round
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._has_new_entries = asyncio.Event()
@@ -88,9 +103,10 @@ class ValueAlarms:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
-        if self._sensors is not None and not self._sensors.unsynced_alarms and self._core.storage.fault is None:
-            with suppress(StorageError):  # the next start reads the messages again
-                await self._store(self._sensors)
+        if self._sensors is not None and self._core.storage.fault is None:
+            with suppress(StorageError, TimeoutError):  # the next start reads the messages again
+                async with asyncio.timeout(_CLOSE_S):
+                    await self._store(self._sensors)
 
     def counts(self) -> dict[tuple[str, str], int]:
         """Return the number of open alarms by log and field, also of the rules that have none."""
@@ -99,7 +115,7 @@ class ValueAlarms:
 
     def problems(self) -> list[str]:
         """Return why some readings aren't checked now; a sentence for each reason."""
-        problems = [f"Alarms on values are held up: {fault}" for fault in self._faults[:1]]
+        problems = [f"Alarms on values are held up: {self._fault}"] if self._fault else []
         if self._sensors is not None and (refused := self._sensors.refused) is not None:
             limits = f"the check takes {MAX_TOPICS:,} topics of up to {MAX_TOPIC_BYTES} bytes"
             problems.append(f"Topic {printable(refused.decode()[:60])} raises no alarms on values: {limits}")
@@ -126,24 +142,23 @@ class ValueAlarms:
                 self._has_new_entries.clear()
                 await self._has_new_entries.wait()
             elif not await self.check():
-                is_held_up = self._sensors is None
-                await asyncio.sleep(RETRY_S if is_held_up else CHECK_S + len(self._positions) * _CHECK_S_PER_LOG)
+                pause_s = CHECK_S + sum(map(len, self._feeds.values())) * _CHECK_S_PER_LOG
+                await asyncio.sleep(RETRY_S if self._sensors is None else pause_s)
 
     async def check(self) -> bool:
         """Check new messages of all logs; return whether more are waiting."""
-        faults: list[str] = []
         has_more = False
         async with self._lock:
+            self._unreadable.clear()
             try:
                 # The storage reports its own fault.
                 if self._core.storage.fault is None and (sensors := await self._take_charge()) is not None:
-                    has_more = await self._check_epochs(sensors, faults)
+                    has_more = await self._check_epochs(sensors)
+                self._fault = next(iter(self._unreadable.values()), "")
             except Exception as error:
                 if not isinstance(error, StorageError):
                     logger.exception("the check of values has failed, and starts again")
-                self._sensors = None
-                faults.append(str(error))
-        self._faults = faults
+                self._sensors, self._fault = None, str(error)
         return has_more
 
     async def _take_charge(self) -> Sensors | None:
@@ -153,52 +168,53 @@ class ValueAlarms:
             async for stored in self._in_steps(list(meta.items(SENSORS))):
                 sensors.load(stored)
             self._sensors, self._positions = sensors, json.loads(meta.get(_POSITIONS) or b"{}")
-            self._stored_at = self._core.clock.monotonic()
+            self._checkpoint, self._stored_at = None, self._core.clock.monotonic()
         return self._sensors
 
-    async def _check_epochs(self, sensors: Sensors, faults: list[str]) -> bool:
+    async def _check_epochs(self, sensors: Sensors) -> bool:
         epochs = self._epochs.all
-        if not epochs:
-            return False
         has_more = is_old_left = False
-        for epoch, following in pairwise([*epochs, None]):
-            assert epoch is not None
+        for epoch, following in zip_longest(epochs, epochs[1:]):
             for feed in self._feeds_of(epoch):
                 name = feed.log.name
                 position = max(self._positions.get(name, 0), epoch.starts.get(name, 0), feed.origin)
                 stop = NO_LIMIT if following is None else following.starts.get(name, 0)
                 end = min(feed.visible_end, stop)
-                if position < end and not any(fault.startswith(f"log {name} ") for fault in faults):
+                if position < end and name not in self._unreadable:
                     most = _ROUND_RECORDS if following is None else NO_LIMIT
-                    position, fault = await self._check_log(sensors, feed, epoch, range(position, end), most)
-                    faults += [f"log {name} can't be read: {fault}"] if fault else []
-                    has_more |= position < end and not fault
+                    position = await self._check_log(sensors, feed, epoch, range(position, end), most)
+                    has_more |= position < end and name not in self._unreadable
                 is_old_left |= following is not None and position < stop
                 if self._epochs.all is not epochs:
                     return True  # the next messages of the other logs may have other rules
-        await self._sync(sensors)
         if len(epochs) > 1 and not is_old_left and self._epochs.is_newest(self._reloader.settings.file.topics):
             await self._end_epochs(sensors, epochs)
-        elif self._is_time_to_store(sensors):
-            await self._store(sensors)
-            if len(sensors.topics) > _CROWDED_TOPICS and not has_more and not faults:
+        elif self._checkpoint is not None or self._is_time_to_store(sensors):
+            if len(sensors.topics) > _CROWDED_TOPICS and not has_more and not self._unreadable:
                 await self._drop_quiet(sensors, list(sensors.topics))
-        return has_more
+            else:
+                await self._store_some(sensors)
+        return has_more or self._checkpoint is not None
 
     def _feeds_of(self, epoch: Epoch) -> list[Feed]:
-        return [feed for name, feed in self._broker.logs.feeds.items() if entry_of(name) in epoch.entries]
+        """Return the logs that have rules in an epoch. There may be 100,000 others."""
+        logs = self._broker.logs
+        if self._feeds_found_for != (version := (logs.begun, len(logs.feeds), self._epochs.all)):
+            self._feeds_found_for, self._feeds = version, {}
+        if epoch.key not in self._feeds:
+            self._feeds[epoch.key] = [feed for name, feed in logs.feeds.items() if entry_of(name) in epoch.entries]
+        return self._feeds[epoch.key]
 
-    async def _check_log(
-        self, sensors: Sensors, feed: Feed, epoch: Epoch, offsets: range, most: int
-    ) -> tuple[int, StorageError | None]:
-        """Check about `most` messages; return the position after them, and the error if the log can't be read."""
+    async def _check_log(self, sensors: Sensors, feed: Feed, epoch: Epoch, offsets: range, most: int) -> int:
+        """Check about `most` messages; return the position after them."""
         source, position, log = LogSource(feed), offsets.start, entry_of(feed.log.name)
         entry = epoch.entries[log]
         while position < offsets.stop and most > 0:
             try:
                 records, size, following = await _read(source, position, offsets.stop)
             except StorageError as error:
-                return position, error
+                self._unreadable[source.name] = f"log {source.name} can't be read: {error}"
+                break
             for gap in source.losses(position, following):
                 what = "log %s: offsets %d to %d were gone before the check for alarms had read them: %s"
                 logger.warning(what, source.name, gap.from_offset, gap.to_offset - 1, gap.reason)
@@ -209,7 +225,7 @@ class ValueAlarms:
             position = self._positions[source.name] = following
             self._unstored_records += len(records)
             most -= len(records)
-        return position, None
+        return position
 
     async def _end_epochs(self, sensors: Sensors, epochs: Sequence[Epoch]) -> None:
         """End the alarms that have no rule in the newest epoch, and delete the others."""
@@ -226,12 +242,12 @@ class ValueAlarms:
             sensors.keep_only(names, entry_for)
             unwatched += [name for name in names if entry_for(name) is None]
             await self._sync(sensors, STEP_ALARMS)
-        await self._store(sensors)
         await self._drop_quiet(sensors, unwatched)
         for epoch in epochs[:-1]:
             self._epochs.delete(epoch)
 
     async def _drop_quiet(self, sensors: Sensors, topic_names: Sequence[bytes]) -> None:
+        await self._store(sensors)  # first, so that no crash has their messages read again
         async for names in self._in_steps(topic_names):
             sensors.drop_quiet(names)
         sensors.refused = None
@@ -250,27 +266,36 @@ class ValueAlarms:
         return self._unstored_records > 0 and elapsed_s >= STORE_S + topics * _STORE_S_PER_TOPIC
 
     async def _store(self, sensors: Sensors) -> None:
-        """Store the positions, after all that the messages below them have changed. Raises StorageError."""
-        await self._sync(sensors)
+        """Store a whole checkpoint now. Raises StorageError."""
+        self._checkpoint = None
+        await self._store_some(sensors, len(sensors.unstored))
+
+    async def _store_some(self, sensors: Sensors, most: int | None = None) -> None:
+        """Begin or continue a checkpoint. Raises StorageError."""
+        await self._sync(sensors)  # in a cluster, puts may overtake the messages of a log
+        storage = self._core.storage
+        if self._checkpoint is None:
+            self._positions = {name: offset for name, offset in self._positions.items() if name in storage.logs}
+            self._checkpoint = _Checkpoint(list(sensors.unstored), json.dumps(self._positions).encode())
+            self._unstored_records, self._stored_at = 0, self._core.clock.monotonic()
+        topic_names, positions = self._checkpoint
         sync_ms = max(log.sync_interval_ms for log in self._reloader.settings.logs)  # a long one spares a memory card
-        async for names in self._in_steps(list(sensors.unstored)):
+        part = slice(-(most or _ROUND_TOPICS), None)
+        async for names in self._in_steps(topic_names[part]):
             sensors.store(names, sync_ms)
-        logs = self._core.storage.logs
-        self._positions = {name: offset for name, offset in self._positions.items() if name in logs}
-        self._core.storage.put([(_POSITIONS, json.dumps(self._positions).encode())], sync_ms=sync_ms)
-        self._unstored_records, self._stored_at = 0, self._core.clock.monotonic()
+        del topic_names[part]
+        if not topic_names:
+            storage.put([(_POSITIONS, positions)], sync_ms=sync_ms)
+            self._checkpoint = None
 
     async def _in_steps(self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
-        """Yield the items in parts, and give the clients their turns in between.
-
-        Like deliveries, the check gets as long as the rest of the event loop has taken, within limits.
-        """
+        """Yield the items in parts, with turns for the clients. The longer those take, the more time the check gets."""
         monotonic = self._core.clock.monotonic
         for start in range(0, len(items), STEP_ALARMS):
             if (paused_at := monotonic()) >= self._turn_ends:
                 await asyncio.sleep(0)
                 now = monotonic()
-                self._turn_ends = now + min(max(TURN_S, now - paused_at), MAX_TURNS * TURN_S)
+                self._turn_ends = now + min(max(TURN_S, _SHARE_OF_TURN * (now - paused_at)), _MAX_TURN_S)
             yield items[start : start + STEP_ALARMS]
 
 

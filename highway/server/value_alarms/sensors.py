@@ -57,7 +57,7 @@ def readings_of(records: Sequence[Record], entry: EntryRules, wall_ms: Callable[
             rows.sort(key=lambda row: row[:2])
         mark = -1
         for offset, time_ms, stored_ms, topic_name, row in rows:
-            mark = max(mark + 1, offset << _INDEX_BITS)
+            mark = mark + 1 if mark >> _INDEX_BITS == offset else offset << _INDEX_BITS
             # After a reading that is dated in the future, all others would be late.
             is_ahead = time_ms > stored_ms + CLOCK_TOLERANCE_MS
             readings.append((mark, topic_name, stored_ms if is_ahead else time_ms, commit_times[offset], row))
@@ -100,7 +100,7 @@ class Sensors:
             self.topics[key.removeprefix(SENSORS)] = sensor
 
     def store(self, topic_names: Iterable[bytes], sync_ms: int) -> None:
-        """Store some of the `unstored` topics. Raises StorageError."""
+        """Store some topics as they are now. Raises StorageError."""
         puts = []
         for name in topic_names:
             sensor = self.topics.get(name)
@@ -110,7 +110,7 @@ class Sensors:
 
     def check(self, readings: Iterable[Reading], log: str, entry: EntryRules) -> None:
         """Check readings from the log of an entry, and store their alarms. Raises StorageError."""
-        rules = entry.rules.items()
+        rules = list(enumerate(entry.rules.items()))
         with self._one_batch():
             for mark, topic_name, time_ms, commit_ms, values in readings:
                 sensor = self.topics.get(topic_name) or self._add(topic_name, values)
@@ -119,7 +119,8 @@ class Sensors:
                 sensor.mark = mark
                 self.unstored.add(topic_name)
                 changes = []
-                for (name, rule), value in zip(rules, values, strict=True):
+                for column, (name, rule) in rules:
+                    value = values[column]
                     if value is None or value == "":
                         continue
                     track = sensor.tracks.get(name) or sensor.tracks.setdefault(name, Track())
