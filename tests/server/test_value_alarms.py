@@ -196,6 +196,14 @@ def test_a_wrong_clock_of_a_sensor_does_not_end_its_alarms(site):
     assert site.changes() == [("ok", -3)]
 
 
+def test_readings_of_one_moment_raise_no_alarm_again_after_a_kill(site):
+    site.reload(cold(above=10))
+    site.send("cold/1", {"temp": 11}, {"temp": 5})
+    assert site.changes() == [("above", 11), ("ok", 5)]
+    site.kill()
+    assert site.changes() == []
+
+
 def test_each_message_is_checked_by_the_rule_of_its_time(site):
     site.reload(cold())
     site.temps(50)
@@ -363,7 +371,7 @@ class Campaign:
         self.site, self.chance = site, chance
         self.references, self.got = defaultdict(Reference), defaultdict(list)  # by topic and field
         self.times, self.levels = dict.fromkeys(self.TOPICS, site.yesterday_ms), defaultdict(lambda: 15)
-        self.rules, self.place = {"x": (10, 20, 20)}, {"log": "a"}
+        self.rules, self.place = {"x": (10, 20, 0)}, {"log": "a"}
         site.reload(self._entry())
 
     def _entry(self):
@@ -374,7 +382,9 @@ class Campaign:
 
     def _reading(self, topic):
         chance = self.chance
-        self.times[topic] += chance.choice([0, 10, 10, 10, 20, 600]) * 1000
+        # A reading that is read again after a kill isn't late if it has the same time as the last one.
+        pauses_s = [0] * 12 + [30] if topic == "cold/3" else [0, 10, 10, 10, 20, 600]
+        self.times[topic] += chance.choice(pauses_s) * 1000
         found = {"at": self.times[topic] - chance.choice([0] * 8 + [15_000, 100_000])}
         for name in "xy":
             if chance.random() < 0.3:
