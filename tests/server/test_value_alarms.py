@@ -241,6 +241,20 @@ def test_nothing_is_stored_without_rules_and_little_stays_after_them(site):
     assert stored() == [b"V/e", b"V/p"]
 
 
+@pytest.mark.parametrize("log", ["cold", "moved"])
+def test_a_reading_that_waits_for_its_sync_during_a_reload_is_checked_first(site, log, monkeypatch):
+    monkeypatch.setattr(check, "TURN_S", 0)
+    site.reload({**cold(above=10), "durability": "SAFE"})
+    site.temps(5)
+    probe = site.harness.connect("probe")
+    with monkeypatch.context() as patch:
+        patch.setattr(site.harness, "settle", lambda: None)
+        probe.feed(packets.publish("cold/1", b'{"temp": 11}'))
+        site.reload({**cold(log, above=9), "durability": "SAFE"})
+        probe.feed(packets.publish("cold/1", b'{"temp": 4}'))
+    assert site.changes() == [("above", 11), ("ok", 4)]
+
+
 def test_a_forgotten_sensor_has_no_alarm_until_its_next_reading(site):
     site.reload(cold(above=10))
     site.temps(11)

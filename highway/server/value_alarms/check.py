@@ -173,21 +173,26 @@ class ValueAlarms:
 
     async def _check_epochs(self, sensors: Sensors) -> bool:
         epochs = self._epochs.all
-        has_more = is_old_left = False
+        has_more = False
+        behind: set[str] = set()  # logs with messages of an earlier epoch that are delayed, or can't be read
         for epoch, following in zip_longest(epochs, epochs[1:]):
             for feed in self._feeds_of(epoch):
                 name = feed.log.name
                 position = max(self._positions.get(name, 0), epoch.starts.get(name, 0), feed.origin)
                 stop = NO_LIMIT if following is None else following.starts.get(name, 0)
+                if following is not None and feed.log.high_watermark < min(stop, feed.log.log_end_offset):
+                    # Otherwise the newer messages of a topic that has moved could come first.
+                    await result_of(partial(self._core.storage.after, Durability.SAFE))
                 end = min(feed.visible_end, stop)
-                if position < end and name not in self._unreadable:
+                if position < end and name not in behind:
                     most = _ROUND_RECORDS if following is None else NO_LIMIT
                     position = await self._check_log(sensors, feed, epoch, range(position, end), most)
                     has_more |= position < end and name not in self._unreadable
-                is_old_left |= following is not None and position < stop
+                if following is not None and position < stop:
+                    behind.add(name)
                 if self._epochs.all is not epochs:
                     return True  # the next messages of the other logs may have other rules
-        if len(epochs) > 1 and not is_old_left and self._epochs.is_newest(self._reloader.settings.file.topics):
+        if len(epochs) > 1 and not behind and self._epochs.is_newest(self._reloader.settings.file.topics):
             await self._end_epochs(sensors, epochs)
         elif self._checkpoint is not None or self._is_time_to_store(sensors):
             if len(sensors.topics) > _CROWDED_TOPICS and not has_more and not self._unreadable:
