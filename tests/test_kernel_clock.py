@@ -28,7 +28,7 @@ assert prctl(22, long(2), struct.pack("HP", len(steps), ctypes.addressof(code)))
 from highway import kernel_clock
 print(kernel_clock._adjtimex() is not None, kernel_clock.synchronised_ms())
 """
-CALLS = {"x86_64": ("159", "305"), "aarch64": ("171", "266")}
+CALLS = {"x86_64": ("159", "305"), "aarch64": ("171", "266"), "i686": ("343", "405")}
 
 
 @pytest.mark.parametrize(

@@ -176,6 +176,9 @@ def _decode_checked(data: bytes, count: int, base_offset: int, base_ms: int, whe
     except struct.error:
         reason = f"expected {count} records, got {len(payloads)}"
         raise CorruptionError(where, len(data), reason) from None
+    except OverflowError:  # on 32 bits, `read` takes no length of 2 GiB
+        reason = f"record {base_offset + len(payloads)}: its lengths don't fit the data"
+        raise CorruptionError(where, len(data), reason) from None
     # A record whose lengths are wrong leaves too few bytes for the records after it, unless it is the last one.
     payload_length = length - _FIXED_BYTES - topic_length - properties_length
     if length >= 0 and [topic_length, properties_length, payload_length] != [len(column[-1]) for column in columns[3:]]:
