@@ -15,7 +15,7 @@ allowTrim: false
 # the size of the claim `data-RELEASE-0` with kubectl.
 storage: {size: 10Gi, storageClassName: null}
 
-# LoadBalancer or NodePort lets devices outside the cluster connect.
+# LoadBalancer or NodePort lets devices outside the cluster connect to the listeners. The HTTP port stays inside, at RELEASE-http.
 service: {type: ClusterIP}
 
 resources:

@@ -38,12 +38,26 @@ def test_the_chart_runs_one_broker_with_a_disk(tmp_path: Path) -> None:
     rendered = subprocess.check_output(["helm", "template", "plant", CHART, *options], text=True)
     found: dict[str, Any] = {item["kind"]: item for item in yaml.safe_load_all(rendered)}
     check_configuration(found["ConfigMap"]["data"]["highway.yaml"], tmp_path)
-    assert [port["port"] for port in found["Service"]["spec"]["ports"]] == [1883, 8883, 8080]
     pod = found["StatefulSet"]["spec"]["template"]
     assert found["Service"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
     (container,) = pod["spec"]["containers"]
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]} | {"data"}
     assert {mount["name"] for mount in container["volumeMounts"]} == volumes
+
+
+@pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed (conda-forge: kubernetes-helm)")
+@pytest.mark.parametrize(
+    ("kind", "ports"), [("ClusterIP", [1883, 8883, 8080]), ("LoadBalancer", [1883, 8883]), ("NodePort", [1883, 8883])]
+)
+def test_the_http_port_stays_inside_the_cluster(kind: str, ports: list[int]) -> None:
+    options = ["--set", f"service.type={kind},config.listeners.secure.port=8883"]
+    rendered = subprocess.check_output(["helm", "template", "plant", CHART, *options], text=True)
+    specs = {
+        item["metadata"]["name"]: item["spec"] for item in yaml.safe_load_all(rendered) if item["kind"] == "Service"
+    }
+    found = {name: (spec["type"], [port["port"] for port in spec["ports"]]) for name, spec in specs.items()}
+    assert found == {"plant": (kind, ports), "plant-http": ("ClusterIP", [8080])}
+    assert specs["plant"]["selector"] == specs["plant-http"]["selector"]
 
 
 @pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed (conda-forge: kubernetes-helm)")

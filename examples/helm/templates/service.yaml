@@ -10,4 +10,18 @@ spec:
     {{- range $name, $listener := .Values.config.listeners }}
     - {name: {{ $name }}, port: {{ $listener.port }}, targetPort: {{ $listener.port }}}
     {{- end }}
+    {{- if eq .Values.service.type "ClusterIP" }}
+    - {name: http, port: {{ .Values.config.http.port }}, targetPort: {{ .Values.config.http.port }}}
+    {{- end }}
+---
+# The HTTP port has no TLS, and its token can change the broker, so it stays inside the cluster.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-http
+spec:
+  type: ClusterIP
+  selector:
+    app.kubernetes.io/instance: {{ .Release.Name }}
+  ports:
     - {name: http, port: {{ .Values.config.http.port }}, targetPort: {{ .Values.config.http.port }}}
