@@ -120,13 +120,13 @@ def _latest(expiries: Iterable[Expiry]) -> tuple[Expiry, ...]:
 def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
     if crlfile is None:
         return ()
-    from highway.config.revocation import read_lists  # noqa: PLC0415  see there
+    from highway.config.revocation import period, read_lists  # noqa: PLC0415  see there
 
     found = []
     with suppress(CertificateError):  # the check of the listener reports it
         for one in read_lists(crlfile):
-            if one.next_update_utc is not None:
-                begin, end = one.last_update_utc.timestamp(), one.next_update_utc.timestamp()
+            begin, end = period(one)
+            if end is not None:
                 warning_s = max(_LEAST_WARNING_S, min(_WARNING_S, (end - begin) / 2))
                 found.append(Expiry(f"the revocation list of {one.issuer.rfc4514_string()}", end, warning_s))
     return _latest(found)

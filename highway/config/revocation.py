@@ -8,6 +8,7 @@ Import this module only when a listener has such a file: its library takes sever
 
 import datetime as dt
 import re
+import time
 from pathlib import Path
 
 from cryptography import x509
@@ -17,12 +18,22 @@ from highway.errors import CertificateError
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024
 _LIST = re.compile(rb"-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----")
+_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
 def list_dates(crlfile: str) -> list[float]:
     """Return when the lists in a file begin and end, as sorted Unix times. Raises CertificateError."""
-    dates = [date for one in read_lists(crlfile) for date in (one.last_update_utc, one.next_update_utc)]
-    return sorted(date.timestamp() for date in dates if date is not None)
+    dates = [date for one in read_lists(crlfile) for date in period(one)]
+    return sorted(date for date in dates if date is not None)
+
+
+def period(revocations: x509.CertificateRevocationList) -> tuple[float, float | None]:
+    """Return when a list begins, and when it ends if it does, as Unix times."""
+    if hasattr(revocations, "last_update_utc"):
+        begin, end = revocations.last_update_utc, revocations.next_update_utc
+    else:  # the package for i386 uses Debian's cryptography 38; later versions warn of these fields
+        begin, end = revocations.last_update, revocations.next_update
+    return begin.replace(tzinfo=dt.UTC).timestamp(), None if end is None else end.replace(tzinfo=dt.UTC).timestamp()
 
 
 def read_lists(crlfile: str) -> list[x509.CertificateRevocationList]:
@@ -45,14 +56,16 @@ def read_lists(crlfile: str) -> list[x509.CertificateRevocationList]:
 
 def revocation_warnings(crlfile: str, cafile: str) -> list[str]:
     """Return the reasons for which clients with valid certificates are refused, apart from those in `expiry`."""
-    lists, now = read_lists(crlfile), dt.datetime.now(dt.UTC)
+    lists, now = read_lists(crlfile), time.time()
     warnings = []
     for revocations in lists:
-        if revocations.last_update_utc > now:
+        begin, _ = period(revocations)
+        if begin > now:
             name = revocations.issuer.rfc4514_string()
             warnings.append(f"the list of {name} is not valid yet, so all its clients are refused: is the clock right?")
     try:
-        authorities = x509.load_pem_x509_certificates(Path(cafile).read_bytes())
+        blocks = _CERTIFICATE.findall(Path(cafile).read_bytes())
+        authorities = [x509.load_pem_x509_certificate(block) for block in blocks]
     except (ValueError, x509.InvalidVersion):
         return warnings  # only OpenSSL can read them
     # An authority that signs another authority usually signs no clients.
