@@ -16,7 +16,7 @@ ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 .PHONY: run test quick speedups check lint types types-darwin dist generated bench crash fuzz fuzz-speedups model mutations clean
-.PHONY: wheels deb-tools
+.PHONY: wheels deb-tools deb image packages
 
 run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
@@ -57,6 +57,18 @@ wheels: | $(BIN)/pip ## Build wheels in dist/ that other machines with this proc
 deb-tools: ## As root, install what `make deb` needs
 	apt-get update
 	DEBIAN_FRONTEND=noninteractive apt-get build-dep --yes ./packaging
+
+deb: ## Build the package for this machine's Debian or Ubuntu in dist/; SMALL=1 leaves the extras out
+	SMALL=$(SMALL) packaging/build-deb $(DIST)
+
+ENGINE ?= $(if $(shell command -v docker),docker,podman)
+IMAGE ?= highway
+# In its own format, podman would leave the health check out.
+image: ## Build the container image IMAGE with docker or podman; ARGS="..." goes to their `build`
+	BUILDAH_FORMAT=docker $(ENGINE) build --file examples/docker/Dockerfile --tag $(IMAGE) $(ARGS) .
+
+packages: $(VENV)/.installed-test ## As root, build the package and the image, and run them in a minimal Debian; ARCH=i386 SMALL=1
+	$(BIN)/python -m pytest --verbose tests/packages/check_*.py $(ARGS)
 
 generated: $(VENV)/.installed-test ## Write the files that are generated from the schema of the configuration and the table of metrics
 	$(BIN)/python -m tests.generated_files

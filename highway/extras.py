@@ -17,11 +17,15 @@ REQUIREMENTS = {
     "query": "duckdb>=2 pyarrow>=18",
 }
 
+_DEBIAN_PACKAGE = Path("/usr/lib/highway")
+
 
 def install_command(extra: str) -> str:
     """Return the shell command that adds the library of an extra to the environment of this process."""
     environment = Path(sys.prefix)
     requirements = REQUIREMENTS[extra].split()
+    if environment == _DEBIAN_PACKAGE:  # dpkg owns its files, and the full package has all extras
+        return "make deb && sudo apt install ./dist/highway_*.deb"
     if (environment / "pipx_metadata.json").exists():
         return shlex.join(["pipx", "inject", environment.name, *requirements])
     if find_spec("pip") is None:  # uv creates environments without it

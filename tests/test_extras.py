@@ -1,6 +1,8 @@
 """The advice for installing optional libraries."""
 
+import os
 import re
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -34,6 +36,24 @@ def test_the_advice_fits_the_installation(tool, command, monkeypatch, tmp_path):
     with pytest.raises(StorageError) as caught:
         jetstream_engine()
     assert caught.value.hint == f"install it with: {command}"
+
+
+def test_the_advice_for_the_small_debian_package_is_the_full_one(monkeypatch):
+    (prefix,) = re.findall(r"^VENV := (.+)", (ROOT / "packaging/debian/rules").read_text(), re.MULTILINE)
+    monkeypatch.setattr(sys, "prefix", prefix)
+    assert extras.install_command("query") == "make deb && sudo apt install ./dist/highway_*.deb"
+
+
+@pytest.mark.parametrize(
+    ("processor", "without_wheels"),
+    [("amd64", set()), ("arm64", set()), ("armhf", {"parquet", "postgresql", "query"})],
+)
+def test_the_package_and_the_image_have_all_extras_with_wheels(processor, without_wheels, tmp_path):
+    (tmp_path / "dpkg").write_text(f"#!/bin/sh\necho {processor}\n")
+    (tmp_path / "dpkg").chmod(0o755)
+    printed = subprocess.check_output([ROOT / "packaging/extras"], env=os.environ | {"PATH": str(tmp_path)}, text=True)
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert set(printed.strip().split(",")) == declared.keys() - {"test"} - without_wheels
 
 
 def test_the_advice_has_the_requirements_of_the_package():

@@ -1,6 +1,8 @@
-# Highway in a container: `docker compose up --build` in this folder, or from the top of the repository
-# `docker build -f examples/docker/Dockerfile -t highway .`
-FROM python:3.13-slim-bookworm AS build
+# Highway in a container: `docker compose up --build` in this folder, or `make image` at the top of the repository.
+
+# Another base has to be a Debian whose `python` has venv and its headers.
+ARG BASE=python:3.13-slim-bookworm
+FROM $BASE AS build
 
 # gcc compiles Highway's C module. PyPI has no wheels of some packages for 32-bit ARM, so pip compiles them too.
 # hadolint ignore=DL3008
@@ -10,12 +12,12 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
     fi \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-COPY pyproject.toml hatch_build.py README.md LICENSE ./
+COPY pyproject.toml hatch_build.py README.md LICENSE packaging/extras ./
 COPY config ./config
 COPY highway ./highway
-RUN python -m venv /opt/highway && /opt/highway/bin/pip install --no-cache-dir ".[jetstream]"
+RUN python -m venv /opt/highway && /opt/highway/bin/pip install --no-cache-dir ".[$(sh extras)]"
 
-FROM python:3.13-slim-bookworm
+FROM $BASE
 
 # Kubernetes can check `runAsNonRoot` only for a numeric user id.
 RUN useradd --system --uid 10001 --home-dir /var/lib/highway highway && install -d -o highway /var/lib/highway

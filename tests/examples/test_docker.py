@@ -61,10 +61,11 @@ def test_the_container_runs_without_root_and_with_a_valid_configuration(tmp_path
     assert instructions("EXPOSE") == [[str(port) for port in ports]]
     required = re.search(r'requires-python = ">=3\.(\d+)"', (ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     assert required is not None
-    for image, *_ in instructions("FROM"):
-        found = re.fullmatch(r"python:3\.(\d+)-slim-\w+", image)
-        assert found is not None
-        assert int(found[1]) >= int(required[1])
+    assert {image for image, *_ in instructions("FROM")} == {"$BASE"}
+    ((base,),) = instructions("ARG")
+    found = re.fullmatch(r"BASE=python:3\.(\d+)-slim-\w+", base)
+    assert found is not None
+    assert int(found[1]) >= int(required[1])
 
 
 def test_compose_publishes_ports_only_on_this_machine() -> None:

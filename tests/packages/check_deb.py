@@ -1,0 +1,245 @@
+"""The Debian package, in a booted system. `make packages` runs this file; `make test` doesn't."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from highway import __version__
+from tests.harness.broker_process import ROOT, wait_until
+from tests.harness.certificates import Authority
+from tests.integration.test_documentation import README, blocks, commands_of
+from tests.packages.debian import ARCH, SMALL, System, booted, build_package
+
+pytestmark = pytest.mark.timeout(3600)  # the first test waits for debootstrap and the build
+
+INSTALL = "install /srv/highway.deb"
+UPGRADE = "install /srv/next.deb"
+CONFIGURATION = "/etc/highway/highway.yaml"
+
+# The next release has another default configuration, as real ones have.
+BUILD_NEXT = """
+dpkg-deb --raw-extract /srv/highway.deb /srv/next
+sed -i 's/^Version: .*/&+next/' /srv/next/DEBIAN/control
+echo '# new' >> /srv/next/usr/share/highway/highway.yaml
+dpkg-deb -Znone --build /srv/next /srv/next.deb
+"""
+RESET = """
+systemctl stop 'highway*'
+apt-get --yes purge mosquitto $(dpkg-query --show --showformat='${Package}' highway)
+rm -rf /etc/highway /etc/systemd/system/highway* /var/lib/highway* /var/lib/private/highway* /opt/highway
+if id highway; then userdel highway; fi
+systemctl daemon-reload
+systemctl reset-failed
+"""
+
+
+@pytest.fixture(scope="module")
+def package() -> Path:
+    return build_package()
+
+
+@pytest.fixture(scope="module")
+def shared_system(package: Path) -> Iterator[System]:
+    with booted(package, "checked") as system:
+        system.run(BUILD_NEXT)
+        yield system
+
+
+@pytest.fixture
+def system(shared_system: System) -> System:
+    """The system without Highway."""
+    shared_system.run(RESET)
+    return shared_system
+
+
+def state(system: System, unit: str = "highway") -> str:
+    return " ".join(system.attempt(f"systemctl is-enabled {unit} || true; systemctl is-active {unit}").stdout.split())
+
+
+def pid(system: System, unit: str = "highway") -> int:
+    return int(system.run(f"systemctl show --property MainPID --value {unit}"))
+
+
+def publish(system: System) -> None:
+    system.run("mosquitto_pub -q 1 -t highway/A1/control -m stored")
+
+
+def replay(system: System, port: int = 1883) -> str:
+    return system.run(f"mosquitto_sub -p {port} -t '$replay/earliest/highway/A1/control' -C 1 -W 60")
+
+
+def test_the_package_has_no_path_of_its_build_and_names_the_licences(shared_system: System) -> None:
+    unpacked = "/srv/next"
+    build_folders = r"/tmp/tmp\.[[:alnum:]]{10}/source|debian/highway/usr|/clone/highway"
+    assert shared_system.attempt(f"grep -rlE '{build_folders}' {unpacked}").stdout == ""
+    copyright_text = shared_system.run(f"cat {unpacked}/usr/share/doc/highway/copyright")
+    libraries = shared_system.run(f"ls -d {unpacked}/usr/lib/highway/lib/*/site-packages/*.dist-info").split()
+    assert len(libraries) > 20
+    assert [path for path in libraries if path.removeprefix(unpacked) not in copyright_text] == []
+    python = shared_system.run(f"ls {unpacked}/usr/lib/highway/lib")
+    assert python in shared_system.run("dpkg-deb --field /srv/highway.deb Depends").split(", ")
+
+
+class TestInstalled:
+    """These tests share one installation."""
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def system(cls, shared_system: System) -> System:
+        shared_system.run(RESET)
+        shared_system.apt(INSTALL)
+        return shared_system
+
+    def test_the_broker_runs_on_localhost_without_a_compiler(self, system: System) -> None:
+        for unit in ("highway", "highway-backup.timer", "highway-verify.timer"):
+            assert state(system, unit) == "enabled active"
+        assert system.attempt("command -v cc gcc pip").stdout == ""
+        assert system.run("highway --version 2>&1").splitlines() == [
+            f"highway, version {__version__}",
+            "C module: in use",
+        ]
+        assert system.run(f"stat --format %U /proc/{pid(system)}") == "highway"
+        listening = re.findall(r"(\w{8}:\w{4}) 00000000:0000 0A", system.run("cat /proc/net/tcp"))
+        assert sorted(listening) == [f"0100007F:{port:04X}" for port in (1883, 8080)]
+        system.run("highway status")
+
+    def test_the_example_of_the_readme(self, system: System) -> None:
+        for command, expected in commands_of(blocks(README, "console")[0]):
+            if command.startswith("kill -9"):
+                killed = pid(system)
+                system.run(f"kill -9 {killed}")
+                wait_until(
+                    lambda old=killed: pid(system) not in (0, old) and state(system) == "enabled active", every=1
+                )
+            elif not command.startswith("make run"):
+                ending = " -W 60" if command.startswith("mosquitto_sub") else ""
+                assert system.run(command + ending).splitlines() == expected
+
+    def test_a_reload_applies_a_change_or_fails(self, system: System) -> None:
+        before = pid(system)
+        system.run("mkdir /etc/highway/conf.d; echo 'listeners: {more: {port: x}}' > /etc/highway/conf.d/more.yaml")
+        assert system.attempt("systemctl reload highway").returncode != 0
+        system.run("echo 'listeners: {more: {bind: 127.0.0.1, port: 1884}}' > /etc/highway/conf.d/more.yaml")
+        system.run("systemctl reload highway; mosquitto_pub -p 1884 -t a -m 1")
+        assert pid(system) == before
+
+    def test_the_backup_of_the_timer_can_be_restored(self, system: System) -> None:
+        publish(system)
+        system.run("systemctl start highway-backup highway-verify; systemctl stop highway; rm -r /var/lib/highway/*")
+        system.run("highway backup restore /var/lib/highway-backups/* /var/lib/highway; systemctl start highway")
+        assert replay(system) == "stored"
+
+    def test_the_unit_lets_the_broker_ask_whether_the_clock_is_synchronised(self, system: System) -> None:
+        ask = (
+            "from highway.kernel_clock import Timex, _adjtimex, ctypes; assert _adjtimex()(ctypes.byref(Timex())) >= 0"
+        )
+        drop_in = system.root / "etc/systemd/system/highway.service.d/clock.conf"
+        drop_in.parent.mkdir()
+        drop_in.write_text(f"[Service]\nExecStartPre=/usr/lib/highway/bin/python -c '{ask}'\n")
+        system.run("systemctl daemon-reload; systemctl restart highway")
+        assert "status=0" in system.run("systemctl show --property ExecStartPre highway")
+
+    def test_the_ends_of_certificates_and_revocation_lists_are_announced(self, system: System) -> None:
+        """On i386, the library for them is Debian's."""
+        authority = Authority(system.root / "srv" / "tls")
+        authority.ending(days=1)
+        authority.revoke(days=0.5)
+        tls = {"certfile": "ending.pem", "keyfile": "ending.key", "cafile": "ca.pem", "crlfile": "revoked.pem"}
+        settings = {"listeners": {"secure": {"bind": "127.0.0.1", "port": 8883, "tls": tls}}}
+        (authority.directory / "highway.yaml").write_text(json.dumps(settings))
+        warnings = system.run("highway config check /srv/tls/highway.yaml 2>&1")
+        assert "the revocation list of" in warnings
+        assert "the certificate" in warnings
+
+    def test_the_extras_are_there_unless_the_package_is_small(self, system: System) -> None:
+        publish(system)
+        query = system.attempt("highway query 'SELECT count(*) > 0 AS stored FROM control'")
+        if SMALL or ARCH not in ("amd64", "arm64"):
+            assert "make deb" in query.stderr
+        else:
+            assert "true" in query.stdout.lower(), query.stderr
+            system.run("/usr/lib/highway/bin/python -c 'import apprise, asyncpg, jwt, nats, pyarrow.parquet'")
+
+
+def test_an_upgrade_keeps_data_and_configuration_and_restarts_the_brokers(system: System) -> None:
+    system.apt(INSTALL)
+    publish(system)
+    system.run(f"sed -i 's/port: 1883/port: 1884/' {CONFIGURATION}")
+    changed = system.run(f"cat {CONFIGURATION}")
+    system.run("echo 'listeners: {a: {bind: 127.0.0.1, port: 1885}}' > /etc/highway/site7.yaml")
+    system.run("systemctl start highway@site7")
+    before = {unit: pid(system, unit) for unit in ("highway", "highway@site7")}
+    system.apt(UPGRADE)
+    assert [unit for unit, old in before.items() if pid(system, unit) in (0, old)] == []
+    assert system.run(f"cat {CONFIGURATION}") == changed
+    assert replay(system, 1884) == "stored"
+
+
+def test_an_upgrade_leaves_a_broker_stopped_or_disabled(system: System) -> None:
+    system.apt(INSTALL)
+    system.run("systemctl stop highway; systemctl disable --now highway-backup.timer")
+    system.apt(UPGRADE)
+    assert state(system) == "enabled inactive"
+    assert state(system, "highway-backup.timer") == "disabled inactive"
+    system.run("systemctl disable highway")
+    system.apt(f"{UPGRADE} --reinstall")
+    assert state(system) == "disabled inactive"
+
+
+def test_remove_and_purge_keep_the_data(system: System) -> None:
+    system.apt(INSTALL)
+    publish(system)
+    system.apt("remove highway")
+    assert pid(system) == 0
+    system.run("test ! -e /usr/lib/highway")
+    system.apt(INSTALL)
+    assert replay(system) == "stored"
+
+    system.apt("purge highway")
+    system.run("test ! -e /etc/highway")
+    assert "retention of the new configuration" in system.apt(INSTALL)
+    assert state(system) == "disabled inactive"
+    system.run("systemctl enable --now highway")
+    assert replay(system) == "stored"
+
+
+def test_another_broker_keeps_its_port(system: System) -> None:
+    system.apt("install mosquitto")
+    system.run("systemctl start mosquitto")
+    assert "is another broker running there?" in system.apt(INSTALL)
+    assert state(system) in ("disabled inactive", "disabled failed")
+    assert state(system, "mosquitto") == "enabled active"
+    system.run("systemctl disable --now mosquitto; systemctl enable --now highway")
+
+
+def test_the_package_takes_over_an_installation_by_hand(system: System) -> None:
+    shutil.copytree(ROOT / "systemd", system.root / "srv" / "systemd")
+    system.apt(f"install {system.run('ls /srv/next/usr/lib/highway/lib')}")
+    system.run(
+        f"""
+        cp -a /srv/next/usr/lib/highway /opt/highway
+        sed 's#/usr/lib#/opt#' /srv/next/usr/bin/highway | install /dev/stdin /opt/highway/bin/highway
+        ln -s /opt/highway/bin/highway /usr/bin/highway
+        highway config init /etc/highway
+        useradd --system --user-group --home-dir / --shell /usr/sbin/nologin highway
+        install -m 0644 /srv/systemd/highway* /etc/systemd/system/
+        echo '# changed' >> /etc/systemd/system/highway-verify.timer
+        sed -i 's/port: 8080/port: 8081/' {CONFIGURATION}
+        systemctl daemon-reload
+        systemctl enable --now highway highway-verify.timer
+        """
+    )
+    publish(system)
+    assert "highway-verify.timer has changes of yours" in system.apt(INSTALL)
+    assert system.run(f"cat /proc/{pid(system)}/cmdline").startswith("/usr/lib/highway/bin/python")
+    assert system.run("cd /etc/systemd/system; ls -d highway*; find . -xtype l") == "highway-verify.timer"
+    assert state(system) == "enabled active"
+    assert state(system, "highway-backup.timer") == "disabled inactive"
+    assert "port: 8081" in system.run(f"cat {CONFIGURATION}")
+    assert replay(system) == "stored"
