@@ -7,6 +7,8 @@ from typing import Protocol
 
 from highway import kernel_clock
 
+END_OF_TIME_MS = 2**63 - 1  # later than every Unix time
+
 
 class Clock(Protocol):
     """The interface through which all other modules get the time.

@@ -21,7 +21,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, TextIO
 
 # The same message about the same client is written once in this time.
@@ -71,7 +71,9 @@ def counted(number: int, noun: str) -> str:
 
 def rfc3339(milliseconds: int) -> str:
     """Return a Unix time as text in UTC, such as 2026-01-31T12:00:00.000Z."""
-    return datetime.fromtimestamp(milliseconds / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    # On 32 bits, `fromtimestamp` ends in 2038.
+    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=milliseconds)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def about(

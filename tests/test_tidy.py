@@ -312,6 +312,12 @@ def test_functions_stay_short():
     assert not long
 
 
+def test_no_offset_or_time_ends_at_the_word_size():
+    """On 32 bits, `sys.maxsize` is an offset that logs reach, and a time in January 1970. It only suits counts."""
+    counts = {"broker/access/rates.py", "forwarding/readers.py", "process.py", "storage/journal/files.py"}
+    assert {str(path.relative_to(PACKAGE)) for path in MODULES if "sys.maxsize" in path.read_text("utf-8")} <= counts
+
+
 def test_the_code_contains_no_todos():
     unfinished = re.compile("TODO|FIXME|XXX|NotImplementedError")
     assert not [name_of(path) for path in MODULES if unfinished.search(path.read_text(encoding="utf-8"))]

@@ -18,7 +18,7 @@ from highway.config.sinks import PostedSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
-from highway.log_lines import counted
+from highway.log_lines import counted, rfc3339
 
 _DAY_S = 86_400
 # Enough to renew a certificate by hand. Automatic renewal happens earlier (Let's Encrypt: 30 days).
@@ -39,7 +39,7 @@ class Expiry(NamedTuple):
 
     def describe(self, now: float, owner: str = "") -> str:
         """Return a sentence. `owner` follows `what`, such as " of listener secure"."""
-        day = time.strftime("%Y-%m-%d", time.gmtime(self.end))
+        day = rfc3339(int(self.end) * 1000).partition("T")[0]
         if self.end < now:
             return f"{self.what}{owner} has expired on {day}; renew it"
         return f"{self.what}{owner} expires on {day}, in {counted(int(self.end - now) // _DAY_S, 'day')}"

@@ -7,6 +7,7 @@ from operator import itemgetter
 from typing import Any, TypeAlias
 
 from highway.broker.descriptions import SENML, UNDESCRIBED, Description
+from highway.clock import END_OF_TIME_MS
 
 from .readings import MAX_FIELDS, FieldReader, charted_fields, listed_fields, main_field, units_of
 from .times import step_start_ms
@@ -113,7 +114,7 @@ class Series:
     reduced: Thinned | Unthinned | Stepped
     field: str | None
     counts_messages: bool = False  # every message that isn't empty is a point
-    horizon_ms: int = sys.maxsize  # a later reading isn't the last one
+    horizon_ms: int = END_OF_TIME_MS  # a later reading isn't the last one
     messages: int = 0
     missing: int = 0  # messages without the field
     unconverted: int = 0  # messages in which it is no number, or has another unit

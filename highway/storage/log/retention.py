@@ -16,12 +16,12 @@ unreadable earlier.
 """
 
 import logging
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeAlias, TypeVar
 
+from highway.clock import END_OF_TIME_MS
 from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import CorruptionError, StorageError
 from highway.storage.checkpoint.checkpointer import Checkpointer
@@ -71,7 +71,7 @@ def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
     Call it in the pool, because it may read indexes from the disk. Raises OSError if a file can't be opened now.
     """
     facts = []
-    last_ms = last_ms or sys.maxsize
+    last_ms = last_ms or END_OF_TIME_MS
     for segment in reversed(segments):
         records = length = 0
         try:

@@ -7,7 +7,6 @@ If durable bytes are missing, their records are reported as lost.
 """
 
 import contextlib
-import sys
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -33,6 +32,7 @@ from highway.storage.journal.format import BlockEntry
 from highway.storage.log.broker_runs import Calendar
 from highway.storage.segment.format import FrameHeader
 from highway.storage.segment.records import RecordBatch
+from highway.storage.segment.scan import NO_END
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, Segment, segment_path
 
 from .report import RecoveryReport
@@ -56,7 +56,7 @@ class RecoveredLog:
     adopted: list[Path] = field(default_factory=list)  # segments that are used beyond what the checkpoint names
     named_base: int = NO_SEGMENT  # base offset of the active segment in the checkpoint
     has_later_bytes: bool = False  # the active segment is longer than its durable length
-    journal_from: int = sys.maxsize  # the lowest offset in the replayed journal
+    journal_from: int = NO_END  # the lowest offset in the replayed journal
     block: BlockEntry | None = None  # the journal's copy of the last durable block of the active segment
     error: OSError | None = None  # why the files of the log can't be used; then they stay as they are
 
@@ -156,7 +156,7 @@ def recover_segments(log: RecoveredLog, directory: Path, filesystem: FileSystem)
         return
     names = filesystem.listdir(directory)
     bases = [base for base in numbers_of(names, SEGMENT_SUFFIX) if base <= state.active_base]
-    for base, following in pairwise([*bases, sys.maxsize]):
+    for base, following in pairwise([*bases, NO_END]):
         path = segment_path(directory, base)
         if base == state.active_base and Segment.open_sealed(path, filesystem).stored_index() is None:
             _open_active(log, path, filesystem)

@@ -5,7 +5,6 @@ continues the log: its base offset is not below the expected one, and its epoch 
 Holes between frames are normal, because a log continues at the reserved ceiling after an unclean stop.
 """
 
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -23,7 +22,7 @@ from .records import decode_columns
 
 _BUFFER_BYTES = 256 * 1024
 _HUNT_BYTES = 1024 * 1024
-NO_END = sys.maxsize
+NO_END = 2**63 - 1  # above every offset
 
 
 @dataclass(frozen=True, slots=True)
