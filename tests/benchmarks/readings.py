@@ -153,15 +153,17 @@ def measure_sensors(directory):
                 gateway.send(one_round)
                 gateway.ping()
             wait_until(lambda: request(port, "/api/v1/sensors").json()["total"] == DEVICE_TOPICS)
-            with measured(f"a minute with the fields {fields} and no page", broker):
-                time.sleep(60)
+            process = psutil.Process(broker.process.pid)
+            used_s = sum(process.cpu_times()[:2])
+            for _ in range(10):
+                request(port, "/api/v1/sensors")
+            used_s = sum(process.cpu_times()[:2]) - used_s
+            say(f"an update of the sensors with the fields {fields}: broker's processor {used_s / 10:.2f} s")
             for _ in range(3):
                 page.goto("about:blank")
                 with measured(f"  page of {DEVICE_TOPICS:,} sensors in Chromium", broker):
                     page.goto(f"http://127.0.0.1:{port}/")
                     page.wait_for_function("() => document.querySelector('.sensors .reading')")
-            with measured("  a minute with the open page", broker):
-                page.wait_for_timeout(60_000)
             with measured("  a search", broker):
                 page.fill("#search", "/7777/")
                 page.wait_for_function("() => document.querySelector('#status').textContent === '1 ok'")
