@@ -15,8 +15,7 @@ BIN := $(VENV)/bin
 ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: run test quick speedups check lint types types-darwin dist generated bench crash fuzz fuzz-speedups model mutations clean
-.PHONY: wheels deb-tools deb image packages
+.PHONY: run test quick speedups check lint types types-darwin dist wheels deb-tools deb image packages generated bench crash fuzz fuzz-speedups model mutations clean
 
 run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
