@@ -10,11 +10,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from highway.broker.access.authorisation import USERNAME, AclRule, Right
+from highway.broker.access.authorisation import USERNAME, AclRule, Right, User, UserPrefix
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.problems import KeyPath, Mark
 from highway.config.rule_warnings import rule_warnings
-from highway.config.schema import AuthSection, ConfigFile, HttpSection, ListenerSection
+from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
 from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret
 from highway.config.yaml_loader import Document
 
@@ -90,6 +90,10 @@ class AuthSettings:
         """All password files, by the key that names them."""
         files = {f"listeners.{name}.auth.password_file": file for name, file in self.listener_passwords.items()}
         return files if self.passwords is None else {"auth.password_file": self.passwords, **files}
+
+    def has_in_files(self, user: str) -> bool:
+        """Return whether any password file has a user."""
+        return any(user in file.hashes for file in self.password_files.values())
 
     @property
     def accepts_anonymous(self) -> bool:
@@ -232,7 +236,10 @@ def shown_options(options: Any, name: str = "") -> Any:
 
 
 def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] | None:
-    """Return the access rules. None, for a missing list, allows everything; an empty list allows nothing."""
+    """Return the access rules. None, for a missing list, allows everything; an empty list allows nothing.
+
+    A rule with a list of users becomes one rule for each.
+    """
     if section.acl is None:
         return None
     return tuple(
@@ -240,14 +247,21 @@ def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] |
             rule.allow is not None,
             frozenset(Right[word.upper()] for word in rule.allow or rule.deny or ()),
             rule.topic.encode(),
-            rule.user,
+            user,
             rule.client,
             str(document.mark_of((*_AUTH, "acl", number))),
             rule.listener,
             rule.anonymous,
         )
         for number, rule in enumerate(section.acl)
+        for user in _users_of(rule)
     )
+
+
+def _users_of(rule: AclRuleSection) -> list[User]:
+    if not isinstance(rule.user, list):
+        return [rule.user]
+    return [UserPrefix(name[:-1]) if name.endswith("*") else name for name in dict.fromkeys(rule.user)]
 
 
 def warn_of_weak_rules(
@@ -258,8 +272,18 @@ def warn_of_weak_rules(
     if rules == ():
         document.warn(key, "has no rules, so clients may do nothing; without this key they may do everything")
     rules = rules or ()
-    for number, warning in rule_warnings(rules, file.listeners):
-        document.warn((*key, number), warning)
+    written = file.auth.acl or ()
+    numbers = [
+        number for number, rule in enumerate(written) for _ in _users_of(rule)
+    ]  # in the file, of each of `rules`
+    warned = set()
+    for index, warning in rule_warnings(rules, file.listeners):
+        number, user = numbers[index], rules[index].user
+        name = f"{user.start}*" if isinstance(user, UserPrefix) else user
+        subject = f"user {name!r}: " if isinstance(written[number].user, list) else ""
+        if number not in warned:  # one warning is enough for a list of thousands
+            document.warn((*key, number), subject + warning)
+        warned.add(number)
     if auth.anonymous and auth.passwords is not None and all(rule.anonymous is None for rule in rules):
         document.warn(
             (*_AUTH, "anonymous"),
@@ -269,7 +293,7 @@ def warn_of_weak_rules(
     if auth.plugins:
         return
     checks_names, accepts_anonymous = auth.checks_names, auth.accepts_anonymous
-    for number, rule in enumerate(rules):
+    for number, rule in dict(zip(numbers, rules, strict=True)).items():
         if not checks_names and (rule.user or rule.anonymous is False or USERNAME in rule.topic_filter):
             document.warn((*key, number), "trusts a user name that nothing checks; add a password_file or plugins")
         elif rule.anonymous and not accepts_anonymous:

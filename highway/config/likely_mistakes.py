@@ -20,7 +20,8 @@ def warn_of_likely_mistakes(document: Document, model: ConfigFile) -> None:
             document.warn(path, mistake)
     for number, rule in enumerate(model.auth.acl or ()):
         for key, name in ("user", rule.user), ("client", rule.client):
-            if name is not None and (mistake := _name_mistake(key, name)):
+            mistakes = map(_item_mistake, name) if isinstance(name, list) else [name and _name_mistake(key, name)]
+            if mistake := next(filter(None, mistakes), ""):
                 document.warn(("auth", "acl", number, key), mistake)
     _warn_of_unread_files(document)
 
@@ -81,10 +82,18 @@ def _placeholder_mistake(text: str, *, is_rule: bool) -> str:
 
 def _name_mistake(key: str, name: str) -> str:
     """Return what is probably wrong with the `user` or `client` of a rule and what to do, or ""."""
+    if key == "user" and name.endswith("*") and name.count("*") == 1 and name != "*":
+        return f"{name!r} is not a pattern, and matches only a user of this very name; for a prefix, write [{name}]"
     if "*" in name or name.endswith(("#", "+")) or name in ("%u", "%c"):
         return (
             f"{name!r} is not a pattern, and matches only a {key} of this very name; a rule without `{key}` is for all"
         )
     if _SEPARATOR.search(name) and "=" not in name:  # CN=anna,O=plant is one name
-        return f"{name!r} is one name, not several; write a rule for each {key}"
+        or_list = ", or a list such as [anna, ben]" if key == "user" else ""
+        return f"{name!r} is one name, not several; write a rule for each {key}{or_list}"
     return ""
+
+
+def _item_mistake(name: str) -> str:
+    """Like `_name_mistake`, for an item of a list of users."""
+    return "" if name.endswith("*") else _name_mistake("user", name)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import product
 from typing import TypeAlias
 
-from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Right
+from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Right, User, UserPrefix
 from highway.broker.topic_tables import TopicMap
 from highway.mqtt.topics import levels_cover, split_levels
 
@@ -33,6 +33,7 @@ class _RuleTable:
 
     def __init__(self, rules: Sequence[AclRule]) -> None:
         self._rules = rules
+        self._prefixes = {rule.user for rule in rules if isinstance(rule.user, UserPrefix)}
         self._by_clients: dict[_Clients, TopicMap[list[int]]] = defaultdict(TopicMap)
         self._allow_replay: TopicMap[list[int]] = TopicMap()
         for number, rule in enumerate(rules):
@@ -43,9 +44,11 @@ class _RuleTable:
     def _first_covering(self, rule: AclRule) -> dict[Right, int]:
         """Return for each right the first rule that applies to all clients and all topics of `rule`."""
         levels = split_levels(rule.topic_filter)
-        placeholders = {name.encode(): mark for name, mark in ((rule.client, CLIENT_ID), (rule.user, USERNAME)) if name}
+        names = (rule.client, CLIENT_ID), (rule.user, USERNAME)
+        placeholders = {name.encode(): mark for name, mark in names if isinstance(name, str)}
         spellings = {tuple(levels), tuple(placeholders.get(level, level) for level in levels)}
-        wider_clients = product(*({value, None} for value in _clients_of(rule)))
+        wider_users = {rule.user, None, *(prefix for prefix in self._prefixes if _includes(prefix, rule.user))}
+        wider_clients = product(wider_users, *({value, None} for value in _clients_of(rule)[1:]))
         tables = [self._by_clients[clients] for clients in wider_clients if clients in self._by_clients]
         numbers = []
         for table, narrow in product(tables, spellings):
@@ -106,8 +109,16 @@ def _clients_of(rule: AclRule) -> _Clients:
 
 
 def _share_clients(one: AclRule, other: AclRule) -> bool:
-    pairs = zip(_clients_of(one), _clients_of(other), strict=True)
-    return all(left is None or right is None or left == right for left, right in pairs)
+    share_users = _includes(one.user, other.user) or _includes(other.user, one.user)
+    pairs = zip(_clients_of(one)[1:], _clients_of(other)[1:], strict=True)
+    return share_users and all(left is None or right is None or left == right for left, right in pairs)
+
+
+def _includes(wide: User, narrow: User) -> bool:
+    """Return whether a rule for `wide` applies to all users of one for `narrow`."""
+    if not isinstance(wide, UserPrefix) or narrow is None:
+        return wide in (None, narrow)
+    return (narrow if isinstance(narrow, str) else narrow.start).startswith(wide.start)
 
 
 def _for_all_names(topic_filter: bytes) -> bytes:

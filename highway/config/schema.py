@@ -4,12 +4,21 @@ Unknown keys are errors. The defaults come from the settings of the layers below
 in the JSON schema and in docs/configuration.md.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, get_args
 
-from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, WithJsonSchema, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    GetPydanticSchema,
+    ValidationInfo,
+    WithJsonSchema,
+    model_validator,
+)
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
@@ -216,6 +225,34 @@ def check_acl_filter(text: str) -> str:
     return text if text == DOLLAR_TOPICS.decode() else valid_filter(text)
 
 
+def _check_users(value: object, check_name: Callable[[object], object]) -> object:
+    """Check the `user` of a rule, which is one name or a list. Only in a list does `*` have a meaning."""
+    if not isinstance(value, list):
+        return check_name(value)
+    if not value:
+        raise ValueError("nothing is listed here; a rule without `user` is for all")
+    for name in value:
+        if not isinstance(name, str) or not name:
+            raise ValueError("each item must be a name; put a number, true or false in quotes")
+        if "*" in name[:-1]:
+            raise ValueError(f"{name!r}: * can only stand at the end, as in probe-*")
+    return value
+
+
+_NAME = {"type": "string", "minLength": 1}
+UserOrList = Annotated[
+    str | list[str] | None,
+    GetPydanticSchema(
+        lambda _, handler: core_schema.no_info_wrap_validator_function(
+            _check_users,
+            handler(Annotated[str | None, Field(min_length=1)]),
+            serialization=core_schema.simple_ser_schema("any"),
+        )
+    ),
+    WithJsonSchema({"anyOf": [_NAME, {"type": "array", "items": _NAME, "minItems": 1}]}),
+]
+
+
 class AclRuleSection(Section):
     """A rule about what clients may do: exactly one of `allow` and `deny`."""
 
@@ -225,8 +262,9 @@ class AclRuleSection(Section):
     """What the rule denies: the same words."""
     topic: Annotated[str, AfterValidator(check_acl_filter)] = Field(min_length=1)
     """Topic filter; %c and %u stand for the client id and the user name. `$#` is all topics that begin with `$`."""
-    user: str | None = Field(None, min_length=1)
-    """The rule applies only to this user."""
+    user: UserOrList = None
+    """The rule applies only to this user, or to those of a list. In a list, `probe-*` stands for all names that begin
+    with `probe-`."""
     client: str | None = Field(None, min_length=1)
     """The rule applies only to the client with this id."""
     listener: str | None = Field(None, min_length=1)

@@ -144,3 +144,40 @@ def test_the_examples_of_the_shipped_file_are_valid(tmp_path):
     rule = deciding_rule(acl, "A1", "B2", Right.PUBLISH, b"highway/A1/telemetry")
     assert rule is not None
     assert rule.allow
+
+
+def test_a_list_of_users_may_have_prefixes_and_a_single_name_has_none(load):
+    text = rules(
+        "{deny: publish, topic: a, user: [probe-7*, probe-1], client: c}",
+        "{allow: publish, topic: a, user: [anna, probe-*]}",
+        "{allow: publish, topic: a, user: old-*}",
+        "{allow: publish, topic: b, user: ['*']}",
+    )
+    settings = load(text)
+    assert load(to_yaml(settings)).broker.acl == settings.broker.acl
+    index = settings.broker.rules
+    users = [None, "anna", "annabel", "probe", "probe-", "probe-1", "probe-12", "probe-71", "old-1", "old-*"]
+
+    def allowed(client, topic):
+        return [user for user in users if index.rights_of(user, client).may(Right.PUBLISH, topic)]
+
+    assert allowed("c", b"a") == ["anna", "probe-", "probe-12", "old-*"]
+    assert allowed("d", b"a") == ["anna", "probe-", "probe-1", "probe-12", "probe-71", "old-*"]
+    assert allowed("c", b"b") == users[1:]
+    assert [rule.allow for rule in index.own_rules("probe-71", "c", Right.PUBLISH)] == [False, True, True]
+    assert any("for a prefix, write [old-*]" in warning for warning in settings.warnings)
+
+
+@pytest.mark.parametrize(
+    ("user", "expected"),
+    [("[]", "nothing is listed"), ("[a, 7]", "in quotes"), ("['*-7']", "only stand at the end"), ("7", "in quotes")],
+)
+def test_mistakes_in_a_list_of_users_are_reported(load, user, expected):
+    with pytest.raises(ConfigError, match=rf"auth\.acl\[0\]\.user: .*{expected}"):
+        load(rules(f"{{allow: publish, topic: a, user: {user}}}"))
+
+
+def test_a_warning_names_the_user_of_a_list_that_a_prefix_hides(load):
+    text = rules("{allow: publish, topic: a, user: [x, y, probe-*]}", "{deny: publish, topic: a, user: [b, probe-7*]}")
+    (warning,) = (warning for warning in load(text).warnings if "never matches" in warning)
+    assert "auth.acl[1]: user 'probe-7*': never matches for publish" in warning

@@ -32,7 +32,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 from weakref import WeakValueDictionary
 
 from highway.broker.client_caches import ClientCaches
@@ -83,6 +83,15 @@ class Right(enum.IntEnum):
 _LIVE_RIGHTS = frozenset({Right.PUBLISH, Right.SUBSCRIBE})
 
 
+class UserPrefix(NamedTuple):
+    """Stands for all users whose names begin with a text."""
+
+    start: str
+
+
+User: TypeAlias = str | UserPrefix | None  # whom a rule is for
+
+
 @dataclass(frozen=True, slots=True)
 class AclRule:
     """One rule: what it allows or denies, and for which clients; None matches all."""
@@ -90,7 +99,7 @@ class AclRule:
     allow: bool
     rights: frozenset[Right]
     topic_filter: bytes  # levels of it may contain CLIENT_ID or USERNAME
-    user: str | None = None
+    user: User = None
     client: str | None = None
     where: str = field(default="", compare=False)  # file:line, to explain decisions
     listener: str | None = None
@@ -184,13 +193,14 @@ class RuleIndex:
         self.names_users = any(
             rule.user is not None or rule.anonymous is not None or USERNAME in rule.topic_filter for rule in self._rules
         )
-        self._numbers: dict[tuple[str | None, str | None], list[int]] = {}
+        self._numbers: dict[tuple[User, str | None], list[int]] = {}
         for number, rule in enumerate(self._rules):
             self._numbers.setdefault((rule.user, rule.client), []).append(number)
         self._users = {user for user, _ in self._numbers}
+        self._prefix_lengths = sorted({len(user.start) for user in self._users if isinstance(user, UserPrefix)})
         self._clients = {client_id for _, client_id in self._numbers}
         # Its keys have only names that rules have, so clients can't fill it.
-        self._sets: dict[tuple[str | None, str | None, bool, str], RuleSet] = {}
+        self._sets: dict[tuple[User, str | None, bool, str], RuleSet] = {}
         self._cached_rules = 0
         self._shared: WeakValueDictionary[tuple[RuleSet, str | None], Rights] = WeakValueDictionary()
 
@@ -211,7 +221,7 @@ class RuleIndex:
     def own_rules(self, user: str | None, client_id: str, right: Right) -> tuple[OwnRule, ...]:
         """Return all that sets a client's right to messages apart from that of others, but for being anonymous."""
         common, with_names = self._for_everyone
-        owners = {(user, None), (None, client_id), (user, client_id)} - {(None, None)}
+        owners = self._owners(user, client_id) - {(None, None)}
         numbers = with_names + [number for owner in owners for number in self._numbers.get(owner, ())]
         names = {b"c": client_id.encode(), b"u": (user or "").encode()}
         own: list[OwnRule] = []
@@ -255,15 +265,28 @@ class RuleIndex:
             for user in (None, "")
         }
 
+    def _prefixes_of(self, user: str | None) -> list[UserPrefix]:
+        """Return the prefixes in the rules that a user name begins with."""
+        starts = () if user is None else (UserPrefix(user[:length]) for length in self._prefix_lengths)
+        return [prefix for prefix in starts if prefix in self._users]
+
+    def _owners(self, user: str | None, client_id: str) -> set[tuple[User, str | None]]:
+        """Return each `user` and `client` that a rule for a client may have."""
+        users: list[User] = [None, user, *self._prefixes_of(user)]
+        return {(one, client) for one in users for client in (None, client_id)}
+
     def _about(self, user: str | None, client_id: str, listener: str) -> RuleSet:
         """Return the rules for a client, with their placeholders."""
-        named_user = user if user in self._users else None
+        named_user: User = user if user in self._users else None
+        if self._prefix_lengths and named_user is None:
+            named_user = max(self._prefixes_of(user), default=None)  # the longest one implies the others
         named_client = client_id if client_id in self._clients else None
         key = named_user, named_client, user is None, listener if self.names_listeners else ""
         found = self._sets.get(key)
         if found is None:
-            owners = {(None, None), (named_user, None), (None, named_client), (named_user, named_client)}
-            numbers = sorted(number for owner in owners for number in self._numbers.get(owner, ()))
+            numbers = sorted(
+                number for owner in self._owners(user, client_id) for number in self._numbers.get(owner, ())
+            )
             rules = [self._rules[number] for number in numbers]
             found = RuleSet(_Pattern.of(rule) for rule in rules if _applies(rule, user, listener))
             self._cached_rules += _RULES_OF_A_SET + len(found.patterns)
