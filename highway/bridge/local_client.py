@@ -55,6 +55,7 @@ class LocalClient:
     """To this broker it is the `Link` of a client. It needs no password and has all rights."""
 
     unsent_bytes = 0
+    opened_at = 0.0
     ssl_object: Any = None
 
     def __init__(self, broker: Broker, bridge: str, source: Source | None = None) -> None:

@@ -24,10 +24,11 @@ class Peers:
         """Store the parts of a single broker's state that an unused engine doesn't keep as puts; return the others."""
         return state
 
-    async def take_client(self, login: Login, claim: Sequence[object]) -> None:
+    async def take_client(self, login: Login, claim: Sequence[object], opened_at: float) -> None:
         """Wait until no other node serves a client, and the registry has its session if there is one.
 
-        `claim` is its `admission.Claim`, which that node checks before anything changes. Raises ProtocolError to refuse it.
+        `claim` is its `admission.Claim`, and `opened_at` that of its link. That node checks both before anything changes.
+        Raises ProtocolError to refuse the client.
         """
 
     def end_before_change(self, log: Log) -> int:

@@ -48,21 +48,23 @@ def in_path(name: str) -> str:
     return quote(name, safe="")
 
 
-def ask(data_dir: Path, method: str, path: str, **query: str | None) -> Any:
-    """Send a request to the broker on `data_dir`, without the parameters that are None. Return the JSON answer, a list for JSON Lines, None without a body.
+def ask(data_dir: Path, method: str, path: str, *, body: object = None, **query: str | None) -> Any:
+    """Send a request to the broker on `data_dir`, with `body` as JSON, and without the parameters that are None.
 
+    Return the JSON answer, a list for JSON Lines, None without a body.
     Raises CommandError with exit code 1 if no broker runs there, 3 if something doesn't exist, and 6 if the broker or
     the socket refuses. Raises ConfigError if the broker's configuration is invalid.
     """
     parameters = urlencode({name: value for name, value in query.items() if value is not None})
-    status, body = _request(data_dir, method, f"/api/v1/{path}?{parameters}")
+    content = None if body is None else json.dumps(body).encode()
+    status, answer = _request(data_dir, method, f"/api/v1/{path}?{parameters}", content)
     if status < 400:
-        return body
-    if not isinstance(body, dict):
-        raise CommandError(str(body))
-    if "problems" in body:
-        raise ConfigError(body["problems"])
-    raise CommandError(_sentence(body, query.get("log") or ""), _EXITS.get(status, Exit.FAILURE))
+        return answer
+    if not isinstance(answer, dict):
+        raise CommandError(str(answer))
+    if "problems" in answer:
+        raise ConfigError(answer["problems"])
+    raise CommandError(_sentence(answer, query.get("log") or ""), _EXITS.get(status, Exit.FAILURE))
 
 
 def _sentence(problem: dict[str, Any], log: str) -> str:
@@ -104,7 +106,7 @@ def has_broker(data_dir: Path) -> bool:
     return False
 
 
-def _request(data_dir: Path, method: str, url: str) -> tuple[int, Any]:
+def _request(data_dir: Path, method: str, url: str, content: bytes | None = None) -> tuple[int, Any]:
     """Return the status and the body of the answer. Raises CommandError if the connection fails."""
     connection = HTTPConnection("localhost")
     try:
@@ -112,7 +114,7 @@ def _request(data_dir: Path, method: str, url: str) -> tuple[int, Any]:
             connection.sock = socket.socket(socket.AF_UNIX)
             connection.sock.settimeout(ANSWER_TIMEOUT_S)
             connection.sock.connect(address)
-            connection.request(method, url)
+            connection.request(method, url, content)
             response = connection.getresponse()
             body = response.read()
     except PermissionError as error:

@@ -156,8 +156,10 @@ highway topics
 highway topics --json | jq '{log, bytes}'
 highway users add alice --file passwd
 highway users generate sensor-1 sensor-2 --file passwd > secrets.csv
+highway users generate --stored --replace --old-until 30d < secrets.csv > new-secrets.csv
 cat password | highway users add alice -c highway.yaml
 highway users list -c highway.yaml
+highway users list --stored
 highway users passwd alice --file passwd
 highway users rm alice --file passwd
 """

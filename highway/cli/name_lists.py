@@ -5,7 +5,7 @@ The table may be the output of that command. So errors here never quote a cell, 
 
 import csv
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import NamedTuple
 
 from highway.cli.exits import CommandError, Exit
@@ -16,6 +16,7 @@ _QUOTED = re.compile(r'"[^"]*"')
 _DECLARED = re.compile(r'"?sep=(.)"?')  # a first line that Excel understands
 _COMMENT = re.compile(r"\s*($|#(?!\w*[\t;,]))")  # or an empty line; the first cell of a table may be `#` or `#7`
 _SECRETS = re.compile(r"secrets?|passwords?", re.IGNORECASE)
+_DIGIT = re.compile(r"\d")
 _TOTAL = re.compile(r"(grand )?totals?|sum", re.IGNORECASE)
 # Headings of the column with the names. The first kind decides if a table has both.
 _HEADINGS = (
@@ -63,6 +64,25 @@ def read_names(text: str, source: str) -> NameList:
             raise _error(place, "this looks like a line of totals; remove it, or pass this name as an argument")
         names.append((place, cells[column]))
     return NameList(names, head[column])
+
+
+def find_title(found: NameList, users: Container[str]) -> tuple[str, str] | None:
+    """Return the first (place, name) if it looks like a title or a heading. The name of one of the `users` never does."""
+    first, *others = (name for _, name in found.names)
+    if first in users or not others or found.heading == "user":
+        return None
+    if found.heading:  # that may have been a title
+        is_doubtful = _is_heading(first)
+    else:
+        is_above_heading = _is_heading(others[0]) and others[0] not in users
+        has_only_space = " " in first and not any(" " in name for name in others)
+        lacks_number = not _DIGIT.search(first) and all(_DIGIT.search(name) or name in users for name in others)
+        is_doubtful = is_above_heading or has_only_space or lacks_number
+    return found.names[0] if is_doubtful else None
+
+
+def _is_heading(text: str) -> bool:
+    return any(heading.fullmatch(text) for heading in _HEADINGS)
 
 
 def _rows(text: str, source: str) -> Iterator[Row]:

@@ -1,20 +1,28 @@
-"""`highway users`: manage a password file in mosquitto's format."""
+"""`highway users`: manage a password file in mosquitto's format, or the users that a running broker stores."""
 
 import csv
 import functools
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
 import click
 
-from highway.cli.config_search import config_option, find_configuration, unused_file_hint
+from highway.cli.admin_socket import listed
+from highway.cli.config_search import (
+    choose_data_directory,
+    config_option,
+    data_dir_option,
+    find_configuration,
+    unused_file_hint,
+)
 from highway.cli.exits import CommandError, Exit
-from highway.cli.name_lists import read_names
+from highway.cli.name_lists import NameList, find_title, read_names
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object
+from highway.cli.stored_users import give_secrets, list_stored, remove_stored, stored_names
 from highway.cli.terminal import say
 from highway.config.passwords import (
     GENERATED_PREFIX,
@@ -25,6 +33,7 @@ from highway.config.passwords import (
     hash_kind,
     hash_password,
     load_passwords,
+    stored_name_fault,
     user_name_fault,
 )
 from highway.config.sources import find_password_file
@@ -39,25 +48,35 @@ _OWN_HEADINGS = re.compile(r"\W*user\W+secret\W*")
 
 @click.group(cls=Noun)
 def users() -> None:
-    """Manage the users in the password file of `auth: password_file:`.
+    """Manage the users in the password file of `auth: password_file:`, or with --stored those in a running broker.
 
     A running broker reads the changed file with `highway reload`. The commands ask for passwords, or read one line from
     standard input. Passwords are never arguments, because all users of the machine can see those.
     """
 
 
-def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options -c and --file to `command`, which gets the password file as `path`."""
+def _place_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that say where the users are.
+
+    `command` gets `stored`, and as `path` the data directory if that is set, or else the password file.
+    """
 
     @config_option()
     @click.option(
         "--file", "file", type=click.Path(path_type=Path), help="Password file.  [default: that of the configuration]"
     )
+    @click.option("--stored", is_flag=True, help="Use the users that the running broker stores, and not a file.")
+    @data_dir_option
     @functools.wraps(command)
-    def with_file(*args: Any, config_file: Path | None, file: Path | None, **options: Any) -> Any:
-        return command(*args, path=file if file is not None else _find(config_file), **options)
+    def with_place(
+        *args: Any, config_file: Path | None, file: Path | None, data_dir: Path | None, stored: bool, **options: Any
+    ) -> Any:
+        if (file if stored else data_dir) is not None:
+            raise click.UsageError("--file names a password file, and --data-dir the broker for --stored")
+        path = choose_data_directory(config_file, data_dir) if stored else file or _find(config_file)
+        return command(*args, path=path, stored=stored, **options)
 
-    return with_file
+    return with_place
 
 
 def _find(config_file: Path | None) -> Path:
@@ -88,9 +107,9 @@ def _read_password() -> bytes:
     return str(text).encode()
 
 
-def _write(path: Path, name: str, password: bytes | None, done: str) -> None:
-    """Change the password file, and print what was `done`. Without a password, the user is removed."""
-    stored = None if password is None else hash_password(password)
+def _write(path: Path, name: str, password: bytes, done: str) -> None:
+    """Change the password file, and print what was `done`."""
+    stored = hash_password(password)
     with editing(path):
         change_password_file(path, name, stored)
     say(f"{name}: {done} {path}; `highway reload` applies it to a running broker", err=True)
@@ -101,12 +120,16 @@ _name = click.argument("name")
 
 @users.command()
 @_name
-@_file_options
-def add(name: str, path: Path) -> None:
+@_place_options
+def add(name: str, path: Path, *, stored: bool) -> None:
     """Add the user NAME, and ask for the password. If the file doesn't exist, create it, readable only for its owner.
 
-    Exit code 6 when the user exists.
+    With --stored, print a random secret, as `generate` does. Exit code 6 when the user exists.
     """
+    if stored:
+        _say_no_password_is_read()
+        _generate_stored(path, _names_in((name,)), replace=False, until=None)
+        return
     if fault := user_name_fault(name):
         raise click.BadParameter(fault, param_hint="NAME")
     if path.exists() and name in load_passwords(path).hashes:
@@ -119,26 +142,47 @@ def add(name: str, path: Path) -> None:
 @users.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--replace", is_flag=True, help="Give new secrets to users that exist.")
-@_file_options
-def generate(names: tuple[str, ...], path: Path, *, replace: bool) -> None:
+@click.option(
+    "--old-until",
+    "until",
+    metavar="TIME",
+    help="With --stored --replace: when the old secrets end at the latest, such as now, 30d or 2027-03-01.",
+)
+@_place_options
+def generate(names: tuple[str, ...], path: Path, until: str | None, *, replace: bool, stored: bool) -> None:
     """Add users with random secrets, and print them as CSV with the columns user and secret.
 
     Without NAME, or with -, the names are read from standard input, one on each line, or as a CSV table with a column
-    `user`, such as the output of this command. Keep the output: the file has only hashes.
+    `user`, such as the output of this command. Keep the output: the broker has only hashes.
     A device sends its secret as the password. Such logins are much faster than those with typed passwords.
 
-    Exit code 6 when a user exists. After an error in the names or the output, no user is changed.
+    With --stored --replace, an old secret works until the device has used its new one.
+
+    Exit code 6 when a user exists. After an error in the names or the output, a file is unchanged.
     """
-    given = _names_from_input() if names in ((), ("-",)) else [("NAME", name) for name in names]
-    _check_new_names(given)
+    if until is not None and not (stored and replace):
+        raise click.UsageError("--old-until needs --stored and --replace; in a file, an old secret ends at the reload")
+    given = _names_from_input() if names in ((), ("-",)) else _names_in(names)
+    if stored:
+        _generate_stored(path, given, replace=replace, until=until)
+    else:
+        _generate_in_file(path, given, replace=replace)
+
+
+def _generate_stored(data_dir: Path, given: NameList, *, replace: bool, until: str | None) -> None:
+    _check_new_names(given.names, stored_name_fault)
+    new, existing = _new_and_existing(given, stored_names(data_dir), "the broker", replace=replace)
+    give_secrets(data_dir, new, existing, until)
+    if replace:
+        _warn_of_new_users(new)
+
+
+def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
+    _check_new_names(given.names, user_name_fault)
     with editing(path):
         known = load_passwords(path).hashes if path.exists() else {}
-        existing = [name for _, name in given if name in known]
-        if existing and not replace:
-            more = f" and {len(existing) - 1:,} more of these" if len(existing) > 1 else ""
-            why = f"{path} already has a user {existing[0]!r}{more}; --replace gives existing users new secrets"
-            raise CommandError(why, Exit.REFUSED)
-        generated = {name: generate_secret() for _, name in given}
+        new, _ = _new_and_existing(given, known, str(path), replace=replace)
+        generated = {name: generate_secret() for _, name in given.names}
         change_users(path, {name: stored for name, (_, stored) in generated.items()})
         try:
             table = csv.writer(sys.stdout, lineterminator="\n")
@@ -151,10 +195,45 @@ def generate(names: tuple[str, ...], path: Path, *, replace: bool) -> None:
             raise HighwayError(f"can't print the secrets, so no user was changed: {error}") from error
     count = counted(len(generated), "user")
     say(f"{count} written to {path}; `highway reload` applies it to a running broker", err=True)
+    if replace:
+        _warn_of_new_users(new)
 
 
-def _names_from_input() -> list[tuple[str, str]]:
-    """Return (place, name) for each name in standard input."""
+def _new_and_existing(
+    given: NameList, known: Container[str], owner: str, *, replace: bool
+) -> tuple[list[str], list[str]]:
+    """Divide the names by whether `owner` has such a user. Raises CommandError if they aren't what the operator means."""
+    existing = [name for _, name in given.names if name in known]
+    if existing and not replace:
+        more = f" and {len(existing) - 1:,} more of these" if len(existing) > 1 else ""
+        why = f"{owner} already has a user {existing[0]!r}{more}; --replace gives existing users new secrets"
+        raise CommandError(why, Exit.REFUSED)
+    if title := find_title(given, known):
+        place, name = title
+        doubt = f"{place}: {name[:80]!r} looks like a title or a heading"
+        if replace:
+            remedy = "remove the line, or if it is a new user, begin the list with the line `user`"
+            raise CommandError(f"{doubt}; {remedy}", Exit.USAGE)
+        say(f"warning: {doubt}, but becomes a user; `highway users rm` removes it", err=True)
+    return [name for _, name in given.names if name not in known], existing
+
+
+def _warn_of_new_users(names: list[str]) -> None:
+    """An old list may have users that were removed since."""
+    if names:
+        what = f"added {counted(len(names), 'user')} that didn't exist: {listed(names)}"
+        say(f"warning: {what}; this brings back any that was removed, so remove it again", err=True)
+
+
+def _say_no_password_is_read() -> None:
+    say("a stored user gets a random secret, so no password is read", err=True)
+
+
+def _names_in(arguments: tuple[str, ...]) -> NameList:
+    return NameList([("NAME", name) for name in arguments], heading="user")  # so none is taken for a title
+
+
+def _names_from_input() -> NameList:
     data = b"" if sys.stdin.isatty() else sys.stdin.buffer.read(_MAX_NAMES_BYTES + 1)
     if len(data) > _MAX_NAMES_BYTES or data.count(b"\n") > _MAX_NAMES:
         raise CommandError(f"standard input has more than 16 MiB or {_MAX_NAMES:,} lines", Exit.USAGE)
@@ -163,14 +242,14 @@ def _names_from_input() -> list[tuple[str, str]]:
         say(f"using the names below the heading {heading!r}", err=True)
     if not names:
         raise CommandError("no names: pass them as arguments, or one on each line of standard input", Exit.USAGE)
-    return names
+    return NameList(names, heading)
 
 
-def _check_new_names(given: list[tuple[str, str]]) -> None:
+def _check_new_names(given: list[tuple[str, str]], fault_of: Callable[[str], str]) -> None:
     """Raise CommandError for the first (place, name) that can't be used."""
     seen = set()
     for place, name in given:
-        fault = user_name_fault(name)
+        fault = fault_of(name)
         if name in seen:
             fault = "this name is given twice"
         elif _OWN_HEADINGS.fullmatch(name):  # the names that follow have secrets in them
@@ -185,25 +264,38 @@ def _check_new_names(given: list[tuple[str, str]]) -> None:
 
 @users.command()
 @_name
-@_file_options
-def passwd(name: str, path: Path) -> None:
-    """Change the password of the user NAME."""
+@_place_options
+def passwd(name: str, path: Path, *, stored: bool) -> None:
+    """Change the password of the user NAME. With --stored, print a random secret, as `generate --replace` does."""
+    if stored:
+        _say_no_password_is_read()
+        give_secrets(path, [], [name], until=None)
+        return
     _require(path, name)
     _write(path, name, _read_password(), "password changed in")
 
 
 @users.command()
-@_name
-@_file_options
-def rm(name: str, path: Path) -> None:
-    """Remove the user NAME. `highway reload` then disconnects the clients of that user."""
-    _require(path, name)
-    _write(path, name, None, "removed from")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@_place_options
+def rm(names: tuple[str, ...], path: Path, *, stored: bool) -> None:
+    """Remove users. Their clients are disconnected by `highway reload`, or with --stored at once."""
+    if stored:
+        remove_stored(path, list(dict.fromkeys(names)))
+        return
+    _require(path, *names)
+    with editing(path):
+        change_users(path, dict.fromkeys(names))
+    say(f"{listed(names)}: removed from {path}; `highway reload` applies it to a running broker", err=True)
 
 
-def _require(path: Path, name: str) -> None:
-    if name not in load_passwords(path).hashes:
-        raise CommandError(f"{path} has no user {name!r}", Exit.NOT_FOUND)
+def _require(path: Path, *names: str) -> None:
+    known = load_passwords(path).hashes
+    for name in names:
+        if name not in known:
+            raise CommandError(
+                f"{path} has no user {name!r}; for one that the broker stores, add --stored", Exit.NOT_FOUND
+            )
 
 
 _KINDS = {
@@ -215,11 +307,14 @@ _KINDS = {
 
 
 @users.command("list")
-@_file_options
+@_place_options
 @json_option
-def list_(path: Path) -> None:
-    """List the users, and how their passwords are hashed."""
-    for name, stored in load_passwords(path).hashes.items():
-        kind = hash_kind(stored)
-        shown = "generated secret" if stored.startswith(GENERATED_PREFIX) else _KINDS[kind]
+def list_(path: Path, *, stored: bool) -> None:
+    """List the users, and how their passwords are hashed; with --stored, which haven't used their new secret yet."""
+    if stored:
+        list_stored(path)
+        return
+    for name, hashed in load_passwords(path).hashes.items():
+        kind = hash_kind(hashed)
+        shown = "generated secret" if hashed.startswith(GENERATED_PREFIX) else _KINDS[kind]
         print_object({"user": name, "hash": kind}, [f"{name:<24} {shown}"])

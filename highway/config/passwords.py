@@ -48,6 +48,9 @@ _LETTER_OF_BYTE = b"abcdefghijkmnpqrstuvwxyz23456789" * 8
 _SALT_BYTES = 12  # mosquitto 2.0 accepts no other length
 GENERATED_PREFIX = "$7$1$"
 
+MAX_STORED_NAMES = 10_000  # in one request
+_MAX_STORED_NAME_BYTES = 256
+
 _NOT_IN_NAMES = re.compile(r"[:\x00-\x1f\x7f]")
 _ARGON2 = re.compile(r"\$argon2id\$v=19\$m=(\d{1,9}),t=(\d{1,9}),p=(\d{1,3})\$[A-Za-z0-9+/]+\$[A-Za-z0-9+/]+")
 
@@ -93,13 +96,18 @@ def hash_kind(stored: str) -> str:
     return stored.removeprefix("$").partition("$")[0]
 
 
+def random_secret() -> str:
+    """Return a new secret, which can't be guessed."""
+    return secrets.token_bytes(_SECRET_LETTERS).translate(_LETTER_OF_BYTE).decode()
+
+
 def generate_secret() -> tuple[str, str]:
-    """Return a new random secret, and its hash."""
-    secret = secrets.token_bytes(_SECRET_LETTERS).translate(_LETTER_OF_BYTE)
+    """Return a new random secret, and its hash for a password file."""
+    secret = random_secret()
     salt = secrets.token_bytes(_SALT_BYTES)
-    digest = _one_iteration(secret, salt)
+    digest = _one_iteration(secret.encode(), salt)
     encoded = base64.b64encode(salt) + b"$" + base64.b64encode(digest)
-    return secret.decode(), GENERATED_PREFIX + encoded.decode()
+    return secret, GENERATED_PREFIX + encoded.decode()
 
 
 def _one_iteration(secret: bytes, salt: bytes) -> bytes:
@@ -173,6 +181,15 @@ def user_name_fault(name: str) -> str:
     if name.startswith("#") or name != name.strip():
         return "a user name can't begin with '#', or begin or end with spaces"
     return "" if len(name.encode("utf-8", "replace")) <= 65_535 else "a user name has at most 65535 bytes"
+
+
+def stored_name_fault(name: str) -> str:
+    """Return why a stored user can't have `name`, or "". It counts as a user of a password file."""
+    if not name.isprintable() or "\ufffd" in name:
+        return "a user name must be UTF-8, without control characters or invisible ones"
+    if len(name.encode()) > _MAX_STORED_NAME_BYTES:
+        return f"the name of a stored user has at most {_MAX_STORED_NAME_BYTES} bytes"
+    return user_name_fault(name)
 
 
 def load_passwords(path: Path) -> Passwords:

@@ -369,6 +369,10 @@ class Connection:
 
     # Called by the broker through `Link`.
 
+    @property
+    def opened_at(self) -> float:
+        return self._slot.opened_at
+
     def certificate_fault(self) -> str:
         shared, login = self._shared, self.client.login
         assert login is not None

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from highway.broker import Broker
+from highway.broker.access.stored_users import StoredUsers
 from highway.clock import SystemClock
 from highway.config import Settings, Source
 from highway.config.last_run import descriptions_after, descriptions_of, record_run
@@ -18,7 +19,7 @@ from highway.log_lines import LogHandler
 from highway.metrics import Histogram
 from highway.storage import Engine
 
-from .access.authenticator import load_authenticator
+from .access.authenticator import ConfiguredAuthenticator, load_authenticator
 from .bridges import Bridges
 from .cluster.bridge_claims import ClaimedBridges
 from .cluster.shared_topics import SharedTopics
@@ -71,6 +72,16 @@ def _http_server_for(storage: Engine) -> Callable[..., HttpServer]:
     return HttpServer if storage.cluster is None else partial(NodeHttpServer, storage.cluster)
 
 
+def _new_broker(
+    settings: Settings, storage: Engine, clock: SystemClock, authenticator: ConfiguredAuthenticator, generation: str
+) -> Broker:
+    authenticator.warn_of_hidden_users()
+    descriptions = descriptions_after(descriptions_of(settings.data_dir), settings)
+    broker_settings = replace(settings.broker, checks_names=authenticator.checks_names, descriptions=descriptions)
+    loop = asyncio.get_running_loop()
+    return Broker(broker_settings, storage, loop, clock, authenticator, generation, begins_generation=True)
+
+
 @asynccontextmanager
 async def serving(
     settings: Settings,
@@ -109,12 +120,8 @@ async def serving(
 
     storage.on_fault = storage_failed
     on_open()
-    broker_settings = replace(
-        settings.broker,
-        checks_names=authenticator.checks_names,
-        descriptions=descriptions_after(descriptions_of(settings.data_dir), settings),
-    )
-    broker = Broker(broker_settings, storage, loop, clock, authenticator, generation, begins_generation=True)
+    authenticator = authenticator.with_users(StoredUsers(storage, clock))
+    broker = _new_broker(settings, storage, clock, authenticator, generation)
     bridges = _bridges_for(storage)(broker, name, is_isolated=source.is_isolated)
     connections = Connections(broker, loop)
     listeners = Listeners(connections, announce)

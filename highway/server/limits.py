@@ -55,6 +55,7 @@ class ConnectionSlot:
     host: str
     peer: str  # address and port, for logs
     is_proxy: bool = False  # the address is that of a proxy, to which the limits of one address don't apply
+    opened_at: float = 0.0  # by `Clock.monotonic`; the time of the event loop is the same for a whole turn
     evict: Callable[[], object] = _do_nothing  # closes the connection when its slot is needed for another one
     frame_bytes: int = 0  # of an incomplete WebSocket frame after the login
 
@@ -72,6 +73,7 @@ class ConnectionSlots:
 
     def __init__(self, core: Core) -> None:
         self._core = core
+        self._now = core.clock.monotonic
         self._max_open = max_mqtt_connections()
         self._open: set[ConnectionSlot] = set()
         self._half_open: dict[ConnectionSlot, None] = {}  # oldest first
@@ -89,7 +91,7 @@ class ConnectionSlots:
         `evict` of the slot at once.
         """
         settings = self._core.settings
-        slot = ConnectionSlot(host_of(address), format_address(address[0], address[1]), is_proxy)
+        slot = ConnectionSlot(host_of(address), format_address(address[0], address[1]), is_proxy, self._now())
         if not is_proxy and not self._has_room_at_host(slot):
             return None
         taken = len(self._open)

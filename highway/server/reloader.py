@@ -174,6 +174,7 @@ class Reloader:
         authenticator = old
         if settings.auth != old.settings:
             authenticator = await asyncio.to_thread(load_authenticator, settings.auth, loop, self.plugin_seconds)
+            authenticator = authenticator.with_users(old.stored_users)
         try:
             complete_listeners = await self.listeners.open(settings.file.listeners, anonymous=settings.auth.anonymous)
         except BaseException:
@@ -204,6 +205,7 @@ class Reloader:
             admission.refresh_rights()
         if authenticator is not old:
             admission.disconnect_unknown_users()
+            authenticator.warn_of_hidden_users()
         if self.log_handler is not None:
             self.log_handler.configure(settings.file.logging.format, settings.file.logging.level)
         if settings.http_tokens != self.settings.http_tokens and self.on_new_tokens is not None:

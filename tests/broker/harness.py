@@ -84,6 +84,7 @@ class FakeLink:
         self.reading = True
         self.keep_alive: int | None = None
         self.peer = "harness"
+        self.opened_at = 0.0
         self.ssl_object: Any = None
         self.other_end: FakeClient | None = None
 
@@ -135,6 +136,7 @@ class FakeClient:
         self.harness = harness
         self.link = FakeLink()
         self.link.other_end = self
+        self.link.opened_at = harness.broker.core.clock.monotonic()
         self.client = harness.broker.connect(self.link)
         self.feed(connect or packets.connect(client_id, clean=clean))
         if settle:

@@ -184,3 +184,25 @@ def test_the_error_for_a_listener_with_its_own_password_file_names_the_option(hi
     ran = highway("users", "generate", "a", "-c", config)
     assert ran.code == 2
     assert "name that of a listener with --file" in ran.err
+
+
+def test_replace_says_which_users_it_brings_back(highway, from_input, path):
+    first = highway("users", "generate", "a", "b", "c", "--file", path)
+    assert "warning" not in from_input(first.out.encode(), "--replace").err
+    assert highway("users", "rm", "a", "c", "--file", path).code == 0
+    assert "added 2 users that didn't exist: a, c" in from_input(first.out.encode(), "--replace").err
+
+
+@pytest.mark.parametrize("start", ["Sensors", "serial", "Fleet of hall 2", "Hall-2\nDevice", "Devices\nName"])
+def test_replace_takes_no_title_or_heading_for_a_name(highway, from_input, path, start):
+    highway("users", "generate", "probe-1", "probe-2", "--file", path)
+    before = path.read_bytes()
+    ran = from_input(f"{start}\nprobe-1\nprobe-2\n".encode(), "--replace")
+    assert (ran.code, path.read_bytes()) == (2, before)
+    assert "looks like a title or a heading" in ran.err
+
+
+@pytest.mark.parametrize("text", ["office\nprobe-1", "probe-2\nprobe-1", "user\nanna\nprobe-1"])
+def test_replace_takes_a_first_name_that_exists_or_is_like_the_others_or_follows_user(highway, from_input, path, text):
+    highway("users", "generate", "office", "probe-1", "--file", path)
+    assert list(secrets_of(from_input(text.encode(), "--replace"))) == text.split()[-2:]

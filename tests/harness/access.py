@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 from highway.config.passwords import change_users, generate_secret
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import CommandResult, highway
-from tests.harness.http import request
+from tests.harness.http import Response, request
 from tests.harness.raw_client import CONNACK, RawClient
 
 
@@ -22,6 +24,13 @@ def add_users(path: Path, *names: str) -> dict[str, dict[str, Any]]:
     generated = {name: generate_secret() for name in names}
     change_users(path, {name: stored for name, (_, stored) in generated.items()})
     return {name: {"username": name, "password": secret.encode()} for name, (secret, _) in generated.items()}
+
+
+def ask_users(broker: BrokerProcess, line: str, names: object = None, **query: str) -> Response:
+    """Send a request such as `POST users/rotate` to the admin socket, with `names` as its JSON body."""
+    method, path = line.split()
+    body = None if names is None else json.dumps(names).encode()
+    return request(broker.data / "admin.sock", f"/api/v1/{path}?{urlencode(query)}", method=method, body=body)
 
 
 def return_code(client: RawClient, client_id: str = "", **settings: Any) -> int | None:

@@ -128,3 +128,14 @@ def test_another_user_does_not_cancel_a_will_that_waits(tmp_path, users):
         office.subscribe(("gone", 0))
         broker.client("sensor", **users["stolen"])
         assert office.message().payload == b"dead"
+
+
+def test_an_earlier_connection_does_not_displace_a_later_one(tmp_path):
+    with SiteBroker(tmp_path) as broker:
+        earlier, later = broker.dial(), broker.client("device", clean=False)
+        later.subscribe(("commands", 1))
+        assert return_code(earlier, "device") == 3
+        broker.client("office").publish("commands", b"open")
+        assert later.message().payload == b"open"
+        assert broker.client("device", clean=False).session_present
+        later.expect_closed()

@@ -9,7 +9,7 @@ import ssl
 import pytest
 
 from highway.broker.access.bans import checked_name
-from highway.config.passwords import hash_password
+from highway.config.passwords import change_users, hash_password
 from highway.config.sources import Source
 from highway.errors import ConfigError
 from tests.harness.access import SiteBroker, add_users, return_code
@@ -182,3 +182,16 @@ def test_http_tokens_follow_a_reload_and_the_read_only_one_changes_nothing(tmp_p
         assert ask(reading).status == 401
         assert "restart" in broker.reload(http={"port": port})
         assert request(port, "/api/v1/status").status == 401
+
+
+def test_a_user_that_is_removed_from_the_file_is_out_although_a_plugin_checks_logins(tmp_path, users):
+    person = {"username": "anna", "password": b"sesame"}
+    with SiteBroker(
+        tmp_path, auth=PASSWORDS | {"plugins": {"tests.harness.plugins.OnePassword": {"word": "sesame"}}}
+    ) as broker:
+        device, other = broker.client("device", clean=False, **users["stolen"]), broker.client("other", **person)
+        change_users(tmp_path / "passwd", {"stolen": None})
+        broker.reload()
+        device.expect_closed()
+        other.ping()
+        assert not broker.client("device", clean=False, **person).session_present

@@ -85,10 +85,11 @@ class Identity:
     user: str | None = None
     owner: str | None = None
     observer: ClientObserver | None = field(default=None, compare=False)
-    by_password: bool = field(default=False, compare=False)  # valid as long as the password file has the user
+    by_password: bool = field(default=False, compare=False)  # valid as long as the user is in its file, or stored
     is_internal: bool = False  # a part of this process, which has all rights
     listener: str = field(default="", compare=False)  # its name; "" if it is not known
     by_certificate: bool = field(default=False, compare=False)  # `user` is the name in the certificate
+    is_stored: bool = field(default=False, compare=False)  # its password is the secret of a stored user
 
 
 @lru_cache(64)
@@ -115,4 +116,4 @@ class Authenticator(Protocol):
         """Return whether a client that was accepted earlier could get the same identity at its listener now."""
 
     def may_know(self, user: str, *, by_password: bool) -> bool:
-        """Return False if a user was removed. With `by_password`, it last logged in as a user of a password file."""
+        """Return False if a user was removed. With `by_password`, it last logged in as a stored user or one of a file."""

@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any
 
-from highway.storage import Durability, Engine
+from highway.storage import Engine
+
+from .urgent_state import UrgentState
 
 BANS = b"x/"
 KINDS = ("user", "client", "address")
@@ -37,9 +39,7 @@ class Bans:
     """The stored bans. Names are results of `checked_name`."""
 
     def __init__(self, storage: Engine) -> None:
-        self._storage = storage
-        # Changes made on a full disk, which storage applies only when it has space. The client to ban may have filled it.
-        self._early: dict[bytes, bytes | None] = {}
+        self._state = UrgentState(storage, BANS)
         # (IP version, prefix length) of banned networks. A login needs one look-up for each, however many bans there are.
         self._prefixes: set[tuple[int, int]] = set()
         self._has_had_any = False
@@ -49,38 +49,30 @@ class Bans:
     def note_stored(self, key: bytes) -> None:
         """Take account of a ban that this or another node has stored."""
         self._has_had_any = True
-        kind, name = _parts(key)
+        kind, _, name = key.removeprefix(BANS).decode().partition("\0")
         if kind == "address":
             network = ip_network(name)
             self._prefixes.add((network.version, network.prefixlen))
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Yield kind, name, reason and since_ms of each ban."""
-        values = {**dict(self._storage.meta.items(BANS)), **self._early}
-        for key, value in sorted(values.items()):
-            if value is not None:
-                kind, name = _parts(key)
+        for key in self._state.names():
+            if (value := self._state.get(key)) is not None:
+                kind, _, name = key.partition("\0")
                 yield {"kind": kind, "name": name, **json.loads(value)}
 
     def has(self, kind: str, name: str) -> bool:
-        key = _key(kind, name)
-        return self._early.get(key, self._storage.meta.get(key)) is not None
+        return self._state.get(_key(kind, name)) is not None
 
     def add(self, kind: str, name: str, reason: str, since_ms: int) -> None:
         """Store a ban. The caller closes the connections. Raises StorageError."""
         key, value = _key(kind, name), json.dumps({"reason": reason, "since_ms": since_ms})
-        self._put(key, value.encode())
-        self.note_stored(key)
+        self._state.put({key: value.encode()})
+        self.note_stored(BANS + key.encode())
 
     def remove(self, kind: str, name: str) -> None:
         """Lift a ban. Raises StorageError."""
-        self._put(_key(kind, name), None)
-
-    def _put(self, key: bytes, value: bytes | None) -> None:
-        self._storage.put([(key, value)], Durability.SAFE)
-        self._early.pop(key, None)
-        if self._storage.meta.get(key) != value:
-            self._early[key] = value
+        self._state.put({_key(kind, name): None})
 
     def find(self, user: str | None, client_id: str, peer: str) -> str:
         """Return a sentence about a ban that applies to a client, or ""."""
@@ -108,10 +100,5 @@ class Bans:
         return [str(ip_network((address.packed, length), strict=False)) for length in lengths]
 
 
-def _key(kind: str, name: str) -> bytes:
-    return BANS + f"{kind}\0{name}".encode()
-
-
-def _parts(key: bytes) -> tuple[str, str]:
-    kind, _, name = key.removeprefix(BANS).decode().partition("\0")
-    return kind, name
+def _key(kind: str, name: str) -> str:
+    return f"{kind}\0{name}"

@@ -157,7 +157,10 @@ class Handover:
             return "its client is connected"
         try:
             if wish.claim:
-                self._admission.check_claim(Claim(*wish.claim))
+                claim, age_s = wish.claim
+                self._admission.check_claim(Claim(*claim))
+                # The way here has made the connection seem younger, so a later one is never refused.
+                self._admission.check_order(wish.client_id, self._core.clock.monotonic() - age_s)
         except ProtocolError as error:
             return error.detail
         return ""

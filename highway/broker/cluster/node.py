@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.bans import BANS
+from highway.broker.access.stored_users import USERS
 from highway.broker.awaited_messages import AwaitedMessages
 from highway.broker.connections.admission import Admission
 from highway.broker.connections.all_sessions import Sessions
@@ -108,6 +109,7 @@ class ClusterPeers(Peers):
         self._shares = SessionShares(cluster, core, sessions, self._handover)
         cluster.serve(self)
         cluster.handlers["may_get"] = self._may_get
+        cluster.answer("catch_up", lambda _, done: core.storage.when_current(partial(done, None)))
         delete_abandoned(self._core, cluster.claims, sessions.groups)
         self._core.storage.on_changes = self._apply_changes
         self._awaited = SharedAwaitedMessages(core, router, sessions, self._wait_for_sessions)
@@ -132,10 +134,11 @@ class ClusterPeers(Peers):
 
     # Clients that come from other nodes, or go there.
 
-    async def take_client(self, login: Login, claim: Sequence[object]) -> None:
+    async def take_client(self, login: Login, claim: Sequence[object], opened_at: float) -> None:
         if self._handover.has(login.client_id):
             return
-        wish = Wish(login.client_id, login.clean_start, claim)
+        age_s = self._core.clock.monotonic() - opened_at  # unlike a time, it needs no common clock
+        wish = Wish(login.client_id, login.clean_start, (claim, age_s))
         refusal: ProtocolError | None = await answer_to(
             partial(self._handover.take, wish, is_wanted=lambda: not login.is_abandoned)
         )
@@ -218,6 +221,7 @@ class ClusterPeers(Peers):
 
     def _apply_changes(self, puts: Sequence[tuple[bytes, bytes | None]]) -> None:
         """Apply what other nodes have stored."""
+        removed_users = set()
         for key, value in puts:
             kind = key[:2]
             if kind == BANS:
@@ -234,9 +238,13 @@ class ClusterPeers(Peers):
                 feed = self._router.logs.feeds.get(log_of(key))
                 if group is not None and feed in group.cursors:
                     group.cursors[feed].wake()
+            elif kind == USERS and value is None:
+                removed_users.add(key[2:].decode())
             for prefix, changed in self._followers.items():
                 if key.startswith(prefix):
                     changed(key)
+        if removed_users:
+            self._core.scheduler.call_soon(lambda: run(self._admission.disconnect_removed(removed_users)))
 
     def nodes_changed(self) -> None:
         run(self._continue_sessions(self._core.scheduler.call_soon))

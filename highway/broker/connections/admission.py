@@ -11,11 +11,14 @@ If a client id has a session already, its owner decides:
 
 A session that gives way ends before the client gets a new one. Every other client is refused, even though this tells it
 that the id is in use.
+
+A connection never takes the id from one that was opened later. Its device has probably given it up, and connected again.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Container
 from typing import NamedTuple
 
 from highway.broker.access.authentication import Authenticator, Identity
@@ -39,6 +42,8 @@ from .connected_clients import ConnectedClients
 
 logger = logging.getLogger("highway.broker")
 
+_OVERTAKEN = "a connection that was opened later has this client id"
+
 
 class Claim(NamedTuple):
     """A client that asks for a client id. The nodes of a cluster send it to each other as JSON."""
@@ -52,7 +57,8 @@ class Claim(NamedTuple):
 
 def refusal(why: str) -> ProtocolError:
     """Return the error for a client that doesn't get its client id."""
-    return ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
+    may_retry = why == _OVERTAKEN
+    return ProtocolError(why, ReasonCode.SERVER_UNAVAILABLE if may_retry else ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
 
 
 class Admission:
@@ -105,6 +111,12 @@ class Admission:
         if rights is not None:
             rights.use_caches(self._core.caches)
         return rights
+
+    def check_order(self, client_id: str, opened_at: float) -> None:
+        """Raise ProtocolError if the connection that has a client id was opened after `opened_at`."""
+        connected = self._clients.get(client_id)
+        if connected is not None and connected.link.opened_at > opened_at:
+            raise refusal(_OVERTAKEN)
 
     def check_claim(self, claim: Claim) -> str:
         """Return why the session of a client id must end for a client; "" if it may continue it, or there is none.
@@ -205,9 +217,12 @@ class Admission:
         """Disconnect the clients that could not log in again in the same way; their sessions stay."""
         for client in list(self._clients.values()):
             if not self.authenticator.still_accepts(client.identity):
-                why = "closed: the login of user %r is not valid any more"
-                logger.info(why, client.identity.user, extra=about(client=client.client_id, peer=client.link.peer))
-                serve(client, client.end, ReasonCode.NOT_AUTHORIZED)
+                _end_login(client)
+
+    async def disconnect_removed(self, users: Container[str]) -> None:
+        """Disconnect the clients of stored users that were removed; their sessions stay."""
+        clients = [one for one in self._clients.values() if one.identity.owner in users and one.identity.is_stored]
+        await self._core.for_each(clients, _end_login)
 
     def disconnect_banned(self) -> int:
         """Disconnect the clients that a ban applies to, and return their number; their sessions stay."""
@@ -218,3 +233,9 @@ class Admission:
                 count += 1
                 serve(client, client.end_because, why, ReasonCode.NOT_AUTHORIZED)  # only a CONNACK can say "banned"
         return count
+
+
+def _end_login(client: Client) -> None:
+    why = "closed: the login of user %r is not valid any more"
+    logger.info(why, client.identity.user, extra=about(client=client.client_id, peer=client.link.peer))
+    serve(client, client.end, ReasonCode.NOT_AUTHORIZED)

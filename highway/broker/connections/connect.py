@@ -194,7 +194,7 @@ class ConnectHandler:
     async def _take_from_peers(self, client: Client) -> None:
         """In a cluster, wait until the session of a client is at this node."""
         assert client.login is not None  # it is authenticated
-        await self._core.peers.take_client(client.login, _claim_of(client))
+        await self._core.peers.take_client(client.login, _claim_of(client), client.link.opened_at)
 
     async def _let_older_finish(self, client: Client) -> None:
         """Handle the packets of the client's older connection that wait for a rate, once its earlier debt is paid."""
@@ -223,6 +223,8 @@ class ConnectHandler:
         session = self._sessions.find(client.client_id)
         if session is None:
             return ""
+        if session.connection is not None:
+            self._admission.check_order(client.client_id, client.link.opened_at)
         # Most sessions are asked for by the client that had them.
         is_same_client = identity.owner or (session.listener == identity.listener and session.user == identity.user)
         if session.owner == identity.owner and is_same_client:

@@ -20,6 +20,10 @@ class Link(Protocol):
     """Address and port of the client, for log lines."""
 
     @property
+    def opened_at(self) -> float:
+        """Return when the broker accepted the socket, by `Clock.monotonic`."""
+
+    @property
     def ssl_object(self) -> Any:
         """Return the `ssl.SSLObject` of a TLS connection, which has the client's certificate; None without TLS."""
 

@@ -26,6 +26,7 @@
     k/<log> NUL <offset u64>                 a message that sessions wait for, beyond retention: see `logs.message_copies`
     K/<log>                                  deleted offsets in which subscriptions lost nothing: see `logs.harmless_gaps`
     x/<kind> NUL <name>                      a ban (JSON): see `bans`
+    Y/<user>, y/<user>                       a user that was made over the API: see `stored_users`
     n/                                       u64: end of the logs that were removed; new logs begin above it
     N/                                       the last of these logs: see `logs.removed_logs`
     b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.upgrades`
@@ -207,6 +208,8 @@ _NAMES = {
     b"C/": "bookmarks or refused message of bridge {}",
     b"U/": "outdated retained values of bridge {}",
     b"x/": "ban of {} {}",
+    b"Y/": "stored user {}",
+    b"y/": "secret that user {} has used",
     b"k/": "kept message of log {}",
     b"K/": "note of harmless deletions in log {}",
     b"n/": "end of the logs that were removed",

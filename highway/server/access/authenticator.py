@@ -2,6 +2,7 @@
 
     certificate that TLS has verified   its common name is the user name, and no password is needed; see `tls: login:`
     user of the password file           the password decides, whatever plugins would answer
+    stored user                         likewise, at the listeners that use the main password file
     other user name                     plugins decide, if there are any: at least one must accept, and none may refuse
     no user name                        accepted with `anonymous: true`; otherwise plugins decide as above
 
@@ -19,15 +20,18 @@ Owner: the event loop.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
+from highway.broker.access.stored_users import StoredUsers
 from highway.broker.connections.client import Client
+from highway.callbacks import result_of
 from highway.config.access import AuthSettings
-from highway.errors import ProtocolError
+from highway.errors import ProtocolError, StorageError
 from highway.metrics import Histogram
 from highway.mqtt import ReasonCode
 
@@ -35,6 +39,8 @@ from .password_checks import PasswordChecker
 
 if TYPE_CHECKING:
     from .plugins import PluginHost
+
+logger = logging.getLogger("highway.server")
 
 FAILURE_DELAY_S = 1.0
 
@@ -66,7 +72,27 @@ class ConfiguredAuthenticator:
     loop: asyncio.AbstractEventLoop
     passwords: PasswordChecker | None
     plugins: PluginHost | None
+    stored_users: StoredUsers | None = None  # None until the storage is open
     _logins: set[asyncio.Task[None]] = field(default_factory=set)  # in progress
+
+    def with_users(self, stored_users: StoredUsers | None) -> ConfiguredAuthenticator:
+        """Return the authenticator that also knows the stored users."""
+        return replace(self, stored_users=stored_users)
+
+    def warn_of_hidden_users(self) -> None:
+        """Log the stored users that can't log in with their secrets because of the configuration."""
+        names = [] if self.stored_users is None else self.stored_users.names()
+        main = self.settings.passwords
+        if main is None and names:
+            logger.warning("%d stored users can't log in, because `auth:` has no password_file", len(names))
+        elif main is not None and (hidden := [name for name in names if name in main.hashes]):
+            logger.warning(
+                "%s has the names of %d stored users, such as %r: their secrets don't work until the names leave the "
+                "file; `highway users rm --stored` removes a stored user for good",
+                main.path,
+                len(hidden),
+                hidden[0],
+            )
 
     def close(self) -> None:
         """End the threads. Blocks for up to two seconds while plugins shut down. Logins in progress fail."""
@@ -131,7 +157,10 @@ class ConfiguredAuthenticator:
         if user is not None and passwords is not None:
             if passwords.is_correct(login, user):
                 return self._accept(login, Identity(user, user, by_password=True, listener=login.listener))
-            if passwords.has_user(user, login.listener) or not self._plugins_check_logins:
+            is_in_file = passwords.has_user(user, login.listener)
+            if not is_in_file and (answer := self._check_stored(login, user)):
+                return answer
+            if is_in_file or not self._plugins_check_logins:
                 return self._check_password(passwords, login, user)
         if self._plugins_check_logins and (user is not None or not access.anonymous):
             return self._ask_plugins(login, Identity(user, user or ""), must_accept=True)
@@ -145,7 +174,7 @@ class ConfiguredAuthenticator:
         return ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
 
     def still_accepts(self, identity: Identity) -> bool:
-        """See `Authenticator`. Users missing from the password file stay connected if plugins may know them."""
+        """See `Authenticator`. A login stays valid only in the way in which it was made."""
         if identity.is_internal:
             return True
         access = self.settings.at(identity.listener)
@@ -155,7 +184,12 @@ class ConfiguredAuthenticator:
             return False
         if identity.owner is None:
             return access.anonymous and (identity.user is None or not self.checks_names)
-        if self._plugins_check_logins:
+        if identity.is_stored:
+            main, stored = self.settings.passwords, self.stored_users
+            if main is None or stored is None or identity.listener in self.settings.listener_passwords:
+                return False
+            return identity.owner in stored and identity.owner not in main.hashes
+        if not identity.by_password and self._plugins_check_logins:
             return True
         if self.passwords is None or not access.has_passwords:
             return access.anonymous and not self.checks_names
@@ -163,9 +197,10 @@ class ConfiguredAuthenticator:
 
     def may_know(self, user: str, *, by_password: bool) -> bool:
         """See `Authenticator`. The users of plugins and of certificates are in no list that could lack one."""
-        if self._plugins_check_logins or any(user in file.hashes for file in self.settings.password_files.values()):
+        if self.settings.has_in_files(user) or (self.stored_users is not None and user in self.stored_users):
             return True
-        return not by_password and any(access.login != "password" for access in self.settings.listeners.values())
+        has_certificates = any(access.login != "password" for access in self.settings.listeners.values())
+        return not by_password and (self._plugins_check_logins or has_certificates)
 
     @cached_property
     def _plugins_check_logins(self) -> bool:
@@ -181,6 +216,29 @@ class ConfiguredAuthenticator:
             return self._ask_plugins(login, identity, must_accept=False)
         return self._accept(login, identity)
 
+    def _check_stored(self, login: Login, user: str) -> Answer | Awaitable[Answer] | None:
+        """Like `_check`, but return None if the listener has no such stored user."""
+        stored = self.stored_users
+        if stored is None or login.listener in self.settings.listener_passwords:
+            return None
+        secret = login.password or b""
+        is_correct = stored.is_correct(user, secret)
+        if is_correct is False:
+            return _delayed(_wrong_password(user)) if user in stored else None
+        identity = Identity(user, user, by_password=True, listener=login.listener, is_stored=True)
+        return self._accept(login, identity) if is_correct else self._accept_new_secret(stored, login, identity, secret)
+
+    async def _accept_new_secret(self, stored: StoredUsers, login: Login, identity: Identity, secret: bytes) -> Answer:
+        """Accept a login once no crash can bring the user's older secrets back."""
+        assert identity.user is not None
+        login.begin_queueing()
+        try:
+            await result_of(partial(stored.note_use, identity.user, secret))
+        except StorageError as error:  # clients may connect while the disk is full or fails
+            logger.warning("a restart may bring the old secret of user %r back: %s", identity.user, error)
+        login.end_queueing()
+        return self._accept(login, identity)
+
     async def _check_password(self, passwords: PasswordChecker, login: Login, user: str) -> Answer:
         login.begin_queueing()
         is_correct = await passwords.check(login, user)
@@ -191,7 +249,7 @@ class ConfiguredAuthenticator:
             return ProtocolError("the broker stops", ReasonCode.SERVER_UNAVAILABLE)
         if is_correct:
             return self._accept(login, Identity(user, user, by_password=True))
-        return _refusal(f"user {user!r}: wrong user name or password")
+        return _wrong_password(user)
 
     async def _ask_plugins(self, login: Login, identity: Identity, *, must_accept: bool) -> Answer:
         """Let plugins refuse the login. With `must_accept`, at least one of them has to accept it."""
@@ -215,6 +273,10 @@ async def _delayed(refusal: ProtocolError) -> Answer:
 
 def _refusal(why: str) -> ProtocolError:
     return ProtocolError(why, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
+
+
+def _wrong_password(user: str) -> ProtocolError:
+    return _refusal(f"user {user!r}: wrong user name or password")
 
 
 def certificate_name(ssl_object: Any) -> str:

@@ -115,21 +115,20 @@ class PasswordChecker:
         """Take over the correct passwords that the checker before a reload knows. Call it before the first check."""
         self._key, self._correct = earlier._key, earlier._correct  # noqa: SLF001  the same class
 
-    def _file_of(self, listener: str) -> Passwords | None:
-        return self._of_listeners.get(listener, self._passwords)
-
     def _stored(self, user: str, listener: str) -> str | None:
-        file = self._file_of(listener)
+        file = self._of_listeners.get(listener, self._passwords)
         return None if file is None else file.hashes.get(user)
 
     def has_user(self, user: str, listener: str = "") -> bool:
-        return self._stored(user, listener) is not None
+        file = self._of_listeners.get(listener, self._passwords)
+        return file is not None and user in file.hashes
 
     def is_correct(self, login: Login, user: str) -> bool | None:
         """Return whether the password is correct, or None if only a slow hash can tell."""
-        stored, password = self._stored(user, login.listener), login.password or b""
-        if stored is None:
+        file = self._of_listeners.get(login.listener, self._passwords)
+        if file is None or user not in file.hashes:
             return None
+        stored, password = file.hashes[user], login.password or b""
         if is_fast(stored):
             return verify_password(stored, password)
         correct = self._correct.get((user, stored))
@@ -164,7 +163,7 @@ class PasswordChecker:
         return check
 
     def _hash(self, check: _Check, password: bytes) -> None:
-        file = self._file_of(check.login.listener)
+        file = self._of_listeners.get(check.login.listener, self._passwords)
         against = check.stored or ("" if file is None else self._decoys[file.path])
         correct = not check.login.is_abandoned and bool(against) and verify_password(against, password)
         with contextlib.suppress(RuntimeError):  # the loop has ended

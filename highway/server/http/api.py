@@ -60,6 +60,7 @@ class Api:
     sampler: Sampler
     tree: Any = None  # the task of `tree.py`, if it has run
     queries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_QUERIES))
+    users_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # see `user_changes.py`
 
     def feed(self, name: str) -> Feed:
         """Return the log `name`. Raises Problem if there is none."""

@@ -30,6 +30,7 @@ from . import (  # noqa: F401  they fill ROUTES
     sessions,
     status,
     tree,
+    users,
 )
 from .api import Api
 from .authorisation import authorise, is_over_tcp

@@ -22,6 +22,7 @@ class Problem(_Problem, total=False):
     logs: list[str]
     bridges: list[str]
     problems: list[str]
+    users: list[str]
 
 
 class OffsetProblem(_Problem):
@@ -512,6 +513,35 @@ class Ban(TypedDict):
     reason: str
     since_ms: int
     disconnected: NotRequired[int]
+
+
+class User(TypedDict):
+    """A stored user. It is `rotating` until it logs in with its newest secret, and its old one ends at `old_until_ms`.
+
+    If it is `in_password_file`, that file decides at the listeners that use it.
+    """
+
+    name: str
+    since_ms: int
+    rotated_ms: int | None
+    rotating: bool
+    old_until_ms: int | None
+    in_password_file: bool
+
+
+class UserSecret(TypedDict):
+    """A stored user with its new secret, which the device sends as its password."""
+
+    name: str
+    secret: str
+
+
+class RemovedUsers(TypedDict):
+    """How many stored users were removed. Those `in_password_file` can still log in with the password there."""
+
+    removed: int
+    unknown: list[str]
+    in_password_file: list[str]
 
 
 class Deletion(TypedDict):

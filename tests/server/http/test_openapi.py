@@ -18,6 +18,7 @@ from schemathesis.specs.openapi.checks import (
 
 import highway.server.http.application  # noqa: F401  its handlers describe themselves
 from highway.server.http.openapi import document
+from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import Response, request
 from tests.harness.timing import PATIENCE_S
@@ -29,6 +30,7 @@ CHECKS = [
     response_schema_conformance,
     unsupported_method,
 ]
+HEADERS = {"Authorization": f"Bearer {'t' * 24}"}
 # Streams that never end.
 NOT_PROBED = ["/api/v1/events"]
 
@@ -55,6 +57,31 @@ def test_answers_match_the_document_for_generated_requests(path: str, broker: Br
 
         probe()
     assert not broker.lines("Traceback|ERROR")
+
+
+def test_the_answers_about_users_match_the_document(tmp_path):
+    """The broker of the other tests has no password file, and so refuses these routes."""
+    add_users(tmp_path / "passwd", "office")
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("t" * 24)
+    schema, port = schemathesis.openapi.from_dict(document()), free_port()
+    with SiteBroker(
+        tmp_path, auth={"password_file": "passwd"}, http={"port": port, "token": {"file": "token"}}
+    ) as broker:
+        schema.config.update(base_url=f"http://127.0.0.1:{port}")
+        for path, method in ("users", "post"), ("users/rotate", "post"), ("users", "get"), ("users", "delete"):
+            operation = schema[f"/api/v1/{path}"][method]
+            named = [{"query": {"name": "a"}}, {"body": ["b", "c"], "media_type": "application/json"}]
+            for names in [{}] if method == "get" else named:
+                assert operation.Case(**names).call_and_validate(checks=CHECKS, headers=HEADERS).status_code == 200
+
+            @given(case=operation.as_strategy())
+            @settings(max_examples=20, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+            def probe(case: schemathesis.Case) -> None:
+                case.call_and_validate(checks=CHECKS, headers=HEADERS, timeout=PATIENCE_S)
+
+            probe()
+        assert not broker.lines("Traceback|ERROR")
 
 
 def test_the_models_have_exactly_the_members_of_real_answers(tmp_path):

@@ -1,0 +1,154 @@
+"""Users that a program has made over the API. Like bans, they are part of the stored state.
+
+    Y/<user>    when it was made and last rotated, and the hashes of its secrets, oldest first (JSON)
+    y/<user>    the hash of the newest secret that it has logged in with after a rotation
+
+A rotation adds a secret. An older one ends when a later one is used, or at its time. So a device that has slept
+through several rotations can log in with whichever secret has reached it.
+
+Only operators write Y/, and only logins write y/. In a cluster, the last write of a key wins: with one key, a login at
+one node could undo a removal or a rotation at another.
+
+A secret is random and too long to guess, so its hash needs no salt and no rounds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from pydantic_core import from_json, to_json
+
+from highway.clock import Clock
+from highway.errors import StorageError
+from highway.storage import Durability, Engine
+
+from .urgent_state import UrgentState
+
+USERS, USED_SECRETS = b"Y/", b"y/"
+MAX_SECRETS = 8  # of one user; a program may go on rotating a device that never returns
+
+_Secret: TypeAlias = tuple[str, int | None]  # its hash, and the Unix time in ms at which it ends
+
+
+class StoredUser(NamedTuple):
+    """What an operator sees of a user."""
+
+    name: str
+    since_ms: int
+    rotated_ms: int | None
+    rotating: bool  # it hasn't logged in with its newest secret since the rotation
+    old_until_ms: int | None  # while it is rotating: when its oldest secret ends, or has ended
+
+
+class StoredUsers:
+    """The stored users. The changes raise StorageError, and their caller waits until they are durable."""
+
+    def __init__(self, storage: Engine, clock: Clock) -> None:
+        self._storage = storage
+        self._clock = clock
+        self._users = UrgentState(storage, USERS)
+        self._used = UrgentState(storage, USED_SECRETS)
+        self._unsynced: set[str] = set()  # hashes in y/ that a crash could still undo
+
+    def __contains__(self, name: str) -> bool:
+        return self._users.get(name) is not None
+
+    def names(self) -> list[str]:
+        return self._users.names()
+
+    def __iter__(self) -> Iterator[StoredUser]:
+        """Yield the users by name. They may change meanwhile."""
+        for name in self.names():
+            if (row := self._row(name)) is not None:
+                (_, until_ms), *newer = row["secrets"]
+                yield StoredUser(name, row["since_ms"], row["rotated_ms"], bool(newer), until_ms)
+
+    def _row(self, name: str) -> dict[str, Any] | None:
+        """Return what is stored of a user, without the secrets that a later one has replaced."""
+        value = self._users.get(name)
+        if value is None:
+            return None
+        row: dict[str, Any] = from_json(value)
+        return row | {"secrets": self._without_replaced(name, row["secrets"])}
+
+    def _without_replaced(self, name: str, secrets: list[_Secret]) -> list[_Secret]:
+        used = self._used.get(name)
+        start = next((place for place, (digest, _) in enumerate(secrets) if digest.encode() == used), 0)
+        return secrets[start:]
+
+    # Logins.
+
+    def is_correct(self, name: str, password: bytes) -> bool | None:
+        """Return whether a password is a valid secret of a user; None if it is, but `note_use` has to come first."""
+        value = self._users.get(name)
+        if value is None:
+            return False
+        # The time that a comparison takes tells only of the hash, which doesn't lead to the secret.
+        digest, secrets = _hash(password), from_json(value)["secrets"]
+        # A shortcut for most logins: the newest secret is the only one, or was used before.
+        is_newest = digest == secrets[-1][0]
+        if is_newest and (self._used.get(name) == digest.encode() or len(secrets) == 1) and not self._unsynced:
+            return True
+        secrets = self._without_replaced(name, secrets)
+        if digest not in dict(_unexpired(secrets, self._clock.now_ms())):
+            return False
+        return True if digest == secrets[0][0] and digest not in self._unsynced else None
+
+    def note_use(self, name: str, secret: bytes, done: Callable[[StorageError | None], None]) -> None:
+        """End the secrets of a user that are older than this one, and call `done` when that is durable."""
+        digest = _hash(secret)
+        if self.is_correct(name, secret) is None:  # a still newer secret may have been used since the caller's check
+            self._used.put({name: digest.encode()})
+        self._unsynced.add(digest)
+        self._storage.after(Durability.SAFE, partial(self._synced, digest, done))
+
+    def _synced(self, digest: str, done: Callable[[StorageError | None], None], error: StorageError | None) -> None:
+        self._unsynced.discard(digest)
+        done(error)
+
+    # Changes.
+
+    def add(self, secrets: Mapping[str, str]) -> None:
+        """Make users with these secrets, by name."""
+        now_ms = self._clock.now_ms()
+        rows = {
+            name: to_json({"since_ms": now_ms, "rotated_ms": None, "secrets": [(_hash(secret.encode()), None)]})
+            for name, secret in secrets.items()
+        }
+        self._users.put(rows)
+
+    def rotate(self, secrets: Mapping[str, str], until_ms: int | None) -> None:
+        """Give existing users these new secrets, by name. Their other ones end at `until_ms` at the latest."""
+        now_ms, rows = self._clock.now_ms(), {}
+        for name, secret in secrets.items():
+            row = self._row(name)
+            assert row is not None
+            older = [(digest, _earlier(end_ms, until_ms)) for digest, end_ms in _still_needed(row["secrets"], now_ms)]
+            rows[name] = to_json(row | {"rotated_ms": now_ms, "secrets": [*older, (_hash(secret.encode()), None)]})
+        self._users.put(rows)
+
+    def remove(self, names: Sequence[str]) -> None:
+        """Remove users. The caller closes their connections."""
+        self._users.put(dict.fromkeys(names))
+        self._used.put({name: None for name in names if self._used.get(name) is not None})
+
+
+def _hash(secret: bytes) -> str:
+    return hashlib.sha256(secret).hexdigest()
+
+
+def _unexpired(secrets: Sequence[_Secret], now_ms: int) -> list[_Secret]:
+    return [(digest, end_ms) for digest, end_ms in secrets if end_ms is None or end_ms > now_ms]
+
+
+def _still_needed(secrets: Sequence[_Secret], now_ms: int) -> list[_Secret]:
+    """Return the secrets that a rotation keeps. The oldest valid one always stays, because the device has had it."""
+    oldest, *newer = _unexpired(secrets, now_ms)
+    return [oldest, *newer[-(MAX_SECRETS - 2) :]]
+
+
+def _earlier(one_ms: int | None, other_ms: int | None) -> int | None:
+    return min((time_ms for time_ms in (one_ms, other_ms) if time_ms is not None), default=None)

@@ -1,0 +1,39 @@
+"""Stored state whose changes take effect at once, also while the disk is full.
+
+Storage applies a change only when it has space, and the client to lock out may have filled the disk.
+"""
+
+from collections.abc import Mapping
+
+from highway.storage import Durability, Engine
+
+
+class UrgentState:
+    """The stored keys with one prefix. Keys are given without it."""
+
+    def __init__(self, storage: Engine, prefix: bytes) -> None:
+        self._storage = storage
+        self._prefix = prefix
+        self._early: dict[str, bytes | None] = {}  # changes that were made on a full disk
+
+    def get(self, name: str) -> bytes | None:
+        if name in self._early:
+            return self._early[name]
+        return self._storage.meta.get(self._prefix + name.encode())
+
+    def names(self) -> list[str]:
+        """Return the keys that have a value, sorted."""
+        start = len(self._prefix)
+        stored = [key[start:].decode() for key, _ in self._storage.meta.items(self._prefix)]
+        if self._early:
+            stored = [name for name in {*stored, *self._early} if self.get(name) is not None]
+        return sorted(stored)
+
+    def put(self, values: Mapping[str, bytes | None]) -> None:
+        """Store values together; None deletes a key. Raises StorageError if the disk has failed."""
+        puts = [(self._prefix + name.encode(), value) for name, value in values.items()]
+        self._storage.put(puts, Durability.SAFE)
+        for name, value in values.items():
+            self._early.pop(name, None)
+            if self.get(name) != value:
+                self._early[name] = value

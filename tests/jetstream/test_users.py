@@ -1,0 +1,53 @@
+"""Stored users in a cluster, and the order of connections at two nodes."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.harness.access import SiteBroker, add_users, ask_users, return_code
+from tests.harness.commands import highway
+
+
+@pytest.fixture
+def settings(server, tmp_path):
+    add_users(tmp_path / "passwd")
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+    storage = {"engine": "jetstream", "servers": [server.url], "replicas": 1}
+    return {"storage": storage, "auth": {"anonymous": True, "password_file": str(tmp_path / "passwd")}}
+
+
+def login(user):
+    return {"username": user["name"], "password": user["secret"].encode()}
+
+
+def test_two_nodes_never_answer_with_secrets_for_the_same_new_user(settings, tmp_path):
+    with SiteBroker(tmp_path / "one", **settings) as one, SiteBroker(tmp_path / "two", **settings) as two:
+        for attempt in range(4):
+            names = [f"{attempt}-{number}" for number in range(500)]
+            with ThreadPoolExecutor(2) as pool:
+                answers = pool.map(ask_users, (one, two), ["POST users"] * 2, (names, names[::-1]))
+            made, refused = sorted(answers, key=lambda answer: answer.status)
+            assert (made.status, refused.status) == (200, 409)
+            assert [return_code(node.dial(), **login(made.json()[-1])) for node in (one, two)] == [0, 0]
+
+
+def test_an_earlier_connection_does_not_displace_a_later_one_at_another_node(settings, tmp_path):
+    with SiteBroker(tmp_path / "one", **settings) as one, SiteBroker(tmp_path / "two", **settings) as two:
+        earlier = one.dial()
+        assert return_code(one.dial(), username="wrong") == 4  # it takes a second, far longer than a call between nodes
+        with two.client("device") as later:
+            assert return_code(earlier, "device") == 3
+            later.ping()
+            one.client("device")
+            later.expect_closed()
+
+
+def test_a_migration_moves_the_users(settings, tmp_path):
+    single, node = SiteBroker(tmp_path / "one", auth=settings["auth"]), SiteBroker(tmp_path / "two", **settings)
+    with single:
+        old, new = (login(ask_users(single, line, name="a").json()) for line in ("POST users", "POST users/rotate"))
+        assert return_code(single.dial(), **new) == 0
+    assert highway("migrate", "--from", single.config, "--to", node.config).code == 0
+    with node:
+        assert [return_code(node.dial(), **one) for one in (old, new)] == [4, 0]

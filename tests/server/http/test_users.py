@@ -1,0 +1,219 @@
+"""Users that a program makes over HTTP, and `highway users --stored`."""
+
+import csv
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from highway.config.passwords import change_users
+from tests.harness.access import SiteBroker, add_users, ask_users, return_code
+from tests.harness.broker_process import free_port
+from tests.harness.commands import highway
+from tests.harness.http import request
+
+AUTH = {"password_file": "passwd"}
+PLUGIN = {"tests.harness.plugins.OnePassword": {"word": "sesame"}}
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("users")
+    add_users(folder / "passwd", "office")
+    add_users(folder / "own", "guest")
+    listeners = {"local": {}, "own": {"auth": {"password_file": "own"}}}
+    with SiteBroker(folder, listeners, auth=AUTH | {"plugins": PLUGIN}) as broker:
+        yield broker
+        assert not broker.lines("Traceback|ERROR")
+
+
+def login(answer):
+    assert answer.status == 200, answer.body
+    return {"username": answer.json()["name"], "password": answer.json()["secret"].encode()}
+
+
+def codes(broker, *logins, listener="local"):
+    """Try logins at the same time, because each refusal takes a second."""
+
+    def code(settings):
+        with broker.dial(listener) as client:
+            return return_code(client, **settings)
+
+    with ThreadPoolExecutor(len(logins)) as pool:
+        return list(pool.map(code, logins))
+
+
+def listed(broker, name):
+    return next((user for user in ask_users(broker, "GET users").json() if user["name"] == name), None)
+
+
+def test_a_user_logs_in_only_with_its_secret_and_only_where_the_main_file_applies(site):
+    made = login(ask_users(site, "POST users", name="probe"))
+    assert codes(site, made, made | {"password": b"sesame"}, {"username": "probe"}) == [0, 4, 4]
+    assert codes(site, made, listener="own") == [4]
+    site.wait_for_line("users made: 'probe'")
+    assert not site.lines(made["password"].decode())
+    assert not any(made["password"] in path.read_bytes() for path in site.data.rglob("*") if path.is_file())
+
+
+def test_a_removal_ends_the_connection_and_frees_the_client_id_although_a_plugin_checks_logins(site):
+    made, person = login(ask_users(site, "POST users", name="stolen")), {"username": "anna", "password": b"sesame"}
+    with site.client("id", clean=False, **made) as device, site.client("other", **person) as other:
+        assert return_code(site.dial(), "id", **person) == 2
+        assert ask_users(site, "DELETE users", name="stolen").json()["removed"] == 1
+        device.expect_closed()
+        other.ping()
+    assert ask_users(site, "DELETE users", name="stolen").status == 404
+    assert not site.client("id", clean=False, **person).session_present
+
+
+def test_the_old_secret_works_until_the_new_one_is_used(site):
+    old = login(ask_users(site, "POST users", name="sleeper"))
+    lost, new = (login(ask_users(site, "POST users/rotate", name="sleeper")) for _ in range(2))
+    assert codes(site, old) == [0]
+    assert listed(site, "sleeper")["rotating"]
+    assert codes(site, new) == [0]
+    assert not listed(site, "sleeper")["rotating"]
+    assert codes(site, old, lost, new) == [4, 4, 0]
+
+
+def test_the_old_secret_ends_at_its_time_and_the_list_still_shows_the_device(site):
+    old = login(ask_users(site, "POST users", name="late"))
+    ask_users(site, "POST users/rotate", name="late", old_until="2100-01-01T01:00:00+01:00")
+    assert listed(site, "late")["old_until_ms"] == 4_102_444_800_000
+    ask_users(site, "POST users/rotate", name="late", old_until="1h")
+    assert listed(site, "late")["old_until_ms"] / 1000 == pytest.approx(time.time() + 3600, abs=60)
+    assert codes(site, old) == [0]
+    ask_users(site, "POST users/rotate", name="late", old_until="now")
+    assert codes(site, old) == [4]
+    assert listed(site, "late")["rotating"]
+
+
+@pytest.mark.parametrize("name", ["a b+c&d=e%2F", "k\u00fcche/#", "<b>\"x\",'y'", "%s", "\u00e4" * 128])
+def test_a_name_may_have_odd_characters(site, name):
+    made = login(ask_users(site, "POST users", name=name))
+    assert (made["username"], codes(site, made)) == (name, [0])
+    assert ask_users(site, "DELETE users", [name]).json()["removed"] == 1
+
+
+@pytest.mark.parametrize(
+    ("line", "names", "query", "status"),
+    [
+        *(
+            ("POST users", ["new", bad], {}, 400)
+            for bad in ("", "a:b", " a", "a\n", "\0", "\ud800", "a" * 257, 7, "new")
+        ),
+        ("POST users", {"names": ["new"]}, {}, 400),
+        ("POST users", None, {}, 400),
+        ("DELETE users", None, {}, 400),
+        ("POST users", ["new"], {"name": "new"}, 400),
+        ("POST users", ["new", *map(str, range(10_000))], {}, 413),
+        ("POST users", ["new", "a" * 5_000_000], {}, 413),
+        *(
+            (line, ["new", "kept", name], {}, 409)
+            for line in ("POST users/rotate", "DELETE users")
+            for name in ("office", "guest")
+        ),
+        *(("POST users", ["new", name], {}, 409) for name in ("office", "guest", "kept")),
+        ("POST users/rotate", ["kept", "new"], {}, 404),
+        ("POST users/rotate", ["kept"], {"until": "now"}, 400),
+        *(
+            ("POST users/rotate", ["kept"], {"old_until": time}, 400)
+            for time in ("", "7", "@1798156800", "2020-01-01", "9" * 30 + "d")
+        ),
+    ],
+)
+def test_a_wrong_request_changes_nothing(site, line, names, query, status):
+    ask_users(site, "POST users", name="kept")
+    before = ask_users(site, "GET users").json()
+    assert ask_users(site, line, names, **query).status == status
+    assert ask_users(site, "GET users").json() == before
+
+
+def test_of_two_requests_for_the_same_names_one_is_refused(site):
+    names = [f"{number:0120}" for number in range(10_000)]
+    with ThreadPoolExecutor(2) as pool:
+        answers = pool.map(lambda order: ask_users(site, "POST users", order), (names, names[::-1]))
+    made, refused = sorted(answers, key=lambda answer: answer.status)
+    assert (len(made.json()), refused.status, len(refused.json()["users"])) == (10_000, 409, 10_000)
+    assert ask_users(site, "DELETE users", [*names[1:], "none"]).json()["unknown"] == ["none"]
+    assert ask_users(site, "DELETE users", names[:2]).json()["removed"] == 1
+
+
+def test_a_file_that_gets_the_name_of_a_stored_user_decides_from_then_on(tmp_path):
+    add_users(tmp_path / "passwd", "office")
+    with SiteBroker(tmp_path, auth=AUTH) as broker:
+        stored = login(ask_users(broker, "POST users", name="a"))
+        with broker.client("one", **stored) as device:
+            of_file = add_users(tmp_path / "passwd", "a")["a"]
+            broker.reload()
+            device.expect_closed()
+        broker.wait_for_line("has the names of 1 stored users, such as 'a'")
+        assert codes(broker, stored, of_file) == [4, 0]
+        assert listed(broker, "a")["in_password_file"]
+        with broker.client("one", **of_file) as device:
+            change_users(tmp_path / "passwd", {"a": None})
+            broker.reload()
+            device.expect_closed()
+        assert codes(broker, stored) == [0]
+        of_file = add_users(tmp_path / "passwd", "a")["a"]
+        broker.reload()
+        with broker.client("one", **of_file) as device:
+            assert "a password file still lets these log in: a" in broker.run("users", "rm", "a", "--stored").err
+            device.ping()
+        assert listed(broker, "a") is None
+
+
+def test_changes_need_a_password_file_and_the_token(tmp_path):
+    port, token = free_port(), {"Authorization": f"Bearer {'t' * 24}"}
+    add_users(tmp_path / "passwd")
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("t" * 24)
+
+    def post(**headers):
+        return request(port, "/api/v1/users", method="POST", body=b'\xef\xbb\xbf["a"]', headers=headers)
+
+    with SiteBroker(tmp_path, http={"port": port}) as broker:
+        assert (post().status, post(Origin="https://example.org").status) == (409, 403)
+        assert "auth: password_file:" in post().json()["detail"]
+        broker.reload(auth=AUTH)
+        assert post().status == 403
+        broker.reload(http={"port": port, "token": {"file": "token"}})
+        assert (post().status, post(**token).status) == (401, 200)
+
+
+def test_a_backup_has_the_users_and_what_they_have_used(tmp_path):
+    add_users(tmp_path / "passwd")
+    with SiteBroker(tmp_path, auth=AUTH) as broker:
+        old, new = (login(ask_users(broker, line, name="a")) for line in ("POST users", "POST users/rotate"))
+        assert codes(broker, new) == [0]
+        assert broker.run("backup", "create", tmp_path / "saved").code == 0
+    broker.data.rename(tmp_path / "lost")
+    assert highway("backup", "restore", tmp_path / "saved", broker.data).code == 0
+    with broker:
+        assert codes(broker, old, new) == [4, 0]
+
+
+def test_the_command_makes_rotates_lists_and_removes(site):
+    def run(*words, stdin=b""):
+        return highway("users", "--stored", *words, "--data-dir", site.data, stdin=stdin)
+
+    def logins(ran):
+        assert ran.code == 0, ran.err
+        rows = csv.DictReader(ran.out.decode().splitlines())
+        return [{"username": row["user"], "password": row["secret"].encode()} for row in rows]
+
+    before = (site.directory / "passwd").read_bytes()
+    first = run("generate", "c1", "c,2")
+    assert run("generate", "c1").code == 6
+    assert run("rm", "c1", "none").code == 3
+    second = run("generate", "--replace", "--old-until", "30d", stdin=first.out)
+    assert "added 1 user that didn't exist: c1" in second.err
+    assert "not used yet; the old one is valid until" in run().out.decode()
+    rows = {row["user"]: row for row in map(json.loads, run("list", "--json").out.splitlines())}
+    assert (rows["c1"]["rotating"], rows["c,2"]["rotating"]) == (False, True)
+    assert codes(site, *logins(second), *logins(run("add", "c3"))) == [0, 0, 0]
+    assert codes(site, *logins(run("passwd", "c3"))) == [0]
+    assert run("list", "--file", "passwd").code == highway("users", "rm", "office", "--data-dir", site.data).code == 2
+    assert (site.directory / "passwd").read_bytes() == before
