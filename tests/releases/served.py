@@ -128,8 +128,8 @@ def served(directory, program, run):
     for _ in range(2):  # each stop writes a segment, and retention can delete the first
         with broker, broker.client("away", clean=False) as away, broker.client("publisher") as publisher:
             away.auto_ack = False
-            away.subscribe(("a/t", 1), ("$share/g/a/t", 1))
-            publisher.publish("a/t", b'{"v": 1}')
+            away.subscribe(("a/t", 1), ("$share/g/a/t", 2))  # a group takes a message with QoS 1 back
+            publisher.publish("a/t", b'{"v": 1}', qos=2)
             away.messages(2)  # they stay in flight
             publisher.publish("a/large", b"x" * 70_000)
     with broker, broker.client("probe") as probe:

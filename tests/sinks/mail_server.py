@@ -17,7 +17,7 @@ class MailServer:
     def __init__(self):
         self.mails = []
         self._controller = Controller(self, hostname="127.0.0.1", port=free_port(), server_hostname="localhost")
-        self.url = f"mailto://127.0.0.1:{self._controller.port}?from=highway@plant.example&to=anna@plant.example"
+        self.url = f"mailto://127.0.0.1:{self._controller.port}?from=highway@plant.example&to=operator@plant.example"
 
     async def handle_RCPT(self, _server, _session, envelope, address, _options):  # noqa: N802  aiosmtpd's name
         if address.startswith("gone@"):

@@ -263,14 +263,22 @@ def test_the_time_of_another_broker_dates_all_that_was_stored_since_the_boot(dev
     assert (device.time.original_ms(before_ms), device.time.original_ms(taken_ms)) == (NOW_MS, true_ms)
 
 
+@pytest.mark.parametrize(("behind_days", "moved_days"), [(3, 0), (200, 200)])
+def test_another_broker_dates_a_first_run_only_if_it_may_have_the_date_of_a_firmware(device, behind_days, moved_days):
+    first_ms = device.commit()
+    device.time.compare(NOW_MS + behind_days * DAY_MS)
+    assert device.time.original_ms(first_ms) == NOW_MS + moved_days * DAY_MS
+
+
 @pytest.mark.parametrize("behind_days", [3, 200])
 @pytest.mark.parametrize("is_synchronised", [False, True])
 def test_another_broker_dates_a_clock_that_is_behind_unless_it_is_synchronised(device, behind_days, is_synchronised):
+    device.commit()
     device.clock.is_synchronised = is_synchronised
-    device.start()
-    first_ms = device.commit()
-    device.time.compare(NOW_MS + behind_days * DAY_MS)
-    assert device.time.original_ms(first_ms) == NOW_MS + (0 if is_synchronised else behind_days * DAY_MS)
+    device.restart(60, boot="second")
+    first_ms, dated_ms = device.commit(), device.clock.now_ms()
+    device.time.compare(dated_ms + behind_days * DAY_MS)
+    assert device.time.original_ms(first_ms) == dated_ms + (0 if is_synchronised else behind_days * DAY_MS)
     assert bool(device.time.doubt) != is_synchronised
 
 
@@ -357,11 +365,13 @@ def test_a_synchronised_clock_that_is_stepped_all_the_time_begins_one_run_a_day(
 
 
 def test_the_time_of_another_broker_gives_an_old_backlog_its_original_time(device):
-    first_ms = device.commit()
+    device.commit()
+    device.restart(60, boot="second")
+    first_ms, dated_ms = device.commit(), device.clock.now_ms()
     device.clock.advance(3 * 86_400)
     device.time.compare(device.clock.now_ms() + 63 * HOUR_MS)
-    assert device.time.wall_ms(first_ms) == NOW_MS
-    assert device.time.original_ms(first_ms) == pytest.approx(NOW_MS + 63 * HOUR_MS, abs=1)
+    assert device.time.wall_ms(first_ms) == dated_ms
+    assert device.time.original_ms(first_ms) == pytest.approx(dated_ms + 63 * HOUR_MS, abs=1)
 
 
 @pytest.mark.parametrize("seed", range(100))

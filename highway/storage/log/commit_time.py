@@ -29,6 +29,7 @@ LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored st
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
 _PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
+_FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000  # the least age of a firmware at the first start of its machine
 _ASK_KERNEL_MS = 1000  # the interval, because each age would otherwise cost a system call
 _HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
 
@@ -207,7 +208,7 @@ class CommitTime(Calendar):
         elif not _agree(heard, run.shift_ms):  # the delay of the link must not move the dates each time
             is_believed = (_agree(own, run.shift_ms) and not run.doubted_until_ms) or not self._judge(own)
             # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
-            is_behind = heard > own
+            is_behind = heard - own > (_FIRMWARE_MS if len(self.runs) == 1 else 0)
             self._date_by(heard if is_behind or not is_believed else own)
 
     def corrected(self, clock: Clock) -> Clock:
