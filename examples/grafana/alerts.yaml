@@ -76,6 +76,15 @@ groups:
           summary: "{{ $labels.instance }} still uses its previous configuration"
           description: The last reload was refused. `highway config check` says what is wrong.
 
+      - alert: HighwayClockDoubted
+        # A time service ends the doubt within minutes of a boot.
+        expr: highway_clock_doubted == 1
+        for: 30m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} doubts its clock"
+          description: New messages may get wrong dates. `highway status` says why. Set the clock, or give the machine NTP.
+
       - alert: HighwayCertificateExpires
         expr: >-
           highway_tls_file_expiry_timestamp_seconds{key!~".*crlfile"} - time() < 14 * 86400
