@@ -159,7 +159,7 @@ class TestInstalled:
 
     def test_the_extras_are_there_unless_the_package_is_small(self, system: System) -> None:
         publish(system)
-        query = system.attempt("highway query 'SELECT count(*) > 0 AS stored FROM control'")
+        query = system.attempt("highway query --topic highway/A1/control 'SELECT count(*) > 0 FROM readings'")
         if SMALL or ARCH not in ("amd64", "arm64"):
             assert "make deb" in query.stderr
         else:

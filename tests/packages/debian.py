@@ -26,7 +26,7 @@ SUITE = os.environ.get("SUITE") or "bookworm"
 SMALL = os.environ.get("SMALL", "")
 FOLDER = Path(os.environ.get("WORK") or ROOT / "build" / "packages").absolute() / f"{SUITE}-{ARCH}"
 
-_NSPAWN = ["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", *(["--personality=x86"] * (ARCH == "i386"))]
+NSPAWN = ["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", *(["--personality=x86"] * (ARCH == "i386"))]
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
 _PROXIES = ("http_proxy", "https_proxy", "no_proxy")
 _CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
@@ -38,7 +38,7 @@ def run_online(root: Path, script: str, *options: str) -> None:
     variables = _ENVIRONMENT | {name: os.environ[name] for name in _PROXIES if name in os.environ}
     settings = [f"--setenv={name}={value}" for name, value in variables.items()]
     settings.append(f"--machine={root.name}-{ARCH}")  # so that two processors can be built at once
-    command = [*_NSPAWN, "--pipe", "--bind-ro=/etc/hosts", f"--directory={root}", *settings, *options]
+    command = [*NSPAWN, "--pipe", "--bind-ro=/etc/hosts", f"--directory={root}", *settings, *options]
     subprocess.run([*command, "sh", "-ec", script], stdin=subprocess.DEVNULL, check=True)
 
 
@@ -130,7 +130,7 @@ def booted(package: Path, name: str) -> Iterator[System]:
     # The clock needs no capability to be read, but the filter of systemd-nspawn would forbid it.
     clock = "--system-call-filter=adjtimex clock_adjtime clock_adjtime64"
     boot = ["--boot", "--private-network", "--console=passive", clock]
-    process = subprocess.Popen([*_NSPAWN, *boot, f"--directory={root}"], stdin=subprocess.DEVNULL)
+    process = subprocess.Popen([*NSPAWN, *boot, f"--directory={root}"], stdin=subprocess.DEVNULL)
     try:
         wait_until(lambda: _init_of(root), every=0.2, what="the start of systemd")
         system = System(root, _init_of(root))
