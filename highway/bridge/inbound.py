@@ -29,7 +29,8 @@ from highway.broker.extensions.bridge_properties import (
     split_trail,
 )
 from highway.broker.logs.losses import counts_as_lost
-from highway.config.bridges import BridgeSection, TopicRule, rule_for
+from highway.broker.message import remaining
+from highway.config.bridges import BridgeSection, rule_for
 from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.policy import MQTT_ACCEPTED
@@ -205,13 +206,16 @@ class Inbound:
         age_ms = self._age_ms(origin, age)
         if longer is None or (origin is None and self._is_retained_here(topic_name, packet)):
             return None
-        if self._has_expired(rule, age_ms):
+        # The other broker has taken only the time until it sent the message from its expiry interval.
+        unexpired = remaining(block, 0, lambda _: 0 if age is None else age_ms - age.age_ms)
+        if unexpired is None or rule.is_too_old(age_ms):
+            self._counters.expired += 1
             return None
         own_identity = self._identify(packet, topic_name, origin)
         if own_identity is None:
             return None
         retain = packet.retain and self._section.retain == "keep" and not self._is_overtaken(topic_name)
-        block += longer.encode()
+        block = unexpired + longer.encode()
         qos = min(packet.qos, 1)
         return Command(
             packet.topic_name, topic_name, block, own_identity, packet.payload, qos, retain, age_ms, has_qos_0
@@ -263,11 +267,6 @@ class Inbound:
         if origin is not None:  # an earlier release tells only the time of its wall clock
             return max(0, core.clock.now_ms() - origin.time_ms)
         return 0
-
-    def _has_expired(self, rule: TopicRule, age_ms: int) -> bool:
-        has_expired = rule.is_too_old(age_ms)
-        self._counters.expired += has_expired
-        return has_expired
 
     def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:
         """Return the properties by which this broker stores a message once; None if it is known to have it."""

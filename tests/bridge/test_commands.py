@@ -409,6 +409,21 @@ async def test_max_age_counts_the_time_at_the_centre_and_on_the_link(gateway, ce
     assert (stored(gateway), losses(bridge)) == ([b"fresh", b"new"], {"expired": 3})
 
 
+@in_loop
+async def test_an_expiry_interval_runs_while_a_command_is_on_the_link(gateway, centre):
+    bridge = await new_bridge(gateway, topics=[ALL])
+    connection = Fetching(gateway, bridge, centre)
+    await connection.begin()
+    command(centre, "door", b"late", message_expiry_interval=10)
+    command(centre, "door", b"in time", message_expiry_interval=100)
+    centre.advance(30.5)
+    gateway.advance(30.5)
+    await connection.flow()
+    assert (stored(gateway), losses(bridge)) == ([b"in time"], {"expired": 1})
+    gateway.advance(71)
+    assert stored(gateway) == []
+
+
 async def refuse(gateway, centre, *payloads, topics=ALL, **settings):
     """Let a gateway get commands, of which it refuses those above 1000 bytes. Then restart it without that limit."""
     usual, gateway.settings = gateway.settings, replace(gateway.settings, max_packet_bytes=1000)
