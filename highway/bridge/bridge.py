@@ -183,19 +183,7 @@ class Bridge(Forwarder):
         self._broker.core.time.compare(peer.time_ms)
         self._has_packet_limit = peer.max_packet_bytes < MAX_PACKET_BYTES
         outbound = self._new_outbound(connection, peer)
-        inbound = None
-        if self._subscriptions.wanted:
-            inbound = Inbound(
-                self._broker,
-                self.name,
-                section,
-                connection,
-                self.counters,
-                peer,
-                self._aside,
-                self._is_sent_out,
-                self._is_overtaken,
-            )
+        inbound = self._new_inbound(connection, peer) if self._subscriptions.wanted else None
         keep_alive_s = peer.keep_alive_s or section.keepalive // 1000
         new_task = asyncio.get_running_loop().create_task
         tasks = [
@@ -230,6 +218,10 @@ class Bridge(Forwarder):
         encoder = Encoder(core, section, peer, client_prefix(self.name))
         lasting = self._identities, self._values, self._pace
         return Outbound(core.storage, section, self.positions, self.counters, connection, peer, encoder, *lasting)
+
+    def _new_inbound(self, connection: Connection, peer: Peer) -> Inbound:
+        questions = self._is_sent_out, self._is_overtaken, self._values.has
+        return Inbound(self._broker, self.name, self.section, connection, self.counters, peer, self._aside, *questions)
 
     def _needs_session(self) -> bool:
         """Return whether the other broker must keep a session: for subscriptions, or to show that it has its state."""

@@ -143,10 +143,12 @@ class Inbound:
         aside: SetAside,
         is_sent_out: Callable[[bytes], bool],
         is_overtaken: Callable[[bytes], bool] = lambda _: False,
+        is_known: Callable[[bytes, bytes], bool] = lambda _topic_name, _payload: False,
     ) -> None:
         """`is_sent_out` tells whether a bridge of this broker sends a topic to another broker.
 
         `is_overtaken` tells whether the retained message of a topic here is about to replace that of the other broker.
+        `is_known` tells whether a payload is the last retained value that has crossed on a topic that goes both ways.
         """
         self.stopped: str | None = None  # why the bridge must stop, because of `on_refused: stop`
         self.client = LocalClient(broker, name, connection)
@@ -159,6 +161,7 @@ class Inbound:
         self._aside = aside
         self._is_sent_out = is_sent_out
         self._is_overtaken = is_overtaken
+        self._is_known = is_known
         self._due: deque[_Due] = deque()  # in the order of arrival, which is that of the answers: [MQTT-4.6.0-2]
         self._last_retained: OrderedDict[bytes, str] = OrderedDict()  # digests of payloads, by topic name
         self._awaits_resending = False  # a message couldn't be stored, so no later one may be acknowledged
@@ -304,6 +307,8 @@ class Inbound:
 
         After a lost SUBACK, the session brings the same message too. This broker compares only with visible ones.
         """
+        if payload and self._is_known(topic_name, payload):
+            return True  # the other broker has changed nothing, so a different value here is the newer one
         return self._is_overtaken(topic_name) or self._last_retained.get(topic_name) == _digest(payload)
 
     # Answers.

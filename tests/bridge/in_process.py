@@ -117,9 +117,7 @@ class Fetching:
         connack, *self._unread = self._take()
         self.peer = replace(_peer_of(connack), **peer)
         link: Any = self
-        self.inbound = Inbound(
-            gateway.broker, "up", bridge.section, link, bridge.counters, self.peer, bridge._aside, lambda _: False
-        )
+        self.inbound = bridge._new_inbound(link, self.peer)
         self.write = self._unwritten.append
 
     def _take(self) -> list[Any]:

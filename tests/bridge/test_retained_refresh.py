@@ -1,12 +1,13 @@
 """After a gap at the centre, the gateway ends with the centre's retained values."""
 
 import random
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
 from tests.bridge.conftest import LAYOUTS
-from tests.bridge.in_process import Fetching, delete_everything, fetch, new_bridge, publish
+from tests.bridge.in_process import CENTRE, Centre, Fetching, delete_everything, fetch, forward, new_bridge, publish
 from tests.bridge.test_commands import ALL, FRESH, PRESS, command, end_session, in_loop, losses, stored
 
 
@@ -61,6 +62,24 @@ async def test_only_fetched_values_are_deleted_under_their_names_here(gateway, c
         "here/press/changed": b"new",
         "here/added": b"new",
     }
+
+
+@in_loop
+async def test_a_change_of_the_gateway_that_waits_in_its_backlog_stays(gateway, centre, tmp_path):
+    both = "commands/# both 1"
+    for topic in ("changed here", "deleted here", "changed there"):
+        command(centre, topic, b"old", retain=True)
+    bridge = await fetch(gateway, centre, both)
+    peer = replace(CENTRE, highway=bridge.positions.memory.peers[bridge.address])
+    await forward(gateway, bridge, Centre(tmp_path), peer)  # so nothing waits when the outage begins
+    bridge.positions.store()
+    command(gateway, "changed here", b"new", retain=True)
+    command(gateway, "deleted here", b"", retain=True)
+    gateway.restart()
+    command(centre, "changed there", b"new", retain=True)
+    delete_everything(centre)
+    await fetch(gateway, centre, both)
+    assert retained(gateway) == {"commands/changed here": b"new", "commands/changed there": b"new"}
 
 
 @in_loop
