@@ -305,7 +305,7 @@ class Bridge(Forwarder):
             elif isinstance(packet, SubackPacket | UnsubackPacket):
                 self._subscriptions.answered(packet, inbound)
                 if inbound is not None and (clock := packet.properties.first_user_property(CLOCK)):
-                    inbound.set_clock(number_in(clock))
+                    inbound.correct_clock(number_in(clock), self._subscriptions.asked_at)
             elif isinstance(packet, PublishPacket) and packet.topic_name == TIME_TOPIC and not packet.qos:
                 self._broker.core.time.compare(number_in(packet.payload.decode("ascii", "replace")))
             elif isinstance(packet, PublishPacket) and inbound is not None:

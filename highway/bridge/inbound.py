@@ -166,11 +166,20 @@ class Inbound:
         self._last_retained: OrderedDict[bytes, str] = OrderedDict()  # digests of payloads, by topic name
         self._awaits_resending = False  # a message couldn't be stored, so no later one may be acknowledged
         self._has_warned_of_filter = False
-        self.set_clock(remote.clock_ms or 0)
+        self._clock_ms, self._clock_at = remote.clock_ms or 0, broker.core.clock.monotonic()
 
-    def set_clock(self, clock_ms: int) -> None:
-        """Note what the clock of the other broker has shown when it sent the last packet."""
-        self._clock_ms, self._clock_at = clock_ms, self._broker.core.clock.monotonic()
+    def correct_clock(self, clock_ms: int, asked_at: float) -> None:
+        """Note what the clock of the other broker has shown in its answer to a packet that was sent at `asked_at`.
+
+        The answer may have waited on the link. So the estimate stays if it fits some moment of that round trip.
+        """
+        now = self._broker.core.clock.monotonic()
+        latest_ms = clock_ms + int((now - asked_at) * 1000)
+        self._clock_ms, self._clock_at = max(clock_ms, min(self._remote_clock_ms(), latest_ms)), now
+
+    def _remote_clock_ms(self) -> int:
+        """Return what the clock of the other broker shows now, at least."""
+        return self._clock_ms + int((self._broker.core.clock.monotonic() - self._clock_at) * 1000 * SLOWEST_CLOCK)
 
     def when_stored(self, then: Callable[[], None]) -> None:
         """Call `then` once all messages so far are synced; never, if one of them has to be resent."""
@@ -263,12 +272,10 @@ class Inbound:
 
     def _age_ms(self, origin: Origin | None, age: Age | None) -> int:
         """Return the age of a message that arrives now; 0 if that is unknown."""
-        core = self._broker.core
         if age is not None:
-            clock_ms = self._clock_ms + int((core.clock.monotonic() - self._clock_at) * 1000 * SLOWEST_CLOCK)
-            return age.age_ms + max(0, clock_ms - age.clock_ms)
+            return age.age_ms + max(0, self._remote_clock_ms() - age.clock_ms)
         if origin is not None:  # an earlier release tells only the time of its wall clock
-            return max(0, core.clock.now_ms() - origin.time_ms)
+            return max(0, self._broker.core.clock.now_ms() - origin.time_ms)
         return 0
 
     def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:

@@ -73,6 +73,7 @@ class Subscriptions:
         self._retries = Backoff(*section.backoff)
         self._packet_ids = cycle(range(STATE_PACKET_ID + 1, 65_536))
         self._unanswered: dict[int, str] = {}  # filters by packet id
+        self.asked_at = 0.0  # none of these was sent before this time
         self._closings: dict[str, int] = {}  # by filter
         self._confirmed: set[str] = set()  # filters that the session has with their present options
         self._gaps: deque[tuple[bytes, int, int]] = deque(maxlen=MAX_REMEMBERED_GAPS)  # a notice may be resent
@@ -270,6 +271,8 @@ class Subscriptions:
 
     def _ask(self, topic_filter: str) -> int:
         packet_id = next(self._packet_ids)
+        if not self._unanswered:
+            self.asked_at = self._positions.broker.core.clock.monotonic()
         self._unanswered[packet_id] = topic_filter
         return packet_id
 

@@ -409,11 +409,15 @@ async def test_max_age_counts_the_time_at_the_centre_and_on_the_link(gateway, ce
     assert (stored(gateway), losses(bridge)) == ([b"fresh", b"new"], {"expired": 3})
 
 
+@pytest.mark.parametrize("follows_suback", [False, True])
 @in_loop
-async def test_an_expiry_interval_runs_while_a_command_is_on_the_link(gateway, centre):
+async def test_an_expiry_interval_runs_while_a_command_is_on_the_link(gateway, centre, follows_suback):
     bridge = await new_bridge(gateway, topics=[ALL])
     connection = Fetching(gateway, bridge, centre)
     await connection.begin()
+    if follows_suback:  # it waits on the link too, so the clock in it is old
+        bridge._subscriptions._subscribe(connection, "commands/#")
+        connection._client.send(connection._unwritten.pop())
     command(centre, "door", b"late", message_expiry_interval=10)
     command(centre, "door", b"in time", message_expiry_interval=100)
     centre.advance(30.5)
