@@ -186,7 +186,7 @@ class ConfiguredAuthenticator:
             return access.anonymous and (identity.user is None or not self.checks_names)
         if identity.is_stored:
             main, stored = self.settings.passwords, self.stored_users
-            if main is None or stored is None or identity.listener in self.settings.listener_passwords:
+            if main is None or stored is None or identity.listener in self._listeners_with_other_file:
                 return False
             return identity.owner in stored and identity.owner not in main.hashes
         if not identity.by_password and self._plugins_check_logins:
@@ -206,6 +206,12 @@ class ConfiguredAuthenticator:
     def _plugins_check_logins(self) -> bool:
         return self.plugins is not None and self.plugins.checks_logins
 
+    @cached_property
+    def _listeners_with_other_file(self) -> set[str]:
+        """Where stored users can't log in. A listener may also name the main password file as its own."""
+        main, own = self.settings.passwords, self.settings.listener_passwords
+        return {name for name, file in own.items() if main is None or file.path.absolute() != main.path.absolute()}
+
     def _check_certificate(self, login: Login, name: str, claimed: str | None) -> Answer | Awaitable[Answer]:
         if claimed not in (None, name):
             return _delayed(_refusal(f"the certificate belongs to {name!r}, but the user name is {claimed!r}"))
@@ -219,7 +225,7 @@ class ConfiguredAuthenticator:
     def _check_stored(self, login: Login, user: str) -> Answer | Awaitable[Answer] | None:
         """Like `_check`, but return None if the listener has no such stored user."""
         stored = self.stored_users
-        if stored is None or login.listener in self.settings.listener_passwords:
+        if stored is None or login.listener in self._listeners_with_other_file:
             return None
         secret = login.password or b""
         is_correct = stored.is_correct(user, secret)

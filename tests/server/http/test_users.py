@@ -22,7 +22,7 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("users")
     add_users(folder / "passwd", "office")
     add_users(folder / "own", "guest")
-    listeners = {"local": {}, "own": {"auth": {"password_file": "own"}}}
+    listeners = {"local": {}, "own": {"auth": {"password_file": "own"}}, "same": {"auth": AUTH}}
     with SiteBroker(folder, listeners, auth=AUTH | {"plugins": PLUGIN}) as broker:
         yield broker
         assert not broker.lines("Traceback|ERROR")
@@ -55,6 +55,15 @@ def test_a_user_logs_in_only_with_its_secret_and_only_where_the_main_file_applie
     site.wait_for_line("users made: 'probe'")
     assert not site.lines(made["password"].decode())
     assert not any(made["password"] in path.read_bytes() for path in site.data.rglob("*") if path.is_file())
+
+
+def test_a_user_logs_in_and_stays_at_a_listener_that_names_the_main_file_itself(site):
+    made = login(ask_users(site, "POST users", name="visitor"))
+    with site.dial("same") as device:
+        assert return_code(device, **made) == 0
+        add_users(site.directory / "own", "another-guest")
+        site.reload()
+        device.ping()
 
 
 def test_a_removal_ends_the_connection_and_frees_the_client_id_although_a_plugin_checks_logins(site):
