@@ -71,9 +71,11 @@ class Draft:
         """Return the `chainfile` of a listener. mosquitto completes a single certificate from `cafile` and `capath`."""
         if self.read(certfile, _MAX_CERTIFICATE_BYTES).count(b"-----BEGIN CERTIFICATE-----") != 1:
             return None
-        capath = block.peek("capath")
+        cafile, capath = block.take("cafile"), block.peek("capath")
+        if cafile is not None and capath is not None and self.is_of_system(capath):
+            capath = None  # devices have these roots already, and a copy of `cafile` would miss its renewal
         has_folder = capath is not None and any(self._trusted(capath).glob(_HASHED_NAME))
-        return self.authorities(name, block.take("cafile"), block.take("capath") if has_folder else None)
+        return self.authorities(name, cafile, block.take("capath") if has_folder else None)
 
     def is_of_system(self, line: Line) -> bool:
         """Return whether a line names all authorities of the system. A bundle that is there keeps its own path."""

@@ -217,7 +217,8 @@ def test_both_brokers_admit_the_same_clients_over_tls(lines, admitted, tmp_path)
             assert [admits(proofs) for proofs in ("certificate", "password", "certificate and password")] == admitted
 
 
-def test_devices_that_know_only_the_root_get_the_chain_also_after_a_renewal(tmp_path):
+@pytest.mark.parametrize("more", ["", "capath /etc/ssl/certs"])
+def test_devices_that_know_only_the_root_get_the_chain_also_after_a_renewal(tmp_path, more):
     root = Authority(tmp_path / "root")
     certfile, keyfile, chain = (tmp_path / name for name in ("cert.pem", "privkey.pem", "chain.pem"))
 
@@ -229,7 +230,8 @@ def test_devices_that_know_only_the_root_get_the_chain_also_after_a_renewal(tmp_
         chain.write_bytes(issuer.cafile.read_bytes())
 
     renew()
-    site = Installation(tmp_path, f"allow_anonymous true\ncafile {chain}\ncertfile {certfile}\nkeyfile {keyfile}")
+    files = f"cafile {chain}\ncertfile {certfile}\nkeyfile {keyfile}\n{more}"
+    site = Installation(tmp_path, f"allow_anonymous true\n{files}")
     site.run_import()
     device = ssl.create_default_context(cafile=root.cafile)
     device.load_cert_chain(Authority(tmp_path / "maker").client("device").both)  # no broker may ask for it
