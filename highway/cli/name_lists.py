@@ -52,6 +52,8 @@ def read_names(text: str, source: str) -> NameList:
         if len(rows) > 1 and _SECRETS.fullmatch(rows[0].cells[0]):
             raise _error(rows[0].place, "this is the column of the secrets; pass that of the names")
         return NameList([(row.place, row.cells[0]) for row in rows], "")
+    if is_table and len(rows) > 1 and _is_title(*rows[:2]):
+        raise _error(rows[0].place, "this looks like a title above the headings; remove the line")
     head, names = rows[0].cells, []
     for place, cells in rows[1:]:
         if cells == head:  # several outputs in one file
@@ -79,6 +81,12 @@ def find_title(found: NameList, users: Container[str]) -> tuple[str, str] | None
         lacks_number = not _DIGIT.search(first) and all(_DIGIT.search(name) or name in users for name in others)
         is_doubtful = is_above_heading or has_only_space or lacks_number
     return found.names[0] if is_doubtful else None
+
+
+def _is_title(first: Row, second: Row) -> bool:
+    """Return whether a row is a title in the plural, such as `Devices`, above a row of headings."""
+    titles, headings = ([cell for cell in row.cells if cell] for row in (first, second))
+    return len(titles) == 1 < len(headings) and titles[0].lower().endswith("s") and any(map(_is_heading, headings))
 
 
 def _is_heading(text: str) -> bool:

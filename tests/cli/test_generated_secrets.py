@@ -71,6 +71,7 @@ def test_names_are_read_from_standard_input(from_input, encoding):
         (b"=1+1\n", "formula"),
         (b"a\nb,SECRET\n", "standard input:2: several columns"),
         (b"Our fleet\nuser;hall\na;SECRET\n", "standard input:2: several columns"),
+        (b"Devices;;\n;;\nNo;Name;Key\n1;a;SECRET\n", "standard input:1: this looks like a title"),
         (b"name,device\na,SECRET\n", "standard input:1: several columns could have the names"),
         (b"user,secret\n,SECRET\n", "standard input:2: no name"),
         (b"user,secret\na,SECRET\nTotal\n", "standard input:3: the headings have 2 columns"),
