@@ -75,7 +75,8 @@ def _access_summary(settings: Settings) -> str:
     known = []
     if auth.password_files:
         users = {user for passwords in auth.password_files.values() for user in passwords.hashes}
-        known.append(f"{counted(len(users), 'user')} with a password")
+        stored = "" if auth.passwords is None else " and any stored users"  # the storage isn't open yet
+        known.append(f"{counted(len(users), 'user')} with a password{stored}")
     if auth.plugins:
         known.append("clients that a plugin accepts")
     if any(auth.at(name).login != "password" for name in listeners):
