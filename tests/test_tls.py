@@ -32,6 +32,7 @@ PEM = serialization.Encoding.PEM
 HERE = x509.IPAddress(ipaddress.ip_address("127.0.0.1"))
 REFUSAL = b"\x20\x03\x00\x87\x00"  # a CONNACK, which shows that the client has accepted the server
 ACCEPTED = "not authorized"
+RESET = object()  # in place of a context: a server without TLS that closes with unread bytes, as mosquitto does
 
 
 def homemade(folder, common_name, *names, key=None, days=30):
@@ -60,8 +61,8 @@ def serving(context):
     def serve():
         with server.accept()[0] as plain, suppress(OSError):
             plain.settimeout(PATIENCE_S)
-            if context is None:
-                plain.recv(10_000)
+            if context in (None, RESET):
+                plain.recv(10_000 if context is None else 1)
                 return
             with context.wrap_socket(plain, server_side=True) as secure:
                 secure.recv(1000)
@@ -126,6 +127,7 @@ def test_each_failure_says_what_to_change(tmp_path, error_of):
     context, cafile = homemade(tmp_path, "127.0.0.1", days=-1)
     assert "has expired; check the clock" in error_of(context, "127.0.0.1", cafile)
     assert "is that a tls port?" in error_of(None, "127.0.0.1", cafile).lower()
+    assert "is that a tls port?" in error_of(RESET, "127.0.0.1", cafile).lower()
 
 
 def test_a_bridge_accepts_a_short_key_with_the_ciphers_that_its_error_names(tmp_path):

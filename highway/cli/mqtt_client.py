@@ -189,11 +189,11 @@ def explained(connection: Connection) -> Iterator[None]:
         raise CommandError(f"no answer from {connection}", Exit.TIME_OUT) from error
     except ssl.SSLCertVerificationError as error:
         raise CommandError(f"the certificate of {connection} is invalid: {explain(error, '--cafile')}") from error
-    except ssl.SSLError as error:
-        text = f"TLS handshake with {connection} failed: {explain(error, '--cafile')}"
-        raise CommandError(text) from error
     except OSError as error:
         text = f"no connection to {connection}: {error.strerror or error}; is a broker running there?"
+        # mosquitto resets a connection that begins with TLS at a port without.
+        if isinstance(error, ssl.SSLError) or (connection.tls and isinstance(error, ConnectionResetError)):
+            text = f"TLS handshake with {connection} failed: {explain(error, '--cafile')}"
         raise CommandError(text) from error
 
 
