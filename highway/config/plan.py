@@ -17,7 +17,7 @@ from highway.config.access import HttpTokens
 from highway.config.schema import HttpSection, ListenerSection
 from highway.config.secret_files import is_credential
 from highway.config.settings import Settings, to_settings
-from highway.config.topic_entries import OTHER_LOG, Coverage
+from highway.config.topic_entries import BUILT_IN_LOGS, OTHER_LOG, Coverage
 from highway.config.yaml_output import to_tree
 from highway.log_lines import counted, hide_credentials
 from highway.mqtt.topics import intersection
@@ -176,7 +176,7 @@ def make_plan(
         *_content_changes(old, new),
         *_token_changes(old.http_tokens, tokens),
     ]
-    removed = {log.name for log in old.logs}.intersection(stored) - {OTHER_LOG, *(log.name for log in new.logs)}
+    removed = {log.name for log in old.logs}.intersection(stored) - BUILT_IN_LOGS - {log.name for log in new.logs}
     warnings = (*new.warnings, unnamed_logs_warning(removed)) if removed else new.warnings
     return Plan(tuple(changes), (*warnings, *_credential_warnings(new)))
 

@@ -15,6 +15,7 @@ from highway.config.yaml_loader import Document
 OTHER_LOG = "other"
 OTHER_FILTER = "#"
 DOLLAR_LOG, ALARMS_LOG = "_dollar", "_alarms"  # no entry of an operator can have these names
+BUILT_IN_LOGS = frozenset({OTHER_LOG, DOLLAR_LOG, ALARMS_LOG})  # they need no entry
 
 _NOT_IN_NAMES = re.compile(r"[^a-z0-9_]+")
 _MAX_NAME = 64

@@ -13,7 +13,7 @@ from highway.clock import SystemClock
 from highway.config import Settings, Source
 from highway.config.last_run import descriptions_after, descriptions_of, record_run
 from highway.config.plan import unnamed_logs_warning
-from highway.config.topic_entries import OTHER_LOG
+from highway.config.topic_entries import BUILT_IN_LOGS
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
 from highway.log_lines import LogHandler
 from highway.metrics import Histogram
@@ -36,7 +36,7 @@ logger = logging.getLogger("highway.server")
 
 def _warn_of_unnamed_logs(storage: Engine, settings: Settings) -> None:
     """Warn of stored logs without a topic entry: the list of topics may be incomplete by mistake."""
-    unnamed = logs_with_messages(storage) - {OTHER_LOG, *(log.name for log in settings.logs)}
+    unnamed = logs_with_messages(storage) - BUILT_IN_LOGS - {log.name for log in settings.logs}
     if unnamed:
         logger.warning("configuration: %s", unnamed_logs_warning(unnamed))
 

@@ -176,6 +176,14 @@ def test_removing_the_entry_of_a_log_with_messages_needs_consent(plan):
     assert found.warnings == ("no topic entry for logs that hold messages: telemetry; is the list of topics complete?",)
 
 
+@pytest.mark.parametrize(
+    ("log", "change"), [("_alarms", (", silent_after: 1m", "")), ("_dollar", ("unmatched: reject", "unmatched: store"))]
+)
+def test_a_log_of_the_broker_needs_no_entry(plan, log, change):
+    base = "topics: [{topic: a/#, log: a1, silent_after: 1m}]\nunmatched: reject\n"
+    assert not plan(change, base=base, stored={log}).warnings
+
+
 def test_each_log_of_a_per_topic_entry_has_its_own_deletion(plan):
     base = "topics: [{topic: a/#, log: a1, per_topic: true}]\n"
     doomed = {f"a1/{topic}": Deletion(f"a1/{topic}", 2, 5, 9, 0, 5) for topic in ("a/x", "a/y")}
