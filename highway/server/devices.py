@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.broker import Broker
+from highway.broker.access.authorisation import is_alarm
 from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign_of_life
 from highway.broker.extensions.bridge_properties import original_time_ms
 from highway.broker.message import has_no_publisher
@@ -54,6 +55,11 @@ class Rule(NamedTuple):
 
 
 _NO_RULE = Rule(0, "", None)
+
+
+def _find_rule(by_filter: TopicMap[Rule], topic_name: bytes) -> Rule:
+    # The entry for the sensors of a gateway also matches its alarms, which should be rare.
+    return _NO_RULE if is_alarm(topic_name) else min(by_filter.match(topic_name), default=_NO_RULE)
 
 
 class _Due(NamedTuple):
@@ -146,7 +152,7 @@ class DeviceWatch:
                 by_filter: TopicMap[Rule] = TopicMap()
                 for place, entry in reversed(list(enumerate(entries))):
                     by_filter.set(entry.topic.encode(), Rule(place, entry.log, entry.silent_after))
-                self._rules = TopicCache(2 * MAX_TOPICS, lambda name: min(by_filter.match(name), default=_NO_RULE))
+                self._rules = TopicCache(2 * MAX_TOPICS, partial(_find_rule, by_filter))
         return self._rules
 
     async def in_steps(self) -> AsyncIterator[list[tuple[bytes, Device]]]:

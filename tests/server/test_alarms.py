@@ -109,6 +109,13 @@ def test_a_silence_and_a_return_wait_for_an_offline_subscriber(site):
     assert [message.topic for message in everything.messages()] == ["road/1", "unwatched", "road/1"]
 
 
+def test_the_alarms_of_a_gateway_do_not_go_silent(site):
+    site.send("road/1", "road/$highway/alarms/1")
+    site.wait(LIMIT_S + 2)
+    assert site.states() == [("road/1", "silent")]
+    assert site.watch.silent == {"road": 1}
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_each_change_is_sent_once_whatever_stops_the_broker(site, seed):
     chance, names = random.Random(seed), [f"road/{number}" for number in range(5)]

@@ -325,6 +325,13 @@ def test_a_rule_for_all_topics_does_not_check_alarms(site):
     assert (site.changes(), site.changes()) == ([("above", 31)], [])
 
 
+def test_the_alarm_of_a_gateway_is_no_reading(site):
+    site.reload({"topic": "site7/#", "fields": {"value": {"alarm": {"above": 8}}}})
+    site.send("site7/cold/1", b"9")
+    site.send("site7/$highway/alarms/cold/1", {"topic": "cold/1", "state": "above", "field": "value", "value": 9})
+    assert [one["topic"] for one in site.alarms()] == ["site7/cold/1"]
+
+
 def test_quiet_topics_make_room_for_new_ones(site, monkeypatch):
     monkeypatch.setattr(sensors, "MAX_TOPICS", 3)
     monkeypatch.setattr(check, "_CROWDED_TOPICS", 2)

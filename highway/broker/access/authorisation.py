@@ -522,6 +522,11 @@ def sensor_of(topic: bytes) -> bytes:
     return topic[len(ALARMS) :] if topic.startswith(ALARMS) and not has_wildcard(topic) else b""
 
 
+def is_alarm(topic_name: bytes) -> bool:
+    """Return whether a topic is that of an alarm, also below the prefix of a gateway: site7/$highway/alarms/cold/box."""
+    return ALARMS in topic_name
+
+
 def is_brokers_own(topic_name: bytes) -> bool:
     """Return whether no client may publish on a topic name."""
     return topic_name.startswith(ALARMS) or is_reserved(topic_name)

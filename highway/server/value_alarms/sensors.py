@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 from pydantic_core import from_json, to_json
 
 from highway.broker import Broker
-from highway.broker.access.authorisation import ALARMS
+from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
 from highway.config.alarms import MAX_TEXT_CHARS
 from highway.errors import StorageError
@@ -134,8 +134,8 @@ class Sensors:
                     self._send(topic_name, changes, time_ms, time_ms, entry.silent_after_ms)
 
     def _add(self, topic_name: bytes, values: Sequence[Any]) -> _Sensor | None:
-        # A rule for the alarms themselves would feed on its own messages.
-        if values.count(None) == len(values) or topic_name.startswith(ALARMS):
+        # A rule for the alarms themselves would feed on its own messages, or repeat those of a gateway.
+        if values.count(None) == len(values) or is_alarm(topic_name):
             return None
         if len(topic_name) > MAX_TOPIC_BYTES or len(self.topics) >= MAX_TOPICS:
             self.refused = topic_name
