@@ -67,7 +67,10 @@ def _time(milliseconds: int) -> str:
 
 def _quantity(value: object, unit: str) -> str:
     # Ten digits hide the noise of arithmetic, and still tell a value from its limit.
-    text = f"{value:.10g}" if isinstance(value, float) else json.dumps(value, ensure_ascii=False)
+    if isinstance(value, float):
+        text = f"{value:.0f}" if 1e9 <= abs(value) < 1e16 else f"{value:.10g}"  # a meter's count needs no exponent
+    else:
+        text = json.dumps(value, ensure_ascii=False)
     return _line(f"{text} {unit}", _MAX_NAME_CHARS)
 
 

@@ -37,6 +37,7 @@ def alarm(topic=TOPIC, **fields):
         ({**TEMP, "state": "above", "value": 0.1 + 0.2}, f"cold/box: temp is 0.3 °C, above the limit of -15 °C {AT}"),
         ({**TEMP, "state": "below", "value": -16}, f"cold/box: temp is -16 °C, below the limit of -15 °C {AT}"),
         ({**TEMP, "state": "ok", "value": -20.0}, f"cold/box: temp is back to normal at -20 °C {AT}"),
+        ({**TEMP, "state": "ok", "value": 12345678901.0}, f"cold/box: temp is back to normal at 12345678901 °C {AT}"),
         ({**TEMP, "state": "ok", "value": None}, f"cold/box: temp had an alarm, and is no longer watched {AT}"),
         (
             {**TIMES, "state": "equals", "field": "leak", "value": True, "limit": True},
