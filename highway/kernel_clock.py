@@ -4,7 +4,6 @@ Run as a script, this file makes the system call once, to show that it survives 
 """
 
 import ctypes
-import resource
 import subprocess
 import sys
 from collections.abc import Callable
@@ -75,6 +74,8 @@ def _child_survives_call() -> bool:
 
 
 if __name__ == "__main__":
+    import resource  # Windows lacks it, and the command must get far enough to say that it doesn't run there
+
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # SIGSYS would leave a core dump
     ctypes.CDLL(None).adjtimex(ctypes.byref(Timex()))
     sys.stdout.buffer.write(_SURVIVED)

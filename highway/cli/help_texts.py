@@ -34,7 +34,7 @@ SECTIONS = {
         "retained": "List and delete the retained messages of the running broker.",
     },
     "Control access": {
-        "users": "Manage the users in the password file of `auth: password_file:`.",
+        "users": "Manage the users in the password file, or those stored in the running broker.",
         "acl": "Test the access rules, and import those of mosquitto.",
         "ban": "Keep users, client ids and addresses from connecting to the running broker.",
     },

@@ -48,7 +48,9 @@ _OWN_HEADINGS = re.compile(r"\W*user\W+secret\W*")
 
 @click.group(cls=Noun)
 def users() -> None:
-    """Manage the users in the password file of `auth: password_file:`, or with --stored those in a running broker.
+    """Manage the users in the password file, or those stored in the running broker.
+
+    The file is that of `auth: password_file:`. With --stored, the commands change the broker's own users instead.
 
     A running broker reads the changed file with `highway reload`. The commands ask for passwords, or read one line from
     standard input. Passwords are never arguments, because all users of the machine can see those.

@@ -13,6 +13,7 @@ import logging
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -43,6 +44,8 @@ logger = logging.getLogger("highway.server")
 
 # Connections that wait in the kernel to be accepted. A fleet reconnects all at once.
 BACKLOG = 4096
+# Pythons that are built for old systems, such as conda's, lack the name.
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
 # Connections accepted in one turn. Their CONNECTs arrive together, and all other clients wait for these logins.
 ACCEPT_BATCH = 32
 # Delay before the next attempt when no file descriptors or memory are left; asyncio uses the same.
@@ -140,8 +143,9 @@ class OpenListener:
             opened.setblocking(False)
             # Accepted sockets inherit these options.
             opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            with contextlib.suppress(AttributeError, OSError):  # not every system has it
-                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_WAITING_BYTES)
+            if _TCP_NOTSENT_LOWAT:
+                with contextlib.suppress(OSError):  # some sandboxes lack it
+                    opened.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, MAX_WAITING_BYTES)
             self._sockets.append(opened)
 
     def start(self) -> None:

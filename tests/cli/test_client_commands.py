@@ -42,8 +42,11 @@ def closed_port():
         (["fetch", "a/+", "1"], "invalid topic 'a/+': a wildcard in a topic name"),
         (["fetch", "a"], "Missing argument 'OFFSET'"),
         (["fetch", "a", "x"], "'x' is not a valid integer"),
-        (["pub", "-t", "a", "-n", "--cafile", "gone"], "Invalid value for --cafile: gone: No such file or directory"),
-        (["pub", "-t", "a", "-n", "--cafile", "."], "Invalid value for --cafile: .: "),
+        (
+            ["pub", "-t", "a", "-n", "--cafile", "gone"],
+            "Invalid value for --cafile: gone can't be used: No such file or directory",
+        ),
+        (["pub", "-t", "a", "-n", "--cafile", "."], "Invalid value for --cafile: . can't be used: "),
         (["sub", "-t", "a", "--cert", "x"], "--cert and --key need --cafile"),
         (["sub", "-t", "a", "--key", "x"], "--cert and --key need --cafile"),
         (["fetch", "a", "1", "--cafile", "x", "--key", "x"], "--key needs --cert"),

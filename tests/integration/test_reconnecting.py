@@ -178,8 +178,10 @@ def test_a_returning_session_is_told_which_messages_retention_deleted(
         number = int(message.payload.split()[0])
         gap = [("gap", f"{expected}-{number - 1}"), ("gap-reason", "retention")] if number > expected else []
         assert gaps_of(message) == gap
-        assert number >= at_least
-        assert not message.dup
+        is_kept = number < held  # the broker has copied the unacknowledged messages
+        assert number >= at_least or is_kept
+        assert message.dup == is_kept
+        assert number == expected or expected >= held
         expected = number + 1
 
 

@@ -22,13 +22,18 @@ def name_of(found):
     return name_of(type(found))
 
 
+def _reference_counts(objects):
+    return {id(found): sys.getrefcount(found) for found in objects}
+
+
 def find_garbage():
     """Return, for the id of each object that is garbage, its name and the ids of the objects that it refers to.
 
     `gc.DEBUG_SAVEALL` would miss cycles through a generator: the collector closes it first, which frees them.
     """
     objects = gc.get_objects()
-    outside = {id(found): sys.getrefcount(found) - 3 for found in objects}  # less the list, `found` and the argument
+    (own,) = _reference_counts([[]]).values()  # those of the list and of counting, which depend on the Python
+    outside = {key: count - own for key, count in _reference_counts(objects).items()}
     targets = {id(found): [id(target) for target in gc.get_referents(found)] for found in objects}
     for target in chain.from_iterable(targets.values()):
         if target in outside:

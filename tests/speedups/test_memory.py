@@ -39,7 +39,9 @@ def with_new_lists(arguments):
 
 
 def call(function, arguments):
-    with suppress(TypeError, ValueError, IndexError, OverflowError, SystemError):
+    with suppress(
+        TypeError, ValueError, IndexError, OverflowError, SystemError, DeprecationWarning
+    ):  # 3.15: an overflow
         function(*with_new_lists(arguments))
 
 

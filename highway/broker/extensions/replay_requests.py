@@ -51,7 +51,7 @@ _YEAR = re.compile(rb"[0-9]{4}-")
 _DAY = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 _DIGITS = re.compile(rb"[0-9]{1,19}")
 _AGE = re.compile(rb"([0-9]{1,12})([smhd])")
-_RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)", re.ASCII)
+_RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT([01]\d|2[0-3]):\d\d:\d\d(\.\d{1,9})?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)", re.ASCII)
 _UNIT_MS = {b"s": 1000, b"m": 60_000, b"h": 3_600_000, b"d": 86_400_000}
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 

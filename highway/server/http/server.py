@@ -12,10 +12,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from highway.config.schema import HttpSection
 from highway.config.units import format_address
@@ -87,7 +88,11 @@ class HttpServer:
         self._reloader.on_new_tokens = application.close_tcp_connections
         if self._admin_socket is not None:
             served, self._admin_socket = self._admin_socket, None
-            server = await self._loop.create_unix_server(application.new_protocol, sock=served, backlog=_BACKLOG)
+            # From 3.13 on, asyncio would look for the file at the socket's address, which for a long path isn't valid any more.
+            own_cleanup: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+            server = await self._loop.create_unix_server(
+                application.new_protocol, sock=served, backlog=_BACKLOG, **own_cleanup
+            )
             self._servers.append(server)
         if settings is None:
             return
