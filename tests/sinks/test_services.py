@@ -96,7 +96,7 @@ def test_an_unknown_address_does_not_let_the_others_get_the_mail_again(more):
         assert "not all recipients" in send(server.url + more, "warm")
         assert server.texts() == ["warm"]
         with pytest.raises(TargetError, match="550"):
-            send(server.url.replace("anna", "gone"), "warm")
+            send(server.url.replace("operator", "gone"), "warm")
 
 
 def test_errors_say_why_and_neither_they_nor_the_log_show_a_secret(web, caplog, monkeypatch):
