@@ -10,7 +10,7 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from highway.config.text_files import TextFileError, decode_text, read_bytes
+from highway.config.text_files import TextFileError, decode_text, read_bytes, why_unreadable
 from highway.errors import HighwayError
 
 _MAX_BYTES = 1024 * 1024
@@ -62,7 +62,7 @@ def read_private_file(path: Path, max_bytes: int) -> bytes:
             raise SecretError(f"{path}: {fault}")
         return read_bytes(path, max_bytes)
     except OSError as error:
-        raise SecretError(f"{path} can't be read: {error.strerror or error}") from error
+        raise SecretError(why_unreadable(path, error)) from error
     except TextFileError as error:
         raise SecretError(str(error)) from error
 

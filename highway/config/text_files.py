@@ -6,6 +6,8 @@ image or a device, so the kind and the size of a file are checked before it is r
 
 import codecs
 import io
+import os
+import pwd
 import re
 import stat
 from collections.abc import Iterator
@@ -44,6 +46,18 @@ def is_special_file(path: Path) -> bool:
     return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
 
 
+def why_unreadable(path: Path, error: OSError) -> str:
+    """Return the text of an error. A refusal names the user, because root may see the error of a broker at a reload."""
+    text = f"{path} can't be read: {error.strerror or error}"
+    if not isinstance(error, PermissionError):
+        return text
+    try:
+        user = pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:  # usual in a container
+        user = str(os.geteuid())
+    return f"{text} for the user {user}; check the owner, group and mode of the file and its folders"
+
+
 def read_bytes(path: Path, max_bytes: int) -> bytes:
     """Return the content of a regular file of at most `max_bytes`. Raises TextFileError, with an OSError as its cause."""
     if is_special_file(path):
@@ -55,7 +69,7 @@ def read_bytes(path: Path, max_bytes: int) -> bytes:
             if len(data) <= max_bytes:
                 return data
     except OSError as error:
-        raise TextFileError(f"{path} can't be read: {error.strerror or error}") from error
+        raise TextFileError(why_unreadable(path, error)) from error
     raise TextFileError(f"{path} can't be read: it has more than {format_size(max_bytes)}; is it the right file?")
 
 

@@ -110,7 +110,8 @@ def test_a_missing_file_is_reported(write, tmp_path, key):
 def test_an_unreadable_file_is_reported(write, tmp_path):
     secret = tmp_path / "secret.key"
     secret.touch(mode=0)
-    assert the_problem(write(keyfile=secret), "keyfile") == f"{secret} can't be read: Permission denied"
+    problem = the_problem(write(keyfile=secret), "keyfile")
+    assert problem.startswith(f"{secret} can't be read: Permission denied for the user ")
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,10 @@
 """Text files as editors save them, and files that are no text."""
 
+import errno
 import os
+import pwd
 import tracemalloc
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +31,28 @@ def test_another_encoding_is_reported_with_its_place(tmp_path):
     with pytest.raises(TextFileError, match="file:2:4: byte 0xFC is not UTF-8; save the file as UTF-8"):
         read_text(path, 1000)
     assert read_text(path, 1000, errors="replace") == "a\r\n# k\ufffdche"
+
+
+@pytest.mark.parametrize("call", ["stat", "open"], ids=["closed folder", "closed file"])
+@pytest.mark.parametrize("has_name", [True, False])
+def test_a_refusal_names_the_user(call, has_name, tmp_path, monkeypatch):
+    """After `sudo highway reload`, it is the broker who may not read the file, and not root."""
+
+    def refuse(*_, **__):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    path = tmp_path / "token"
+    path.touch(0o600)
+    users = {997: pwd.struct_passwd(("highway", "x", 997, 997, "", "/", ""))} if has_name else {}
+    expected = f"token can't be read: Permission denied for the user {'highway' if has_name else 997}; check the owner"
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: 997)
+        patch.setattr(pwd, "getpwuid", users.__getitem__)
+        patch.setattr(Path, call, refuse)
+        with pytest.raises(TextFileError, match=expected):
+            read_text(path, 1000)
+        with pytest.raises(SecretError, match=expected):
+            read_secret(path)
 
 
 def test_a_large_file_is_refused_before_it_is_read(tmp_path):
