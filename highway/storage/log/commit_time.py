@@ -87,6 +87,14 @@ class CommitTime(Calendar):
     def now_ms(self) -> int:
         return self._zero_ms + round(self._clock.monotonic() * 1000)
 
+    def for_append_ms(self) -> int:
+        """Return `now_ms` for new records. After a step of the wall clock, they may belong to a new run."""
+        now_ms = self._zero_ms + round(self._clock.monotonic() * 1000)
+        if abs(self._clock.now_ms() - now_ms - self._own_shift) < _STEP_MS:
+            return now_ms
+        self.look()
+        return self.now_ms()
+
     def look(self) -> None:
         """Notice that the wall clock was set or synchronised, or that the doubt about it has ended."""
         run, now_ms = self.runs[-1], self.now_ms()

@@ -99,10 +99,7 @@ class Log:
 
     def _delta_ms(self) -> int:
         """Return the delta for the records of an append: the time since the current base time."""
-        now = self._time.now_ms()
-        if now != self.last_ms:
-            self._time.look()  # after a step of the wall clock, the records may belong to a new run
-            now = self.last_ms = self._time.now_ms()
+        now = self.last_ms = self._time.for_append_ms()
         if now - self._base_ms > MAX_DELTA_MS or not self._base_ms:
             self._base_ms = now
         return now - self._base_ms
