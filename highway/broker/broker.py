@@ -45,6 +45,8 @@ from .turns import TURN_S, Scheduler, TimerHandle
 logger = logging.getLogger("highway.broker")
 
 EXPIRY_INTERVAL_S = 30.0
+# After a start, the members of groups have this long to come back for the messages that a crash has left with them.
+MEMBERS_RETURN_S = 300.0
 # Interval at which changed positions are stored. After a crash, a QoS 1 subscriber gets the messages of at most this
 # time again.
 POSITIONS_INTERVAL_S = 1.0
@@ -112,6 +114,7 @@ class Broker:
         change_entries(core, router, groups)
         self._timers: dict[str, TimerHandle] = {}  # the next one of each regular task
         self._set_timer("expiry", EXPIRY_INTERVAL_S, self._expire)
+        self._set_timer("members", MEMBERS_RETURN_S, self.sessions.relieve_absent_members)
         self._set_timer("sys", 0, self._publish_sys)
         self._tell_time()
         run(self._store_positions())

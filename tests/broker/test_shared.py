@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.broker import MEMBERS_RETURN_S
 from highway.broker.sessions.stored_format import encode_offsets
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
@@ -122,6 +123,8 @@ def test_qos_1_messages_return_to_the_group_also_if_they_were_stored_with_their_
         retired.drop()
     getattr(harness, stop)()
     getattr(harness, stop)()
+    if stop == "kill" and not leaves:
+        harness.advance(MEMBERS_RETURN_S)
     assert take(harness.connect("stays", clean=False)) == [0, 1, 2]
     assert harness.connect("retired", clean=False).numbers() == [3]
 

@@ -63,7 +63,7 @@ def replayed(broker, topic_filter, count):
         return [message.payload for message in client.messages(count)]
 
 
-def check_sessions(broker, publisher, release, expected):
+def check_sessions(broker, publisher, release, expected, *, is_cluster=False):
     prefixes = {"replay": r"\$replay/earliest/", "offsets": r"\$log/earliest/\d+/"}
     if release == FIRST_RELEASE:
         prefixes = {"offsets": r"\$log/\d+/"}
@@ -73,8 +73,8 @@ def check_sessions(broker, publisher, release, expected):
             publisher.publish(topic, b"live")
             found = client.messages(len(expected) + 1)
             assert [message.payload for message in found] == [*expected, b"live"], name
-            # The message of a member returns to its group, which sends it as a new one.
-            resent = [] if name == "member" else expected[:1]
+            # In a cluster, the message of a member returns to its group, which sends it as a new one.
+            resent = [] if is_cluster and name == "member" else expected[:1]
             assert [message.payload for message in found if message.dup] == resent, name
             for message in found:
                 assert re.fullmatch(prefixes.get(name, "") + topic, message.topic)
@@ -158,7 +158,7 @@ def test_what_a_release_stored_opens_whole(archive, tmp_path):
         with broker, broker.client("publisher", clean=False) as publisher:
             check_messages(broker)
             check_duplicates(broker, publisher)
-            check_sessions(broker, publisher, release, [b"in flight", *MISSED])
+            check_sessions(broker, publisher, release, [b"in flight", *MISSED], is_cluster=nats is not None)
             if forwarding:
                 publisher.publish("a/out", b"out-live")
                 assert replayed(receivers.central, "site/a/out", 2) == [b"out-unsent", b"out-live"]

@@ -47,10 +47,6 @@ class Sessions(dict[str, Session]):
         for session in sorted(self.values(), key=lambda session: session.since_ms):
             self.idle.add(session)
             session.count_loaded()
-            if (
-                session.inflight and core.storage.cluster is None
-            ):  # in a cluster, the claims of a node that is gone are freed
-                return_unacknowledged(session)
         self._count()
 
     def find(self, client_id: str) -> Session | None:
@@ -141,6 +137,13 @@ class Sessions(dict[str, Session]):
     def expire(self) -> None:
         """End the sessions that have expired, in several turns of the event loop if there are many."""
         run(self._core.for_each(list(self.values()), self._end_if_expired))
+
+    def relieve_absent_members(self) -> None:
+        """Give groups the QoS 1 messages back that were stored with sessions whose clients haven't returned since the start."""
+        if self._core.storage.cluster is None:  # in a cluster, the claims of a node that is gone are freed
+            absent = [session for session in self.values() if session.connection is None and session.inflight]
+            for session in absent:
+                return_unacknowledged(session)
 
     def _end_if_expired(self, session: Session) -> None:
         if session.has_expired and self.get(session.client_id) is session and not self._is_closed:

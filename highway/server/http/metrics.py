@@ -26,7 +26,6 @@ from .openapi import PLAIN_TEXT, operation
 
 # Limits that refuse nothing. All others are counted.
 _UNCOUNTED = {
-    "max_half_open_per_address",
     "max_keep_alive",
     "max_read_delay",
     "session_expiry",

@@ -4,6 +4,8 @@ A session or group is owed a message if some filter of it matches from the publi
 A new subscription is also owed what becomes due later, and a new replay all that is stored. Nothing else may be sent.
 """
 
+import math
+
 from highway.broker.operations import administration
 from highway.storage.disk.mounts import mount_identity
 from tests.broker.model import fleet
@@ -356,7 +358,8 @@ class Ledger:
         held = {claim for one in absent for claim in one.in_flight()}
         for claim in self.group.waiting():
             is_held = claim in held or claim.sent_with == 0
-            if absent and (2 in claim.levels or claim.is_withdrawn):
+            # So does one that a crash has left with its session, for the first minutes.
+            if absent and (2 in claim.levels or claim.is_withdrawn or claim.repeats == math.inf):
                 is_held |= any(one.name in claim.begun_for for one in absent)
                 is_held |= claim.sent_with is not None and claim.repeats > 1  # by one of them, in a crash
             if not is_held and any(member.may_get(claim) for member in members):
