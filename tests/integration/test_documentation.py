@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -20,19 +21,20 @@ from tests.harness.timing import PATIENCE_S
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
 GETTING_STARTED = (ROOT / "docs" / "getting-started.md").read_text("utf-8")
-PAGES = [
+FOLDERS = (".ci", ".github", "config", "docs", "examples", "highway", "packaging", "systemd", "tests")
+FILES = sorted(
     path
-    for folder in (ROOT, *(ROOT / name for name in ("docs", "examples", "highway", "systemd")))
-    for path in (folder.glob("*.md") if folder == ROOT else folder.rglob("*.md"))
-]
+    for path in (*ROOT.iterdir(), *(path for name in FOLDERS for path in (ROOT / name).rglob("*")))
+    if path.is_file() and not {"__pycache__", "node_modules"} & set(path.relative_to(ROOT).parts)
+)
+PAGES = [path for path in FILES if path.suffix == ".md"]
 MANUAL = sorted((ROOT / "docs").glob("*.md"))
-# These pages are for looking things up. All others are guides.
-REFERENCES = {"architecture.md", "configuration.md", "metrics.md", "performance.md"}
+CODE_BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 
 
 def blocks(text: str, kind: str) -> list[str]:
-    """Return the code blocks of a language."""
-    return re.findall(rf"^```{kind}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    """Return the code blocks of a language, also those in the items of a list."""
+    return [textwrap.dedent(code) for _, language, code in CODE_BLOCK.findall(text) if language == kind]
 
 
 def section(page: str, title: str) -> str:
@@ -40,21 +42,41 @@ def section(page: str, title: str) -> str:
     return page.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
-def anchors(page: str) -> set[str]:
+def prose(page: Path) -> str:
+    """Return a page without its code blocks, whose comments look like headings."""
+    return CODE_BLOCK.sub("", page.read_text("utf-8"))
+
+
+def anchor_of(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+
+
+def anchors(page: Path) -> set[str]:
     """Return the anchors of all headings of a page."""
-    headings = re.findall(r"^#+ (.+)$", page, re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return set(map(anchor_of, re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)))
+
+
+def leads_somewhere(path: Path, anchor: str) -> bool:
+    return path.exists() and (not anchor or anchor in anchors(path))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text("utf-8")):
-        if target.startswith(("http://", "https://")):
-            continue
-        name, _, anchor = target.partition("#")
-        path = page.parent / name if name else page
-        assert path.exists(), target
-        assert not anchor or anchor in anchors(path.read_text("utf-8")), target
+    links = re.findall(r"\]\((?!https?://)([^)\s#]*)#?([^)\s]*)\)", prose(page))
+    broken = [link for link in links if not leads_somewhere(page.parent / link[0] if link[0] else page, link[1])]
+    assert broken == []
+
+
+def test_the_pages_that_code_and_shipped_files_name_exist() -> None:
+    """A page is named by its path, with an anchor or as `"Heading" in PATH`."""
+    mention = re.compile(r'(?:"([^"\n]+)" in )?\b(docs/[\w-]+\.md)(?:#([\w-]+))?')
+    broken = [
+        (str(path.relative_to(ROOT)), heading, name, anchor)
+        for path in FILES
+        for heading, name, anchor in mention.findall(path.read_bytes().decode("utf-8", "replace"))
+        if not leads_somewhere(ROOT / name, anchor or anchor_of(heading))
+    ]
+    assert broken == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -62,10 +84,9 @@ def test_commands_have_no_comments_which_zsh_does_not_accept(page: Path) -> None
     assert not re.findall(r"^\$ .*\s#\s.*", "\n".join(blocks(page.read_text("utf-8"), "console")), re.MULTILINE)
 
 
-def test_each_guide_ends_with_its_limits() -> None:
-    guides = [page for page in MANUAL if page.name not in REFERENCES]
-    last_headings = {page.name: re.findall(r"^## (.+)", page.read_text("utf-8"), re.MULTILINE)[-1] for page in guides}
-    assert last_headings == dict.fromkeys(last_headings, "Limits")
+def test_the_limits_of_a_page_are_its_last_section() -> None:
+    headings = {page.name: re.findall(r"^## (.+)", prose(page), re.MULTILINE) for page in MANUAL}
+    assert [name for name, found in headings.items() if "Limits" in found[:-1]] == []
 
 
 def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
@@ -81,9 +102,10 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
     assert [(page.name, found) for page in pages for found in mention.findall(page.read_text("utf-8"))] == []
 
 
-def test_the_readme_lists_every_page_of_the_manual() -> None:
-    listed = re.findall(r"^\| \[.+?\]\(docs/(.+?)\)", section(README, "Documentation"), re.MULTILINE)
-    assert sorted(listed) == [page.name for page in MANUAL]
+def test_the_index_lists_every_page_of_the_manual() -> None:
+    index = ROOT / "docs" / "README.md"
+    listed = re.findall(r"^\| \[.+?\]\(([\w-]+\.md)\)", prose(index), re.MULTILINE)
+    assert sorted(listed) == [page.name for page in MANUAL if page != index]
 
 
 def alternatives(pattern: str) -> list[str]:
