@@ -22,6 +22,15 @@ This page lists all keys with their defaults. [highway.yaml](../config/highway.y
 show them in use, with the reasons. [Operations](operations.md#change-the-configuration) explains how to change the configuration of a
 running broker.
 
+Values come from these places, and a later one wins:
+
+1. the defaults,
+2. the file that `highway serve -c FILE` names,
+3. the files `conf.d/*.yaml` beside it, in the order of their names,
+4. environment variables such as `HIGHWAY__LISTENERS__LOCAL__PORT=1884`.
+
+A file in `conf.d` adds keys to a section, and items to a list. `null` removes a key, as in `listeners: {local: null}`.
+
 ## Writing values
 
 | value | forms | refused as ambiguous |

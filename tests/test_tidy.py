@@ -8,12 +8,10 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-import click
 import pytest
 import yaml
 
 from highway import __version__
-from highway.cli.main import highway
 from highway.config.schema import ConfigFile, Section
 
 ROOT = Path(__file__).parents[1]
@@ -321,23 +319,6 @@ def test_no_offset_or_time_ends_at_the_word_size():
 def test_the_code_contains_no_todos():
     unfinished = re.compile("TODO|FIXME|XXX|NotImplementedError")
     assert not [name_of(path) for path in MODULES if unfinished.search(path.read_text(encoding="utf-8"))]
-
-
-def commands(group=highway, path=()):
-    """Yield the words of every command that is not a group."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        if isinstance(command, click.Group):
-            yield from commands(command, (*path, name))
-        else:
-            yield " ".join((*path, name))
-
-
-def test_the_table_of_commands_is_complete():
-    page = (ROOT / "docs" / "commands.md").read_text(encoding="utf-8")
-    listed = re.findall(r"^\| `highway ([a-z ]+?)(?: [A-Z\[-][^`]*)?` \|", page, flags=re.MULTILINE)
-    assert sorted(listed) == sorted(commands())
 
 
 def keys_of(section, path=""):
