@@ -79,17 +79,22 @@ class TlsSection(Section):
     """Refuse clients without a certificate from cafile."""
     crlfile: FilePath | None = None
     """Lists of revoked certificates, one from each authority in cafile that signs clients. A reload disconnects revoked
-    clients."""
+    clients. If a list is missing or has expired, the broker refuses all clients of that authority. It warns after half
+    of a list's life, but 3 to 14 days before its end."""
     login: Literal["either", "certificate", "password"] | None = None
     """Where the user name comes from. certificate: from its common name; a user name and password are ignored.
     password: from the login; with require_certificate, a client needs a certificate too. either (the default): from the
-    login if the client sends a password, otherwise from the certificate."""
+    login if the client sends a password, otherwise from the certificate. mosquitto's `use_identity_as_username` is
+    certificate if true, and password if false."""
     chainfile: FilePath | None = None
     """Certificates of the issuers, for a certfile that has only the server's own. A listener with cafile finds them
     there instead."""
     ciphers: Ciphers | None = None
-    """Ciphers of TLS 1.2, as a list of OpenSSL such as ECDHE+AESGCM. Default: AES and ChaCha20, also without forward
-    secrecy."""
+    """Ciphers of TLS 1.2, as a list of OpenSSL, which skips unknown names. The default is AES and ChaCha20, also without
+    forward secrecy, with RSA keys from 2,048 bits and signatures from SHA-256. `ECDHE+AESGCM:ECDHE+CHACHA20` demands
+    forward secrecy. `DEFAULT:@SECLEVEL=1` accepts keys of 1,024 bits, `DEFAULT:@SECLEVEL=0` also SHA-1, and
+    `ALL:@SECLEVEL=0` also rare ciphers such as CCM8. No list turns off encryption or certificates, and listeners have
+    no DHE."""
 
     @property
     def files(self) -> list[Path]:
@@ -104,7 +109,8 @@ class ListenerAuthSection(Section):
     anonymous: bool = False
     """Whether clients may connect without a user name."""
     password_file: str | None = Field(None, min_length=1)
-    """Users of this listener, and hashes of their passwords. Default: the file of `auth`."""
+    """Users of this listener, and hashes of their passwords. Default: the file of `auth`. The same name in two files is
+    the same user. Stored users log in only at listeners with the file of `auth`."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
@@ -121,7 +127,8 @@ class ProxySection(Section):
     """The proxies through which all clients of this listener connect. Sessions, limits and bans use the client's address."""
 
     header: Literal["proxy-protocol", "x-forwarded-for"] = "proxy-protocol"
-    """How the proxy names the client: with PROXY protocol 1 or 2, or in the WebSocket handshake."""
+    """How the proxy names the client: with PROXY protocol 1 or 2, or in the WebSocket handshake. The first comes
+    before TLS. In the second, the client is the last address that is not in `trusted`."""
     trusted: list[Annotated[str, AfterValidator(_check_network)]] = Field(min_length=1)
     """IP addresses or networks of the proxies; `unix` on a Unix socket. All other peers are refused."""
 
@@ -286,7 +293,10 @@ class AuthSection(Section):
     """Whether clients may connect without a user name. A configuration without a section `auth` lets them connect, and
     so does the file that `highway config init` writes."""
     password_file: str | None = Field(None, min_length=1)
-    """Users and hashes of their passwords, in mosquitto's format."""
+    """Users and hashes of their passwords, in mosquitto's format: `$6$`, `$7$` or `$argon2id$`, or from mosquitto-go-auth
+    `PBKDF2$sha512$` or `PBKDF2$sha256$` with base64 salts. With a file, a client that sends a user name needs its
+    password, and an empty name counts as none. Without a file, a client is anonymous whatever name it sends. Rules use
+    that name only if the broker checks no passwords, certificates or plugins at all."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Plugins of amqtt: dotted names of classes with their options. They are asked in this order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000
@@ -301,9 +311,11 @@ class AuthSection(Section):
     dropped. close: the connection is closed. MQTT 5 clients get an error."""
     acl_wide_subscriptions: Literal["refuse", "filter"] = "refuse"
     """What happens to a subscription that no rule allows as a whole. filter: the broker grants it, and skips the
-    messages that no rule allows, as mosquitto does. Replays always need a rule for their whole filter."""
+    messages that no rule allows, as mosquitto does. Replays always need a rule for their whole filter. `highway acl
+    import` sets filter, with which no subscription is ever paused."""
     acl_denied_will: Literal["refuse", "drop"] = "refuse"
-    """What happens to a client that may not publish its will: it is refused, or it connects without the will."""
+    """What happens to a client that may not publish its will: it is refused, or it connects without the will.
+    `highway acl import` sets drop."""
 
 
 class LimitsSection(Section):

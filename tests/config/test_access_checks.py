@@ -9,6 +9,7 @@ import pytest
 from highway.config.mosquitto_acl import convert_acl
 from highway.config.sources import Source
 from highway.errors import ConfigError
+from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 
 
@@ -118,6 +119,7 @@ def test_the_examples_of_the_manual_give_no_warning(tmp_path):
     examples = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     assert examples
     (tmp_path / "passwd").touch(0o600)
+    Authority(tmp_path).server()
     for example in examples:
         (tmp_path / "c.yaml").write_text(example)
         assert Source(tmp_path / "c.yaml", environ={}).load().warnings == ()
