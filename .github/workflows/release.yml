@@ -1,4 +1,4 @@
-# Builds the files of a release, and attaches them to the run. It publishes nothing: see docs/releasing.md.
+# Builds the files of a release, and attaches them to the run. It publishes nothing: see CONTRIBUTING.md.
 name: release
 
 on:

@@ -97,7 +97,7 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
         rf"(?<![\d.])(?:{earlier})(?!\.?\d)|\b(?:earlier|first|older|previous)\s+release", re.IGNORECASE
     )
     # The reference of keys is generated, and says there what `replay_topics: plain` is for.
-    allowed = {"upgrading.md", "releasing.md"}
+    allowed = {"upgrading.md"}
     pages = [page for page in (ROOT / "README.md", *MANUAL) if page.name not in allowed]
     assert [(page.name, found) for page in pages for found in mention.findall(page.read_text("utf-8"))] == []
 
