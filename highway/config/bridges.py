@@ -216,16 +216,16 @@ class BridgeSection(Section):
     the same, but a new bridge starts with the oldest stored message. latest: with new messages, after each connect."""
     clean_session: bool = False
     """true: the other broker keeps no messages for the bridge during an outage. After each connect, the bridge gets
-    only retained and new messages."""
+    only retained and new messages, and nothing counts the others."""
     resubscribe: bool = False
     """Whether each connect fetches the other broker's retained messages again. mosquitto keeps no message with QoS 0 for
     an absent bridge, so a value that changes during an outage would otherwise stay old here."""
     live_first: bool = False
-    """After an outage, send new messages first, then the older ones."""
+    """After an outage, send new messages first, then the older ones. It has no effect on `direction: in`."""
     max_inflight: int = Field(2000, ge=1, le=65_000)
     """Messages that may wait for an acknowledgement."""
     rate_limit: Annotated[Rate | None, byte_rate("10GiB/s")] = None
-    """Highest rate at which the bridge sends, for example `64KiB/s`."""
+    """Highest rate at which the bridge sends, for example `64KiB/s`. It has no effect on `direction: in`."""
     schedule: list[
         Annotated[str, matching(_PERIOD, "is not a period of a day: write HH:MM-HH:MM, such as 22:00-06:00")]
     ] = Field([])
@@ -243,7 +243,8 @@ class BridgeSection(Section):
     max_hops: int = Field(1, ge=1, le=100)
     """Bridges that a message may cross. It prevents loops."""
     notifications: Literal["both", "local", "off"] = "both"
-    """Which brokers get the state of the bridge, 1 or 0, on $SYS/broker/connection/NAME/state."""
+    """Which brokers get the state of the bridge, 1 or 0, on $SYS/broker/connection/NAME/state. NAME is the name of the
+    bridge on this broker, and its client id on the other one."""
     state_topic: _StateTopic | None = None
     """Topic of the state on the other broker. Set it if that broker allows no topic below $SYS."""
     local_state_topic: _StateTopic | None = None

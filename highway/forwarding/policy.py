@@ -1,4 +1,4 @@
-"""What bridges and sinks do when a target doesn't take a message. docs/gateways.md has the same table.
+"""What bridges and sinks do when a target doesn't take a message. docs/bridges.md has the same table.
 
 Each target only says which failure its answer stands for. `refusals.Refusals` carries out the action.
 """

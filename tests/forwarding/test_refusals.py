@@ -96,7 +96,7 @@ def test_deleted_messages_are_counted_once_while_nothing_is_read():
 
 
 def test_the_guide_has_the_table_of_the_policy():
-    guide = (ROOT / "docs" / "gateways.md").read_text("utf-8")
+    guide = (ROOT / "docs" / "bridges.md").read_text("utf-8")
     for failure, actions in POLICY.items():
         (row,) = re.findall(rf"^\| {failure.value} \|.*", guide, re.MULTILINE)
         assert re.findall(r"\*\*(.+?)\*\*", row) == [action.value for action in dict.fromkeys(actions)]
