@@ -38,7 +38,7 @@ listeners:
 
 # The dashboard, metrics and the HTTP API. Without a token, every program that can reach the address can use them, so the
 # address has to be on this machine. Without this section, only the socket `admin.sock` in the data directory serves them:
-# `highway status`, `topics` and `sessions` use it.
+# `highway status`, `log` and `sessions` use it.
 http:
   bind: 127.0.0.1
   port: 8080 # 0 takes any free port
@@ -180,30 +180,17 @@ limits:
 # pause.
 memory_budget: 256MiB
 
-# Settings for topic entries that don't have their own, and for the log `other`. topics.yaml explains them.
-defaults:
-  durability: BALANCED
-  delay: 0s
-  retention: 7d
-  retention_bytes: unlimited
-  segment_bytes: 64MiB
-  flush_interval: 100ms
-  flush_bytes: 1MiB
-  sync_interval: 1s
-  sync_bytes: 8MiB
-  compression: zstd
-  compression_level: 1
-  verify: cache
-  on_corruption: gap
-  cleanup: delete
-  per_topic: false
-  max_logs: 10000
+# Settings for all topic entries that don't have their own. ../docs/configuration.md#defaults lists them, and says which
+# of them apply to the log `other`.
+# defaults:
+#   durability: SAFE
+#   retention: 30d
 
 # The topic entries: a list, or the path of a file with the list.
 topics: topics.yaml
 
-# Messages that match no topic entry: `store` keeps them in the log `other`, with the `defaults` above. `reject` refuses
-# them: an MQTT 5 client gets reason code 0x87, and the connection of an older client is closed, unless it used QoS 0.
+# Messages that match no topic entry: `store` keeps them in the log `other`. `reject` refuses them: an MQTT 5 client gets
+# reason code 0x87, and the connection of an older client is closed, unless it used QoS 0.
 unmatched: store
 
 # Replayed messages arrive with the prefix of their filter, such as $replay/earliest/. Clients that were written for the first

@@ -343,10 +343,8 @@ COMMENTED_OUT = {
 
 
 def is_explained(key, text):
-    """Tell whether config/highway.yaml has a comment about a key. Those of topic entries are explained in topics.yaml."""
+    """Tell whether config/highway.yaml has a comment about a key."""
     name = key.rpartition(".")[2]
-    if key.startswith("defaults."):
-        return f"#   {name} " in (ROOT / "config" / "topics.yaml").read_text(encoding="utf-8")
     lines = text.splitlines()
     number = next(number for number, line in enumerate(lines) if re.match(rf"\s*{name}:", line))
     above = number
@@ -359,6 +357,9 @@ def test_the_shipped_configuration_contains_and_explains_every_key():
     text = (ROOT / "config" / "highway.yaml").read_text(encoding="utf-8")
     shipped = yaml.safe_load(text)
     for key in keys_of(ConfigFile):
+        if key.startswith("defaults"):
+            assert "\n# defaults:\n" in text  # the comment names the reference, which has its keys
+            continue
         if key in COMMENTED_OUT:
             assert f"\n  # {key.rpartition('.')[2]}:" in text
             continue

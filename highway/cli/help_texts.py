@@ -44,7 +44,6 @@ SECTIONS = {
     },
     "Look after the stored data": {
         "log": "List the logs, and inspect, check and repair them on disk.",
-        "topics": "List the logs of the running broker: topics, offsets, bytes, compression, rate, age, retention.",
         "retention": "Show what the running broker will delete, and delete old messages by hand.",
         "backup": "Make, check and restore copies of a data directory.",
     },

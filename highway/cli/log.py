@@ -43,7 +43,9 @@ def log() -> None:
 
 
 log.add_command(inspect)
-log.add_command(copy.copy(topics), "list")  # the copy gets its own examples
+_list = copy.copy(topics)  # the copy gets its own examples
+_list.hidden = False
+log.add_command(_list, "list")
 
 
 @log.command()

@@ -20,7 +20,8 @@ from highway.log_lines import counted
 # Only `serve` prints log lines. The results of all other commands contain the same information.
 logging.getLogger("highway").addHandler(logging.NullHandler())
 
-_COMMANDS = sorted(name for names in SECTIONS.values() for name in names)
+# Scripts may call `highway topics`. The help leaves it out, because it is the same as `highway log list`.
+_COMMANDS = sorted(["topics", *(name for names in SECTIONS.values() for name in names)])
 
 
 def _join_family(command: click.Command, name: str) -> None:

@@ -1,4 +1,4 @@
-"""`highway status` and `highway topics`: an overview of the running broker and its logs."""
+"""`highway status` and `highway log list`: an overview of the running broker and its logs."""
 
 from pathlib import Path
 from typing import Any
@@ -53,7 +53,7 @@ def _messages(found: dict[str, Any]) -> str:
     return ", ".join(f"{number(found[f'publish_{what}'])} {what}" for what in ("received", "sent", "dropped"))
 
 
-@click.command()
+@click.command(hidden=True)
 @broker_options
 @json_option
 def topics(data_dir: Path) -> None:

@@ -15,7 +15,7 @@ from highway.storage.settings import DAY_MS, MIB
 _LIMITS = {"retention": DAY_MS, "retention_bytes": 256 * MIB}
 # Defaults never change these: the log takes any topic, also those that a `per_topic` entry has no room for.
 _FIXED = {"topic": OTHER_FILTER, "log": OTHER_LOG, "delay": 0, "cleanup": "delete", "per_topic": False}
-# `highway config init` spells out every default, also these, which operators hardly write by themselves.
+# In earlier releases, `highway config init` spelt out every default, also these, which operators hardly write themselves.
 _TEMPLATE_KEYS = {*_LIMITS, "flush_bytes", "sync_bytes", "compression_level", "verify", "max_logs"}
 
 
@@ -56,7 +56,7 @@ def _chosen_limits(defaults: LogKeys) -> dict[str, Any]:
 
 
 def _has_limits_of_template(defaults: LogKeys) -> bool:
-    """Return whether the limits are as `highway config init` wrote them, and so not the operator's choice.
+    """Return whether the limits are as an earlier `highway config init` wrote them, and so not the operator's choice.
 
     Otherwise an upgrade would take the size limit off this log in every such configuration.
     """

@@ -421,11 +421,13 @@ class LogKeys(Section):
     durability: Literal["FAST", "BALANCED", "SAFE"] = "BALANCED"
     """When a message is acknowledged: in memory, written to the journal, or synced to the disk."""
     delay: Annotated[int, duration("0s", "365d")] = _LOG.delay_ms
-    """Subscribers see a message this long after it was stored."""
+    """Subscribers see a message this long after it was stored. For an existing log, a change takes effect at the next
+    start."""
     retention: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _LOG.retention_ms
     """Messages older than this are deleted, a whole segment at a time."""
     retention_bytes: Annotated[int | None, size("64KiB", "1024TiB", unlimited=True)] = _LOG.retention_bytes
-    """If a log takes more disk space than this, its oldest messages are deleted."""
+    """If a log takes more disk space than this, its oldest segment is deleted. So a log can exceed this by one
+    `segment_bytes`, and a small limit needs small segments."""
     segment_bytes: Annotated[int, size("64KiB", "4GiB")] = _LOG.segment_bytes
     """Size at which a segment file is sealed; retention deletes sealed segments."""
     flush_interval: Annotated[int, duration("1ms", "1m")] = _LOG.flush_interval_ms
@@ -439,18 +441,21 @@ class LogKeys(Section):
     compression: Literal["zstd", "none"] = _LOG.compression
     """Codec of the frames in segments."""
     compression_level: int = Field(_LOG.compression_level, ge=1, le=22)
-    """zstd level."""
+    """zstd level, 1 to 22. For sensor readings, a level above 1 costs more than it saves."""
     verify: Literal["cache", "direct", "off"] = _LOG.verify
-    """SAFE: how written data is read back. `direct` bypasses the page cache."""
+    """SAFE: how written data is read back. `cache` finds faults of memory and encoding, but not of the medium. `direct`
+    bypasses the page cache."""
     on_corruption: Literal["gap", "refuse"] = _LOG.on_corruption
     """Report damaged messages as a gap, or refuse to serve the log until it is restored or repaired."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
     """delete: messages are deleted by age and size. compact: the newest message of each topic is kept, and retention is
-    unlimited unless the entry sets it."""
+    unlimited unless the entry sets it. A newest message without a payload is deleted after a day."""
     per_topic: bool = _LOG.per_topic
-    """Each topic that matches has a log of its own, named <log>/<topic>."""
+    """Each topic that matches has a log of its own, named <log>/<topic>, with its own offsets and its own
+    `retention_bytes`. The broker removes the log when retention has deleted all its messages."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """How many topics of a per_topic entry have a log. Messages of further topics go to the next entry that matches."""
+    """How many topics of a per_topic entry have a log. Messages of further topics go to the next entry that matches,
+    which may have the same filter."""
 
 
 def _check_logged(text: str) -> str:
@@ -463,9 +468,11 @@ class TopicSection(DescriptionKeys, LogKeys):
     """An entry: a topic filter, and the log that stores the messages that match."""
 
     topic: Annotated[str, AfterValidator(_check_logged)] = Field(min_length=1)
-    """MQTT topic filter; the first entry that matches a topic decides."""
+    """MQTT topic filter; the first entry that matches a topic decides. `highway config check` warns of an entry that
+    never decides."""
     log: str = Field(default_factory=str, pattern=NAME_PATTERN)
-    """Name of the log. Default: made from the topic filter."""
+    """Name of the log, of a-z, 0-9, - and _. Default: made from the topic filter, such as highway-telemetry for
+    highway/+/telemetry."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
     """A topic without a message for this long needs attention, and raises an alarm on $highway/alarms/<topic>."""
 

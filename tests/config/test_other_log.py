@@ -1,5 +1,6 @@
 """`defaults:` and the built-in log for topics without an entry."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -47,10 +48,34 @@ def test_the_operator_learns_which_defaults_apply(tmp_path):
     assert found["retention"].startswith("built in")
 
 
+SHIPPED = (Path(__file__).parents[2] / "config" / "highway.yaml").read_text().replace("topics: topics.yaml", "")
+# What `highway config init` wrote up to 0.3.0.
+EARLIER_DEFAULTS = """
+defaults: {durability: BALANCED, delay: 0s, retention: 7d, retention_bytes: unlimited, segment_bytes: 64MiB,
+  flush_interval: 100ms, flush_bytes: 1MiB, sync_interval: 1s, sync_bytes: 8MiB, compression: zstd, compression_level: 1,
+  verify: cache, on_corruption: gap, cleanup: delete, per_topic: false, max_logs: 10000}
+"""
+
+
 @pytest.mark.parametrize(("retention", "expected"), [("7d", (DAY_MS, 256 * MIB)), ("30d", (30 * DAY_MS, None))])
-def test_the_limits_of_the_shipped_file_apply_once_the_operator_changes_one(tmp_path, retention, expected):
-    shipped = (Path(__file__).parents[2] / "config" / "highway.yaml").read_text()
-    text = shipped.replace("retention: 7d", f"retention: {retention}").replace("topics: topics.yaml", "")
-    settings, _ = load(tmp_path, text)
+def test_the_limits_of_an_earlier_file_apply_once_the_operator_changes_one(tmp_path, retention, expected):
+    settings, _ = load(tmp_path, EARLIER_DEFAULTS.replace("retention: 7d", f"retention: {retention}"))
     assert (settings.logs[-1].retention_ms, settings.logs[-1].retention_bytes) == expected
+    assert not settings.warnings
+
+
+def test_the_shipped_file_has_no_defaults_and_the_same_logs_as_with_them(tmp_path):
+    text = f"{SHIPPED}topics: [{{topic: plant/#}}]\n"
+    settings, document = load(tmp_path, text)
+    earlier, _ = load(tmp_path, text + EARLIER_DEFAULTS)
+    assert "defaults" not in document.tree
+    assert (settings.logs, settings.broker) == (earlier.logs, earlier.broker)
+
+
+@pytest.mark.parametrize("days", [7, 30])
+def test_the_example_of_the_shipped_file_applies_as_it_is_written(tmp_path, days):
+    example = re.search(r"^# defaults:\n(#   .*\n)+", SHIPPED, re.MULTILINE)[0]
+    text = SHIPPED.replace(example, example.replace("# ", "").replace("30d", f"{days}d"))
+    settings, _ = load(tmp_path, text)
+    assert (settings.logs[-1].durability, settings.logs[-1].retention_ms) == (Durability.SAFE, days * DAY_MS)
     assert not settings.warnings
