@@ -137,7 +137,7 @@ class NotifySection(Section):
     """People, by e-mail, ntfy, Telegram, Slack or another service of the library Apprise."""
 
     urls: SecretFileSection
-    """A URL of Apprise in each line. The sink notices a change of the file by itself."""
+    """A URL of Apprise in each line. Lines that begin with `#` are comments. The sink notices a change of the file by itself."""
     pause: Backoff = (10_000, 300_000)
     """Pause after a notification: the first and the longest. It doubles while messages keep coming. The messages of
     a pause become one summary."""
