@@ -1,0 +1,170 @@
+"""Run the commands of the guides to operations, access and installing as they are printed, with other ports."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.harness.broker_process import free_port, wait_until
+from tests.harness.commands import highway
+from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
+from tests.integration.test_documentation import ROOT, blocks, commands_of
+
+
+class Terminal:
+    """A shell in the folder of a new broker, which knows the commands of one page."""
+
+    def __init__(self, page, folder):
+        self.page = (ROOT / "docs" / page).read_text("utf-8")
+        self.waiting = [command for block in blocks(self.page, "console") for command in commands_of(block)]
+        self.folder = folder
+        self.ports = {usual: free_port() for usual in (1883, 1885, 8080)}
+        self.environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(folder),
+            "HIGHWAY__LISTENERS__LOCAL__PORT": str(self.ports[1883]),
+            "HIGHWAY__HTTP__PORT": str(self.ports[8080]),
+            "HIGHWAY__STORAGE__JOURNAL_FILE_BYTES": "4MiB",
+            "HIGHWAY__STORAGE__RESERVE_BYTES": "1MiB",
+        }
+        assert highway("config", "init", folder).code == 0
+        (folder / "conf.d").mkdir()
+
+    def configure(self, settings):
+        (self.folder / "conf.d" / "guide.yaml").write_text(settings)
+
+    def take(self, part):
+        """Return the first command with `part` that hasn't run yet, and the output that the page shows."""
+        found = next(item for item in self.waiting if part in item[0])
+        self.waiting.remove(found)
+        command, shown = found
+        return re.sub(r"(?<=:)(1885|8080)\b", lambda port: str(self.ports[int(port[0])]), command), shown
+
+    def run(self, part, *, typed="", code=0, compare=True):
+        """Run a command of the page, and return its output."""
+        command, shown = self.take(part)
+        ran = subprocess.run(
+            ["bash", "-o", "pipefail", "-c", command],
+            cwd=self.folder,
+            env=self.environment,
+            input=typed,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+            check=False,
+        )
+        assert ran.returncode == code, f"{command}: {ran.stderr}"
+        if shown and compare:
+            assert ran.stdout.splitlines() == shown
+        return ran.stdout
+
+    @contextmanager
+    def running(self, command, until="highway: ready"):
+        """Let a command run for the block, which begins when the command has printed `until`."""
+        output = self.folder / f"{free_port()}.out"
+        with output.open("w") as file:
+            words = ["bash", "-c", f"exec {command}"]
+            process = subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=file, stderr=file)
+        try:
+            wait_until(lambda: until in output.read_text() or process.poll() is not None)
+            assert until in output.read_text()
+            yield
+        finally:
+            process.terminate()
+            process.wait(PATIENCE_S)
+
+    def programs_left(self):
+        return {command.split()[0] for command, _ in self.waiting}
+
+
+@pytest.fixture
+def curl():
+    if not shutil.which("curl"):
+        pytest.skip("curl is not installed")
+
+
+def publish(terminal, payload):
+    ran = highway("pub", "-p", terminal.ports[1883], "-q", "1", "-t", "highway/A1/telemetry", "-m", payload)
+    assert ran.code == 0
+
+
+def stored(terminal, data_dir):
+    ran = highway("log", "dump", "telemetry", "--json", "--data-dir", terminal.folder / data_dir)
+    return [json.loads(line)["payload"] for line in ran.out.splitlines()]
+
+
+@pytest.mark.usefixtures("curl")
+def test_the_guide_to_operations_watches_changes_and_restores_a_broker(tmp_path):
+    terminal = Terminal("operations.md", tmp_path)
+    with terminal.running("highway serve -c highway.yaml"):
+        RawClient.connected(terminal.ports[1883], "office", clean=False).close()
+        publish(terminal, "in the backup")
+        terminal.run("highway status")
+        terminal.run("/readyz")
+
+        terminal.configure("\n".join(re.findall(r"`((?:memory_budget|limits): .+?)`", terminal.page)))
+        terminal.run("config diff")
+        terminal.run("highway reload")
+
+        terminal.run("backup create")
+        publish(terminal, "after the backup")
+        terminal.run("monday restored-data")
+        with terminal.running(terminal.take("--isolated")[0]):
+            assert "telemetry" in terminal.run("highway log --data-dir")
+        assert stored(terminal, "restored-data") == ["in the backup"]
+
+        assert "telemetry" in terminal.run("highway log")
+        terminal.run("retention trim")
+        assert "state" in terminal.run("sessions show")
+        with terminal.running(terminal.take("highway tail")[0], until="after the backup"):
+            pass
+
+    terminal.run("mv highway-data")
+    terminal.run("monday highway-data")
+    with terminal.running(terminal.take("highway serve")[0]):
+        publish(terminal, "after the restore")
+    assert stored(terminal, "highway-data") == ["in the backup", "after the restore"]
+    assert terminal.programs_left() == {"sudo"}
+
+
+@pytest.mark.usefixtures("curl")
+def test_the_guide_to_access_makes_users_and_locks_one_out(tmp_path):
+    terminal = Terminal("access.md", tmp_path)
+    terminal.run("seq -f")
+    terminal.run("users add anna", typed="a long password\n")
+    terminal.run("--replace")
+    secrets = dict(line.split(",") for line in (tmp_path / "new-secrets.csv").read_text().splitlines())
+    (tmp_path / "http-token").touch(0o600)
+    (tmp_path / "http-token").write_text("0123456789abcdef" * 3)
+    terminal.configure(blocks(terminal.page, "yaml")[0] + "http: {token: {file: http-token}}\n")
+    terminal.run("acl test", code=6)
+
+    def may_log_in(user, secret):
+        words = ["pub", "-p", terminal.ports[1883], "-u", user, "-P", "-q", "1", "-t", f"devices/{user}/heat", "-n"]
+        return highway(*words, stdin=secret.encode()).code == 0
+
+    with terminal.running("highway serve -c highway.yaml"):
+        terminal.run("ban user")
+        assert not may_log_in("sensor-7", secrets["sensor-7"])
+        assert "stolen" in terminal.run("ban list")
+        terminal.run("ban rm")
+        assert may_log_in("sensor-7", secrets["sensor-7"])
+        made = json.loads(terminal.run("curl", compare=False))
+        assert may_log_in(made["name"], made["secret"])
+    assert terminal.programs_left() == set()
+
+
+def test_the_guide_to_installing_shows_this_version_and_makes_a_password_file(tmp_path):
+    terminal = Terminal("installing.md", tmp_path)
+    assert terminal.run("highway --version", compare=False) in terminal.page
+    terminal.run("users add", typed="a long password\n")
+    assert (tmp_path / "passwd").read_text().startswith("sensor-1:")
+    # These need root, a registry or a cluster. tests/packages runs those for the package.
+    assert terminal.programs_left() == {"sudo", "make", "pipx", "docker", "helm", "kubectl"}
