@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from highway.broker.cluster.claims import node_of
 from tests.harness import packets
 from tests.jetstream.test_broker import Node, join, publish_numbers, work
 from tests.jetstream.test_new_topics import add_log
@@ -60,3 +61,19 @@ def test_a_node_that_starts_does_not_repeat_the_delayed_messages_from_before(ser
     for node in nodes:
         node.engine.end()
     assert sorted(received[0] + received[1]) == [0, 1, 2]
+
+
+def test_a_writer_gives_its_qos_2_message_that_another_node_has_noted_in_the_claims(pair):
+    node, other = pair
+    member = node.connect("a", clean=False).send(packets.subscribe(1, ("$share/workers/plant/#", 2)))
+    bystander = join(other, "b")
+    work(pair, member, bystander)
+    node.connect("p").feed(packets.publish("plant/1", b"0", qos=2, packet_id=1))
+    node.engine.settle()  # the message is stored, but the group hasn't had its turn at this node
+    publish_numbers(other, 1)
+    assert work([other], bystander) == [[0]]
+    other.run_timers()  # it stores its progress, and so passes the message of the first node
+    node.engine.follow()
+    (claims,) = claims_at(node)
+    assert {node_of(holder): ranges for holder, ranges in claims.claimed.items()}[node.storage.node] == [[0, 1]]
+    assert work(pair, member, bystander) == [[0], []]
