@@ -14,6 +14,7 @@ class Peers:
     may_subscribe = False  # whether a topic may have subscribers that this broker doesn't know
     may_publish = False  # whether messages that this broker doesn't know yet may come before its next one
     may_take_sessions = False  # whether others may change what is stored for a session
+    late_ms = 0  # how long others may still use the earlier topic entries after a change
     generations_type = Generations
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from itertools import chain
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -15,7 +16,7 @@ from highway.errors import NodeExpelledError, StorageError
 from highway.server.lifecycle import serving
 from highway.storage import LogSettings
 from tests.harness import packets
-from tests.jetstream.test_broker import take_over
+from tests.jetstream.test_broker import take_over, work
 from tests.jetstream.test_nodes import storage_of
 from tests.jetstream.test_owners import run_until
 
@@ -170,3 +171,77 @@ def test_a_subscriber_gets_what_another_node_still_stores_in_the_former_log(pair
     if not is_online:
         client = node.connect("s", clean=False)
     assert client.payloads() == [b"0"]
+
+
+def post(publisher, payload):
+    publisher.send(packets.publish("new/1", payload, qos=1, packet_id=1))
+
+
+@pytest.mark.parametrize(
+    ("topic_filter", "then"),
+    [
+        ("new/#", "stays"),
+        ("new/#", "changes"),
+        ("new/#", "moves"),
+        ("$replay/latest/new/#", "stays"),
+        ("$replay/earliest/new/#", "restarts"),
+        ("$share/workers/new/#", "stays"),
+        ("$share/workers/new/#", "moves"),
+    ],
+)
+def test_a_subscription_after_a_reload_gets_what_a_late_node_stores_in_an_empty_log(pair, topic_filter, then):
+    node, late = pair
+    publisher = late.connect("p")
+    add_log(node)
+    client = node.connect("s", clean=False).send(packets.subscribe(1, (topic_filter, 1)))
+    if then == "changes":
+        client.send(packets.subscribe(2, (topic_filter, 2), ("unused", 1))).send(packets.unsubscribe(3, "unused"))
+    elif then != "stays":
+        client.drop()
+    post(publisher, b"0")
+    add_log(late)
+    post(publisher, b"1")
+    if then == "restarts":
+        node.logs, node.settings = [*node.logs, LogSettings("new")], node.broker.core.settings
+        node.engine.close()
+        node.start()
+    if then in ("moves", "restarts"):
+        client = late.connect("s", clean=False) if then == "moves" else node.connect("s", clean=False)
+    assert (late.engine.contents("all"), work(pair, client)) == ({0: b"0"}, [[0, 1]])
+
+
+def test_a_former_log_is_forgotten_only_when_a_late_node_has_no_message_left_there(pair):
+    """Replays, bridges, sinks and the history all read the logs that `holding` returns."""
+    node, late = pair
+    publisher = late.connect("p")
+    add_log(node)
+
+    def logs_after_another_reload():
+        settings = node.broker.core.settings
+        entry = TopicEntry(b"other/%d" % len(settings.entries), "new")
+        node.broker.reconfigure(replace(settings, entries=(entry, *settings.entries)))
+        return {feed.log.name for feed in node.broker.logs.holding([b"new/#"])}
+
+    assert logs_after_another_reload() == {"all", "new"}
+    post(publisher, b"0")
+    add_log(late)
+    node.follow()
+    node.clock.ahead_s += 3600
+    assert logs_after_another_reload() == {"all", "new"}
+    node.storage.trim("all", 1, lambda _: None)
+    run_until(pair, lambda: node.storage.logs["all"].is_empty)
+    assert logs_after_another_reload() == {"new"}
+
+
+@pytest.mark.parametrize(("has_begun", "expected"), [(True, [0, 1]), (False, [1])])
+def test_a_member_that_joins_before_a_late_node_knows_a_log_leaves_no_message_out(pair, has_begun, expected):
+    node, late = pair
+    subscribe = packets.subscribe(1, ("$share/workers/new/#", 1))
+    members = [late.connect("a").send(subscribe)] if has_begun else []
+    publisher, member = node.connect("p"), node.connect("b")
+    add_log(node)
+    post(publisher, b"0")
+    members.append(member.send(subscribe))
+    add_log(late)
+    post(publisher, b"1")
+    assert sorted(chain(*work(pair, *members))) == expected

@@ -26,6 +26,7 @@ from highway.broker.logs.subscription import DENIED, NOTHING
 from highway.record_fields import OFFSET
 from highway.storage import Record
 
+from .claims import GROUPS, source_of
 from .group_cursor import SharedCursor
 
 _ANSWERS_S = 1.0  # how long a node relies on what the others have said about their members
@@ -45,6 +46,9 @@ class SharedGroup(Group):
 
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> SharedCursor:
         """Begin to read a log. The group starts at `next_offset`, unless another node has started it already."""
+        earlier = self.logs.start_for_late_nodes(feed)
+        if earlier < next_offset and any(source_of(key) == self.source for key, _ in self.cluster.claims.items(GROUPS)):
+            next_offset = earlier  # the group may run at a node that doesn't know yet that its topics go to this log
         cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.room)
         feed.add_cursor(cursor)
         self.core.scheduler.call_soon(cursor.store)

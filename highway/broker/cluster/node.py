@@ -78,6 +78,7 @@ class ClusterPeers(Peers):
     """The other nodes of a cluster. `Peers` and `ClusterMember` describe the methods without a docstring."""
 
     may_subscribe = may_publish = may_take_sessions = True
+    late_ms = 60_000  # a node looks for new entries twice a second; one that can't do so loses its lease much sooner
     generations_type = _OneGeneration
 
     def __init__(self, cluster: Cluster) -> None:

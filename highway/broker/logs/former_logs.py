@@ -14,11 +14,13 @@ A similar case occurs when an entry has reached its maximum number of topic logs
 next matching entries, and return when there is room again. X is then the log of such a next entry, and E is its end at
 the time when there was room again. When a topic returns, its new log starts above E, and readers first read X up to E.
 
+In a cluster, another node may store messages in X for a moment after the change. So X is a former log even if it is empty.
+
 Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages are gone, kept copies too. In the second
 case, the key has 0 in place of E and the value is E, because only the last E matters.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
 from highway.broker.access.authorisation import is_all_reserved
@@ -27,7 +29,6 @@ from highway.broker.topic_tables import TopicMap
 from highway.storage import KeyValues
 
 from .feed import Feed, FormerLog
-from .message_copies import MessageCopies
 
 _OFFSET_BYTES = 8
 
@@ -60,12 +61,12 @@ class AllFormerLogs:
         self._known[topic_filter][key] = former
         return [(key, offset if returns else b"")]
 
-    def forget_deleted(self, kept: MessageCopies, removed: Collection[Feed] = ()) -> Puts:
-        """Remove entries whose messages are gone; return the changes to store."""
+    def forget_deleted(self, may_hold: Callable[[FormerLog], bool], removed: Collection[Feed] = ()) -> Puts:
+        """Remove entries whose messages are gone, as `may_hold` says; return the changes to store."""
         puts: Puts = []
         for topic_filter, former_logs in list(self._known.items()):
             for key, former in list(former_logs.items()):
-                if former.feed in removed or not kept.holds_below(former.feed, former.end):
+                if former.feed in removed or not may_hold(former):
                     del former_logs[key]
                     puts.append((key, None))
             if not former_logs:

@@ -170,7 +170,7 @@ class Logs:
         before = self.entries
         puts = self._delays.configure(entries, self.feeds)
         self._configure(entries)
-        puts += self._former_logs.forget_deleted(self.copies)
+        puts += self._former_logs.forget_deleted(self._may_hold)
         for feed, topic_filter in self._moved_topics(before):
             puts += self._record_move(feed, topic_filter)
         limits = {entry.log: entry.max_logs for entry in before if entry.per_topic}
@@ -196,7 +196,8 @@ class Logs:
         used = {
             number
             for number, entry in enumerate(after)
-            if any(feed.log.log_end_offset for feed, _ in self._logs_of(entry, entry.topic_filter))
+            if self._core.peers.late_ms
+            or any(feed.log.log_end_offset for feed, _ in self._logs_of(entry, entry.topic_filter))
         }
         stayed = {first + count for _, first, size in same.get_matching_blocks() for count in range(size)}
         for what, start, end, new_start, new_end in same.get_opcodes():
@@ -231,12 +232,29 @@ class Logs:
     def _record_move(self, feed: Feed | None, topic_filter: bytes) -> Puts:
         """Record that topics move from `feed` to other logs, which continue above it; return the changes to store."""
         end = self._floor if feed is None else feed.log.log_end_offset
-        if feed is not None and self.copies.holds_below(feed, end):
+        if feed is not None and (self._core.peers.late_ms or self.copies.holds_below(feed, end)):
             return self._former_logs.add(FormerLog(feed, topic_filter, end))  # `_keep_order` handles the other logs
         for other in self.feeds_of([topic_filter]) if end else ():
             if other is not feed:
                 other.log.skip_to(end)
         return []
+
+    def _may_hold(self, former: FormerLog) -> bool:
+        """Return whether a former log may still have messages of its topics, or get some from a node that is late."""
+        log, late_ms = former.feed.log, self._core.peers.late_ms
+        if self.copies.holds_below(former.feed, former.end):
+            return True
+        if not late_ms:
+            return False
+        oldest_ms = self._core.time.now_ms() if log.is_empty else log.totals().oldest_ms or 0
+        return log.name in self._epochs.starts(former.topic_filter, oldest_ms - late_ms, self._own_origin)
+
+    def start_for_late_nodes(self, feed: Feed) -> int:
+        """Return where a log ended at a change of the entries that another node may not know yet; else NO_LIMIT."""
+        current = self._epochs.current
+        assert current is not None
+        is_recent = self._core.time.age_ms(current.since_ms) < self._core.peers.late_ms
+        return current.ends.get(feed.log.name, NO_LIMIT) if is_recent else NO_LIMIT
 
     def pass_on(self, full: TopicLogs, topic_name: bytes, feed: Feed | None) -> None:
         """Pass a topic to the log `feed` of a later entry, because its own entry has no room.
@@ -455,7 +473,7 @@ class Logs:
         for number, entry in enumerate(self.entries):
             if entry.per_topic and entry.log in entry_logs and self._topic_logs[entry.log].is_full:
                 puts += self._give_room(number, entry.topic_filter)
-        puts += self._former_logs.forget_deleted(self.copies, gone)
+        puts += self._former_logs.forget_deleted(self._may_hold, gone)
         self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
         for feed in gone:
