@@ -180,8 +180,7 @@ limits:
 # pause.
 memory_budget: 256MiB
 
-# Settings for all topic entries that don't have their own. ../docs/configuration.md#defaults lists them, and says which
-# of them apply to the log `other`.
+# Settings for all topic entries that don't have their own. ../docs/configuration.md#defaults lists them.
 # defaults:
 #   durability: SAFE
 #   retention: 30d

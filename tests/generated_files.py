@@ -63,6 +63,78 @@ Files are in UTF-8 or UTF-16, with or without a byte order mark, and with any li
 
 ## Top-level keys
 """
+# The rules that are too long for the row of a key, by the section that they follow.
+_RULES = {
+    "topics": """
+### Topics without an entry
+
+Messages that no entry matches go to the log `other`, which keeps them for one day and holds at most 256 MiB. For other limits, write a last entry
+such as `{topic: "#", log: other, retention: 30d}`. To refuse such messages, write `unmatched: reject`. `highway config check` prints what applies.
+
+`defaults` applies to `other` too, except for `delay`, `cleanup` and `per_topic`. It can raise the two limits, but never lower them. If it raises
+`retention` and has no `retention_bytes`, `other` has no size limit. In a `defaults` that spells out every key, `retention: 7d` and
+`retention_bytes: unlimited` apply to `other` only after you change one of them.
+
+### Topics that begin with `$`
+
+Clients may publish on topics such as `$aws/things/press`. An entry such as `topic: $aws/#` stores them like any other topic. Without such an
+entry, the first row that applies decides:
+
+| the configuration has | the broker stores these topics in |
+|---|---|
+| an entry `#` without `per_topic`, `delay` or `cleanup: compact` | the log of that entry |
+| `unmatched: reject`, or an entry `#` with `delay` or `cleanup: compact` | the log `_dollar`, which is `BALANCED` and keeps one day, up to 256 MiB |
+| neither | the log `other` |
+
+The filter `#` doesn't match these topics in a subscription, a bridge, a sink or an access rule. `highway tail` and `highway export` include them
+when they read a whole log, but an export leaves out the states of bridges in `$SYS`.
+
+### Several readings in one message
+
+With `readings`, each item of the list gets a row of its own, with the offset of its message and the item's JSON as its `payload`. Paths begin at the
+item, and the fields beside the list belong to every item. A bare item is the field `value`, and the parts of `[1797570000, 20.5]` are the fields
+`0` and `1`.
+
+With `readings: senml`, a pack in JSON (RFC 8428) has one reading for each time and base name, with its own times and units. A relative time counts
+from the arrival at the gateway or the broker. If a name has several units in one pack, each later one is the field `NAME_UNIT`, or `UNIT` if the
+record has no name. Without `readings`, a pack is one reading with the last value of each name.
+""",
+    "topics: fields": """
+| payload | `path` |
+|---|---|
+| `21.5`, `ON` or `{"value": 21.5}` | `value` |
+| `{"gps": {"lat": 48.1}}` | `gps.lat` |
+| `{"axles": [2, 3]}` | `axles.0` |
+| `{"SDS0X1": {"PM2.5": 7.1}}` | `SDS0X1.PM2.5` |
+| SenML: `[{"bn": "dev:", "n": "temp", "v": 21.5}]` | `temp` or `dev:temp` |
+
+Three paths are special: `.` is the whole payload, `$commit_ms` is the commit time, and `bt` is the time of the last record in a SenML pack.
+
+Values that `fields` doesn't name stay available by their paths. But `temp: {path: bme.t}` hides a value `temp` of the payload, so give that one a
+name too, as in `raw: {path: temp}`.
+
+| `type` | takes |
+|---|---|
+| `float` | numbers, also in quotes or as `08`, but not `21,5` or `21.5 C` |
+| `integer` | whole numbers in the same forms, with all 64 bits |
+| `boolean` | `true`, `ON`, `1` and their opposites, in upper or lower case, which charts show as 1 and 0 |
+| `text` | everything; lists and objects become JSON |
+
+`nan`, `inf`, `ovf` and `""` are missing numbers, like `null`. A payload may have a trailing NUL, a byte order mark or Latin-1. The count of
+values that don't convert appears on standard error, below a chart, and as `unconverted` among the counters of a sink.
+""",
+    "topics: fields: alarm": """
+The default margin is at most a quarter of the distance between two limits. For a limit of 0 it is 0.2, but the value 0 ends `above: 0`. Write
+`margin: 0` if the value can't get past the limit, as with `below: 100` for a percentage, or the alarm never ends.
+
+A backlog gives the alarms that live readings would have given, and a missing value changes nothing. Each message is checked by the rule that was in
+force when it was stored. If you change a rule, an open alarm stays, and the next readings decide. If you remove the rule or forget the sensor, the
+alarm ends with the state `ok` and the value `null`.
+
+To try a rule on recorded data, write a payload in each line of a file, the oldest first, and run `highway pub -t TOPIC -l < FILE`. If the entry has
+a `time_field`, take a new topic for each run.
+""",
+}
 
 
 def reference() -> str:
@@ -76,6 +148,8 @@ def reference() -> str:
                 properties = {key: value for key, value in properties.items() if key not in LogKeys.model_fields}
                 note = " An entry can also have every key of [defaults](#defaults)."
             parts += [f"\n## {title}\n\n{section['description']}{note}\n", _table(properties, schema["$defs"])]
+            if title in _RULES:
+                parts.append(_RULES[title].rstrip())
     secret = schema["$defs"][_SECRET]
     parts += [f"\n## Secrets\n\n{secret['description']}\n", _table(secret["properties"], schema["$defs"])]
     return "\n".join(parts) + "\n"

@@ -93,7 +93,8 @@ class DescriptionKeys(Section):
     )
     """The values in the payloads, by name, or a list of names. A chart shows the first number by default."""
     time_field: PayloadField | None = None
-    """Field of the payload with the time of the reading. Default: when it was first stored."""
+    """Field of the payload with the time of the reading. Default: when it was first stored. `--time-field` of a command,
+    or `time_field` of a sink or an HTTP request, names another field, to which `time_format` doesn't apply."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
     """How `time_field` is written: s, ms, us or ns since 1970, iso8601, or a pattern such as "%d.%m.%Y %H:%M:%S".
     Default: the broker recognises all forms but a pattern."""

@@ -1,7 +1,7 @@
 """Turn messages into readings: a time and values. History, dashboard, export, queries and sinks all use this module.
 
 A field is a path of keys and list indexes, joined by dots: `gps.lat`, `axles.0`. `.` is the whole payload, and
-`value` also finds a bare payload such as `21.5`. docs/readings.md has the rules for users.
+`value` also finds a bare payload such as `21.5`. docs/configuration.md has the rules for users.
 
 Messages are decoded as columns. While the payloads are plain JSON, no Python function is called for each of them.
 """

@@ -184,16 +184,17 @@ def test_a_run_replaces_the_tables_of_the_documentation_and_nothing_else(tmp_pat
         results.add(row.group, row.names[0], row.unit, "Highway SAFE", Sample(1_234_567, 45.67, 0.5, 80))
     update_pages(tmp_path, results, [peers.highway("SAFE")], ["- a machine"])
     block = re.compile("<!-- bench:.*?<!-- end -->", re.DOTALL)
-    for page in PAGES:
+    in_both = {"Highway SAFE", "45.7 us", "80 MiB"}
+    for page, cells in zip(PAGES, (in_both, in_both | {"1,230,000/s", "0.5 ms"}), strict=True):
         text = (tmp_path / page).read_text()
         assert block.split(text) == block.split((ROOT / page).read_text())
         last_cells = re.findall(r"\| ([^|\n]+) \|\n", "".join(block.findall(text)))
-        assert set(last_cells) == {"Highway SAFE", "1,230,000/s", "45.7 us", "0.5 ms", "80 MiB"}
+        assert set(last_cells) == cells
 
 
 def test_a_run_of_the_stored_messages_leaves_the_other_tables(tmp_path):
     (tmp_path / "docs").mkdir()
-    others = "".join(f"<!-- bench: {name} -->\nold\n<!-- end -->\n" for name in ("machine", "headlines", FLEET))
+    others = "".join(f"<!-- bench: {name} -->\nold\n<!-- end -->\n" for name in ("machine", FLEET))
     for page in PAGES:
         (tmp_path / page).write_text(f"{others}<!-- bench: {STORED} -->\nold\n<!-- end -->\n")
     results = Results()

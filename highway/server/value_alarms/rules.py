@@ -1,4 +1,4 @@
-"""When a value is wrong, and how readings begin and end an alarm. docs/devices.md has these rules for users."""
+"""When a value is wrong, and how readings begin and end an alarm. docs/configuration.md has the rules for users."""
 
 import json
 import zlib
