@@ -145,6 +145,35 @@ def run_command(command: str, expected: list[str], environment: dict[str, str], 
     assert shown.stdout.splitlines() == expected, f"{command}: {shown.stderr}"
 
 
+class Terminal:
+    """Runs the commands of a guide in a folder. Their clients connect to `port` instead of 1883."""
+
+    def __init__(self, folder: Path, port: int) -> None:
+        self._folder = folder
+        self._port = port
+
+    def run(self, command: str) -> str:
+        """Run a command that has to succeed, and return its output."""
+        command = re.sub(r"^(highway |mosquitto_)[ps]ub", rf"\g<0> -h 127.0.0.1 -p {self._port}", command)
+        environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        words = ["bash", "-c", command]
+        ran = subprocess.run(
+            words, cwd=self._folder, env=environment, check=False, capture_output=True, text=True, timeout=PATIENCE_S
+        )
+        assert ran.returncode == 0, f"{command}: {ran.stderr}"
+        return ran.stdout
+
+    def check(self, console: str) -> None:
+        """Run the commands of a block, and compare the output that it shows."""
+        for command, expected in commands_of(console):
+            printed = self.run(command).splitlines()
+            assert not expected or printed == expected, command
+
+    def add_entries(self, entries: str) -> None:
+        with (self._folder / "topics.yaml").open("a", encoding="utf-8") as file:
+            file.write(entries)
+
+
 @pytest.mark.usefixtures("mosquitto_clients")
 def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None:
     # These are the default topic entries.
@@ -172,13 +201,9 @@ def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None
 
 
 def test_the_first_steps_guide_shows_the_real_output(tmp_path: Path) -> None:
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     (console,) = blocks(section(GETTING_STARTED, "First steps"), "console")
     with BrokerProcess(tmp_path) as broker:
-        for command, expected in commands_of(console):
-            words = ["bash", "-c", f"{command} -p {broker.port}"]
-            shown = subprocess.run(words, env={**os.environ, "PATH": path}, check=True, capture_output=True, text=True)
-            assert shown.stdout.splitlines() == expected
+        Terminal(tmp_path, broker.port).check(console)
 
 
 @pytest.mark.usefixtures("mosquitto_clients")
@@ -207,6 +232,11 @@ def test_the_documented_steps_open_the_broker_to_the_network(tmp_path: Path) -> 
             run_command(command, expected, environment, folder)
         stored = ["21.5"]
         run_commands_to_try(broker, stored, environment, folder)
+        (entries,) = blocks(section(GETTING_STARTED, "Choose what is kept"), "yaml")
+        terminal = Terminal(folder, broker.port)
+        terminal.add_entries(entries)
+        terminal.run("highway reload")
+        assert {"energy", "valves"} <= set(terminal.run("highway log").split())
 
     # Close what is open on the machine itself.
     settings = settings.replace("listeners:\n", "listeners:\n  local: null\n").partition("http:")[0] + "http: null\n"
