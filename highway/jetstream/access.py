@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 from base64 import b32decode, b64encode
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +17,17 @@ _MAX_FILE_BYTES = 1 << 20
 _JWT = re.compile(rb"BEGIN NATS USER JWT-+\s+([\w.=-]+)")
 # Base32 of 2 bytes that say "seed of a user", the 32 bytes of an Ed25519 key, and a checksum of 2 bytes.
 _SEED = re.compile(rb"BEGIN USER NKEY SEED-+\s+(SU[A-Z2-7]{56})\b")
+
+
+def takes_anyone(server: Mapping[str, Any], *, took_no_login: bool = False) -> bool:
+    """Return whether a server accepts clients without a login or a certificate, by its INFO or its page `varz`.
+
+    A server whose only users are in the system account says `auth_required`, and accepts such clients all the same.
+    `took_no_login` says that it has just done so.
+    """
+    needs_certificate = server.get("tls_required") and server.get("tls_verify")
+    needs_login = server.get("auth_required") and not took_no_login
+    return not needs_certificate and not needs_login
 
 
 class Access(NamedTuple):

@@ -11,8 +11,9 @@ import random
 import ssl
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from typing import Any
 
 from nats.aio.client import Client
 from nats.aio.msg import Msg
@@ -22,7 +23,7 @@ from highway.errors import StorageError
 from highway.log_lines import hide_credentials
 from highway.tls import client_context, explain
 
-from .access import Access
+from .access import Access, takes_anyone
 from .errors import NoResponderError, RefusedError, UnavailableError
 
 MIN_VERSION = (2, 14)
@@ -45,6 +46,11 @@ class _Client(Client):
     def server_id(self) -> str:
         """The name of the server's process."""
         return str(self._server_info.get("server_id"))
+
+    @property
+    def greeting(self) -> Mapping[str, Any]:
+        """The INFO with which the server began the connection."""
+        return self._server_info
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
@@ -77,6 +83,7 @@ class Connection:
         self.reconnects = 0  # how often the connection was lost and made again
         self.has_failed = False  # whether JetStream couldn't answer a request since the last check of the server
         self.stored_at = time.monotonic()  # when the servers last stored or refused a message of this node
+        self.open_server = ""  # the name of the last server, if it accepts clients without a login
         self._addresses = deque(random.sample(servers, len(servers)))  # the current one is the last
         self._configured = set(servers)
         self._access = access
@@ -122,6 +129,9 @@ class Connection:
             await _close(client)
             raise
         self._client, self._ended = client, ended
+        has_login = "@" in address or self._access.credentials is not None
+        is_open = takes_anyone(client.greeting, took_no_login=not has_login)
+        self.open_server = client.greeting["server_name"] if is_open else ""
 
     async def _shake_hands(self, client: Client, address: str, closed: Callable[[], Awaitable[None]]) -> None:
         shown = hide_credentials(address)

@@ -1,4 +1,4 @@
-"""Monitor the NATS servers: whether they answer, sync what they store, and have disk space."""
+"""Monitor the NATS servers: whether they answer, demand a login, sync what they store, and have disk space."""
 
 import asyncio
 import json
@@ -15,12 +15,17 @@ from highway.errors import StorageError
 from highway.log_lines import hide_credentials
 from highway.tls import client_context
 
+from .access import takes_anyone
 from .errors import UnavailableError
 
 _ANSWER_S = 3.0
 _RUNNING_S = 5.0  # a replica that runs answers its leader each second
 _RESERVE_BYTES = 256 << 20  # of each store, but at most an eighth
 _UNKNOWN_BYTES = 1 << 62  # so much free space never causes a warning
+_OPEN = (
+    "NATS server %s takes clients without a login, so anyone who reaches it can read and delete all messages; "
+    "docs/cluster.md shows how to close it"
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -37,7 +42,8 @@ def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
         stats = found["jetstream"]["stats"]
         # nats-server 2.15.1 never shows the settings here if this page was first read before JetStream had started.
         config = found["jetstream"].get("config") or get("jsz")["config"]
-        return {"name": found["server_name"], "config": config, "stats": stats} if config.get("max_storage") else None
+        answer = {"name": found["server_name"], "config": config, "stats": stats, "is_open": takes_anyone(found)}
+        return answer if config.get("max_storage") else None
     except (OSError, ValueError, KeyError, HTTPException):
         return None
 
@@ -66,6 +72,7 @@ class Servers:
         self._synced_until: dict[str, float] = {}
         self._answers: dict[str, dict[str, Any]] = {}
         self._silent: dict[str, float] = {}  # monotonic time since when a server doesn't answer
+        self._open: set[str] = set()  # the names of the servers that accept clients without a login
         self._monitors = {hide_credentials(monitor): monitor for monitor in monitors}  # by the name that is shown
 
     async def ask(self) -> None:
@@ -87,6 +94,15 @@ class Servers:
         for answer in self._answers.values():
             self._synced_until[answer["name"]] = math.inf if answer["config"].get("sync_always") else -math.inf
 
+    def check_logins(self, open_server: str) -> None:
+        """Log the servers that are newly found to take anyone. `open_server` is that of the node's connection."""
+        found = {answer["name"] for answer in self._answers.values() if answer["is_open"]}
+        if open_server:
+            found.add(open_server)
+        for name in sorted(found - self._open):
+            _logger.warning(_OPEN, name)
+        self._open = found
+
     def check_sync(self, holders: Iterable[tuple[str, float]]) -> None:
         """Raise StorageError if a server acknowledges messages before it syncs them.
 
@@ -106,9 +122,10 @@ class Servers:
 
     @property
     def warnings(self) -> list[str]:
-        """A sentence about each server that doesn't answer."""
+        """A sentence about each server that doesn't answer, or takes anyone."""
         now = time.monotonic()
-        return [f"NATS server {one} has not answered for {now - since:.0f} s" for one, since in self._silent.items()]
+        silent = [f"NATS server {one} has not answered for {now - since:.0f} s" for one, since in self._silent.items()]
+        return silent + [_OPEN % name for name in sorted(self._open)]
 
     @property
     def up(self) -> dict[str, int]:

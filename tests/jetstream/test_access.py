@@ -13,7 +13,9 @@ from highway.errors import StorageError
 from highway.jetstream.access import Access
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.certificates import Authority
+from tests.harness.commands import highway
 from tests.harness.publisher import publish_all
+from tests.jetstream.server import NatsServer
 
 
 def test_a_node_connects_with_a_private_authority_and_its_own_certificate(node, tmp_path):
@@ -30,6 +32,43 @@ def test_a_node_connects_with_a_private_authority_and_its_own_certificate(node, 
         tmp_path, storage=storage | {"certfile": str(own.certfile), "keyfile": str(own.keyfile)}
     ) as broker:
         publish_all(broker.port, "plant/1", [b"1"])
+
+
+USER = "authorization {users: [{user: u, password: p}]}"
+
+
+@pytest.mark.parametrize(
+    ("settings", "login", "is_open"),
+    [
+        ("", "", True),
+        ("", "u:p@", True),
+        (f"{USER}\nno_auth_user: u", "u:p@", True),
+        ('accounts {"$SYS" {users: [{user: admin, password: p}]}}', "", True),
+        (USER, "u:p@", False),
+    ],
+)
+def test_a_node_warns_if_its_server_takes_anyone(node, settings, login, is_open):
+    node.close()
+    node.server.restart_with(settings)
+    node.url = node.url.replace("//", f"//{login}")
+    node.reopen()
+    assert ["without a login" in warning for warning in node.storage.warnings] == [True] * is_open
+
+
+def test_the_log_and_the_status_name_an_open_server_that_only_its_monitor_shows(tmp_path):
+    closed, forgotten = NatsServer(settings=USER, name="closed"), NatsServer(name="forgotten")
+    servers, monitors = [closed.url.replace("//", "//u:p@")], [closed.monitor, forgotten.monitor]
+    storage = {"engine": "jetstream", "servers": servers, "monitors": monitors, "replicas": 1}
+    try:
+        with BrokerProcess(tmp_path, storage=storage) as broker:
+            status = highway("status", "--data-dir", broker.data).out.decode()
+        (logged,) = broker.lines("WARNING .* without a login")
+        for text in (logged, status):
+            assert "NATS server forgotten takes clients without a login" in text
+            assert "NATS server closed" not in text
+    finally:
+        closed.end()
+        forgotten.end()
 
 
 def nkey(data):

@@ -26,8 +26,9 @@ def node():
 
 
 def test_health_and_metrics_say_that_the_servers_do_not_answer_and_since_when(tmp_path):
-    server, port = NatsServer(), free_port()
-    storage = {"engine": "jetstream", "servers": [server.url], "monitors": [server.monitor], "replicas": 1}
+    server, port = NatsServer(settings="authorization {token: secret}"), free_port()
+    url = server.url.replace("//", "//secret@")
+    storage = {"engine": "jetstream", "servers": [url], "monitors": [server.monitor], "replicas": 1}
     node = BrokerProcess(tmp_path, storage=storage, http={"port": port}).start()
 
     def status():
