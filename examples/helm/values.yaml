@@ -2,9 +2,10 @@
 image: {repository: highway, tag: latest, pullPolicy: IfNotPresent}
 imagePullSecrets: []
 
-# More than one needs NATS servers: set `config.storage` as docs/cluster.md describes. Put `http-token` into the Secret and name it
-# in `config.http.token.file`, so that all nodes accept the same token. 0 stops all nodes, which a new version needs first:
-# see docs/upgrading.md.
+# More than one needs NATS servers with logins and TLS: set `config.storage` as docs/cluster.md describes. Put its `ca.pem`, `node.pem`
+# and `node.key` into the Secret, and name them as in `cafile: /etc/highway-secrets/ca.pem`. Let only these pods reach the servers'
+# monitors. Put `http-token` into the Secret too, and name it in `config.http.token.file`, so that all nodes accept the same token.
+# 0 stops all nodes, which a new version needs first: see docs/upgrading.md.
 nodes: 1
 
 # On NATS servers, new `config.topics` take effect when the last pod has restarted. Those that keep messages for a shorter time or
@@ -16,6 +17,8 @@ allowTrim: false
 storage: {size: 10Gi, storageClassName: null}
 
 # LoadBalancer or NodePort lets devices outside the cluster connect to the listeners. The HTTP port stays inside, at RELEASE-http.
+# With several nodes, a client returns to its last one for a day, if it keeps its address. Each machine of Kubernetes remembers that
+# by itself, so let a load balancer choose the machine by the client's address too.
 service: {type: ClusterIP}
 
 resources:

@@ -69,6 +69,9 @@ def test_the_chart_runs_several_nodes_only_on_nats_servers(tmp_path: Path) -> No
     found: dict[str, Any] = {item["kind"]: item for item in yaml.safe_load_all(rendered)}
     check_configuration(found["ConfigMap"]["data"]["highway.yaml"], tmp_path)
     assert found["StatefulSet"]["spec"]["replicas"] == 3
+    service = next(item["spec"] for item in yaml.safe_load_all(rendered) if item["kind"] == "Service")
+    assert service["sessionAffinity"] == "ClientIP"
+    assert service["sessionAffinityConfig"] == {"clientIP": {"timeoutSeconds": 24 * 3600}}
     assert found["PodDisruptionBudget"]["spec"]["selector"] == found["StatefulSet"]["spec"]["selector"]
 
 

@@ -4,6 +4,11 @@ metadata:
   name: {{ .Release.Name }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if gt (int .Values.nodes) 1 }}
+  # At any other node, a login has to ask all nodes for its session. A day is the longest time that Kubernetes allows.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
+  {{- end }}
   selector:
     app.kubernetes.io/instance: {{ .Release.Name }}
   ports:
