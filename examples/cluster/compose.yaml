@@ -1,5 +1,5 @@
-# `docker compose up --build` runs three NATS servers and two Highway nodes, on 127.0.0.1:1883 and 127.0.0.1:1884. For a real
-# cluster, run each server on a machine and a disk of its own.
+# `docker compose up --build` runs three NATS servers and two Highway nodes, on 127.0.0.1:1883 and 127.0.0.1:1884. It is a trial:
+# the servers have no logins and no TLS, so never publish their ports. docs/cluster.md sets up a real cluster.
 services:
   server-1:
     image: nats:2.15-alpine

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
 from tests.harness.broker_process import free_port
@@ -18,14 +20,14 @@ class NatsServer:
     The servers of a cluster get their own `cluster_port` and those of all.
     """
 
-    def __init__(self, sync_interval="always", cluster_port=0, cluster_ports=(), settings=""):
+    def __init__(self, sync_interval="always", cluster_port=0, cluster_ports=(), settings="", name=""):
         routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in cluster_ports)
         self._cluster = ""
         if routes:
             self._cluster = (
                 f'cluster {{ name: test, no_advertise: true, listen: "127.0.0.1:{cluster_port}", routes: [{routes}] }}'
             )
-        self.name = f"server-{cluster_port}"
+        self.name = name or f"server-{cluster_port}"
         self._directory = tempfile.TemporaryDirectory(prefix="highway-nats-")
         self.directory = Path(self._directory.name)
         self.sync_interval = sync_interval
@@ -49,22 +51,30 @@ class NatsServer:
     def monitor(self):
         return f"http://127.0.0.1:{self._ports[1]}"
 
-    def start(self):
-        config = self.directory / "nats.conf"
-        config.write_text(
-            f"""
+    def state(self):
+        """Return what the server says about JetStream, with all streams."""
+        with urllib.request.urlopen(f"{self.monitor}/jsz?streams=1") as answer:
+            return json.load(answer)
+
+    def configuration(self):
+        return f"""
             server_name: {self.name}
             {self._cluster}
             {self.settings}
             host: 127.0.0.1
             port: {self._ports[0]}
             http: "127.0.0.1:{self._ports[1]}"
-            ports_file_dir: "{self.directory}"
             jetstream {{ store_dir: "{self.directory}", sync_interval: {self.sync_interval}, {self._store} }}
             """
-        )
+
+    def start(self):
+        config = self.directory / "nats.conf"
+        config.write_text(self.configuration())
         command = [Path(sys.executable).with_name("nats-server"), "-c", config, "-l", self.directory / "nats.log"]
-        self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        command += ["--ports_file_dir", self.directory]
+        self._process = subprocess.Popen(
+            command, cwd=self.directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
         ports_file = self.directory / f"nats-server_{self._process.pid}.ports"
         deadline = time.monotonic() + PATIENCE_S
         while not ports_file.exists() or not ports_file.read_text():
