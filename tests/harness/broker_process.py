@@ -81,6 +81,7 @@ class BrokerProcess:
     """
 
     fork_server: ForkServer | None = None
+    address = "127.0.0.1"  # at which clients reach it
 
     def __init__(self, directory: Path, *, topics: list[dict[str, Any]] | None = None, **settings: Any) -> None:
         self.directory = directory
@@ -220,8 +221,14 @@ class BrokerProcess:
         self.kill()
         return self.start()
 
+    def connect(self, timeout: float = PATIENCE_S) -> RawClient:
+        """Return a client that has not logged in yet."""
+        return RawClient(self.port, host=self.address, timeout=timeout)
+
     def client(self, client_id: str, *, clean: bool = True, **settings: object) -> RawClient:
-        return RawClient.connected(self.port, client_id, clean=clean, **settings)
+        client = self.connect()
+        client.login(client_id, clean=clean, **settings)
+        return client
 
     def stopwatch(self) -> Stopwatch:
         assert self.process is not None

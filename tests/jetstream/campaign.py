@@ -15,6 +15,7 @@ import signal
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
@@ -24,15 +25,15 @@ from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.fork_server import ForkServer
 from tests.harness.http import request
-from tests.harness.raw_client import RawClient
 from tests.jetstream.cluster import Cluster
-from tests.jetstream.roaming import RoamingPublisher, RoamingSubscriber
+from tests.jetstream.roaming import WINDOW, RoamingPublisher, RoamingSubscriber
 
 TOPICS = [
     {"topic": "safe/#", "log": "safe", "durability": "SAFE", "retention_bytes": "1MiB", "segment_bytes": "1MiB"},
     {"topic": "sleepers/#", "log": "sleepers", "durability": "SAFE"},
     {"topic": "brief/#", "log": "brief", "durability": "SAFE", "retention": "15s"},
 ]
+SETTINGS = {"topics": TOPICS, "limits": {"connect_rate_per_address": "60000/m"}}
 # Servers that have stopped in the normal way have a Raft snapshot. The pause outlasts their window for duplicates.
 FIRST_FAULTS = ("stop-servers", "pause-node:180")
 FAULTS = (
@@ -56,13 +57,10 @@ SETTLED_ROUNDS = 12  # by then the log is full
 class Campaign:
     """All rounds on one cluster."""
 
-    def __init__(self, directory, seed):
+    def __init__(self, cluster, seed):
         self.random = random.Random(seed)
-        self.cluster = Cluster(
-            directory, with_proxies=True, topics=TOPICS, limits={"connect_rate_per_address": "60000/m"}
-        )
-        ports = [node.port for node in self.cluster.nodes]
-        orders = list(enumerate([ports, ports[::-1]]))
+        self.cluster = cluster
+        orders = list(enumerate([cluster.nodes, cluster.nodes[::-1]]))
         self.safe = [RoamingPublisher(f"safe/{qos}-{index}", qos, order) for qos in (1, 2) for index, order in orders]
         self.publishers = [*self.safe, *(RoamingPublisher(f"brief/{index}", 1, order) for index, order in orders)]
         self.subscribers = [RoamingSubscriber(f"reader-{index}", order) for index, order in orders]
@@ -73,12 +71,7 @@ class Campaign:
     def run(self, faults):
         """Run a round for each fault."""
         with self.cluster:
-            for subscriber in (*self.subscribers, *self.members):
-                with self.cluster.nodes[0].client(subscriber.name, clean=False) as client:
-                    client.subscribe((subscriber.topic_filter, 2))
-            for number in range(SLEEPERS):
-                with self.cluster.nodes[0].client(f"sleeper-{number}", clean=False) as client:
-                    client.subscribe((f"sleepers/{number}/set", 1))
+            self._prepare()
             try:
                 for client in self.clients:
                     client.start()
@@ -101,8 +94,21 @@ class Campaign:
         for client in self.clients:
             client.join()
 
+    def _prepare(self):
+        """Create the sessions of all clients that subscribe."""
+        for subscriber in (*self.subscribers, *self.members):
+            with self.cluster.nodes[0].client(subscriber.name, clean=False) as client:
+                client.subscribe((subscriber.topic_filter, 2))
+        with ThreadPoolExecutor(20) as sensors:  # each login waits for the servers and the other nodes
+            list(sensors.map(self._add_sleeper, range(SLEEPERS)))
+
+    def _add_sleeper(self, number):
+        with self.cluster.nodes[0].client(f"sleeper-{number}", clean=False) as client:
+            client.subscribe((f"sleepers/{number}/set", 1))
+
     def _round(self, fault):
         for publisher in self.publishers:
+            publisher.window = WINDOW
             publisher.goal += MESSAGES
         for client in self.random.sample(self.clients, len(self.clients) // 2):  # a fault drives all to one node
             client.must_move = True
@@ -110,15 +116,16 @@ class Campaign:
         name, _, seconds = fault.partition(":")
         self._fail(name, float(seconds or self.random.random()))
         for publisher in self.publishers:
+            publisher.window = MESSAGES  # the rest at once, which saves many round trips
             publisher.goal += 1
         wait_until(
             lambda: all(one.is_done for one in self.publishers), timeout=RECOVERY_S, every=0.1, what="publishing"
         )
 
-    def _fail(self, fault, seconds):
+    def _parts(self, target):
+        """Return the servers, nodes or proxies that a fault hits."""
         cluster = self.cluster
-        action, _, target = fault.partition("-")
-        parts = {
+        return {
             "": lambda: cluster.proxies[self.random.choice(cluster.nodes)],
             "node": lambda: [self.random.choice(cluster.nodes)],
             "server": lambda: [self.random.choice(cluster.servers)],
@@ -126,6 +133,10 @@ class Campaign:
             "servers": lambda: cluster.servers,
             "all": lambda: [*cluster.servers, *cluster.nodes],
         }[target]()
+
+    def _fail(self, fault, seconds):
+        action, _, target = fault.partition("-")
+        parts = self._parts(target)
         begin, end = {
             "kill": (lambda part: part.kill(), lambda part: part.start()),
             "stop": (lambda part: part.stop(), lambda part: part.start()),
@@ -166,13 +177,16 @@ class Campaign:
 
     def _wake_some(self, round_number):
         """Send commands to sensors that have slept since the start, and let them wake at any node."""
-        for number in range(round_number * WAKING % SLEEPERS, SLEEPERS)[:WAKING]:
-            wait_until(partial(self._wake, number, round_number), timeout=RECOVERY_S, every=0.5, what="a wake")
+        numbers = range(round_number * WAKING % SLEEPERS, SLEEPERS)[:WAKING]
+        wakes = [
+            partial(self._wake, one, round_number, *self.random.choices(self.cluster.nodes, k=2)) for one in numbers
+        ]
+        with ThreadPoolExecutor(WAKING) as sensors:
+            list(sensors.map(partial(wait_until, timeout=RECOVERY_S, every=0.5, what="a wake"), wakes))
 
-    def _wake(self, number, round_number):
-        one, other = self.random.choices(self.cluster.nodes, k=2)
+    def _wake(self, number, round_number, one, other):
         payload = b"%d" % round_number
-        with suppress(OSError), RawClient(one.port) as control, RawClient(other.port) as sensor:
+        with suppress(OSError), one.connect() as control, other.connect() as sensor:
             control.send(packets.connect("") + packets.publish(f"sleepers/{number}/set", payload, qos=1, packet_id=1))
             if [(control.read_packet() or (0,))[0] for _ in range(2)] != [0x20, 0x40]:
                 return False
@@ -201,8 +215,8 @@ class Campaign:
         if rounds >= SETTLED_ROUNDS:
             assert start, "retention has deleted nothing"
             assert sum(client.moves for client in self.clients) >= rounds, "sessions don't move"
-            ports = set().union(*(publisher.written_at for publisher in self.safe))
-            assert ports == {node.port for node in self.cluster.nodes}, "a node has written nothing"
+            writers = set().union(*(publisher.written_at for publisher in self.safe))
+            assert writers == set(self.cluster.nodes), "a node has written nothing"
 
 
 def _signal(part, number):
@@ -243,7 +257,8 @@ def main():
     faults = itertools.cycle(sys.argv[3:]) if sys.argv[3:] else itertools.chain(FIRST_FAULTS, itertools.cycle(FAULTS))
     print(f"seed {seed}", flush=True)  # noqa: T201  what a run by hand says
     with tempfile.TemporaryDirectory() as directory, ForkServer() as BrokerProcess.fork_server:
-        Campaign(Path(directory), seed).run(itertools.islice(faults, rounds))
+        cluster = Cluster(Path(directory), with_proxies=True, **SETTINGS)
+        Campaign(cluster, seed).run(itertools.islice(faults, rounds))
 
 
 if __name__ == "__main__":

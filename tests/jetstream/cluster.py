@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import urllib.request
 from contextlib import ExitStack
 
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
@@ -64,7 +62,7 @@ class Cluster:
                 one["cluster"].get("leader")
                 for server in self.servers
                 if server.is_running
-                for account in _state_of(server).get("account_details", ())
+                for account in server.state().get("account_details", ())
                 for one in account.get("stream_detail", ())
                 if one["name"] == stream
             }
@@ -73,9 +71,3 @@ class Cluster:
 
         wait_until(find, what=f"a leader of {stream}")
         return found[0]
-
-
-def _state_of(server):
-    """Return what a server says about JetStream, with all streams."""
-    with urllib.request.urlopen(f"{server.monitor}/jsz?streams=1") as answer:
-        return json.load(answer)

@@ -8,7 +8,6 @@ import time
 from contextlib import suppress
 
 from tests.harness import packets
-from tests.harness.raw_client import RawClient
 
 PATIENCE_S = 5.0
 CONNECT_S = 15.0
@@ -19,13 +18,13 @@ PUBACK, PUBREC, PUBREL, PUBCOMP = 0x40, 0x50, 0x62, 0x70
 class Roamer(threading.Thread):
     """One client. `faults` has what the broker did wrong."""
 
-    def __init__(self, name, ports):
+    def __init__(self, name, nodes):
         super().__init__(name=name, daemon=True)
         self.faults = []
         self.has_ended = False
         self.must_move = False
-        self.visited = []  # the port of each accepted connection
-        self._ports = ports
+        self.visited = []  # the node of each accepted connection
+        self._nodes = nodes
 
     @property
     def moves(self):
@@ -33,17 +32,17 @@ class Roamer(threading.Thread):
 
     def run(self):
         has_session = False
-        for port in itertools.cycle(self._ports):
+        for node in itertools.cycle(self._nodes):
             if self.has_ended:
                 return
-            with suppress(OSError), RawClient(port, timeout=PATIENCE_S) as client:
+            with suppress(OSError), node.connect(PATIENCE_S) as client:
                 client.send(packets.connect(self.name, clean=False))
                 answer = client.read_packet(timeout=CONNECT_S)
                 if answer is not None and answer[1][1] == 0:
                     if has_session and not answer[1][0]:
                         self.faults.append(f"the session of {self.name} was forgotten")
                     has_session, self.must_move = True, False
-                    self.visited.append(port)
+                    self.visited.append(node)
                     self.resume(client)
                     self._serve(client)
             time.sleep(0.2)
@@ -65,11 +64,12 @@ class Roamer(threading.Thread):
 class RoamingPublisher(Roamer):
     """Publishes the numbers below `goal` as retained messages."""
 
-    def __init__(self, topic, qos, ports):
-        super().__init__(topic, ports)
+    def __init__(self, topic, qos, nodes):
+        super().__init__(topic, nodes)
         self.topic, self.qos = topic, qos
         self.goal = self.sent = 0
-        self.written_at = set()  # the ports at which messages were acknowledged
+        self.window = WINDOW  # how many messages may be unanswered
+        self.written_at = set()  # the nodes at which messages were acknowledged
         self._unanswered = {}  # what to resend, by packet id
 
     @property
@@ -84,7 +84,7 @@ class RoamingPublisher(Roamer):
         client.send(b"".join(self._unanswered.values()))
 
     def send_more(self, client):
-        while self.sent < self.goal and len(self._unanswered) < WINDOW:
+        while self.sent < self.goal and len(self._unanswered) < self.window:
             payload, packet_id = b"%0200d" % self.sent, self.sent % 65_535 + 1
             options = {"qos": self.qos, "packet_id": packet_id, "retain": True}
             self._unanswered[packet_id] = packets.publish(self.topic, payload, dup=True, **options)
@@ -106,8 +106,8 @@ class RoamingSubscriber(Roamer):
 
     is_waiting = False
 
-    def __init__(self, name, ports, topic_filter="safe/#"):
-        super().__init__(name, ports)
+    def __init__(self, name, nodes, topic_filter="safe/#"):
+        super().__init__(name, nodes)
         self.topic_filter = topic_filter
         self.numbers = {}
         self._unreleased = set()
