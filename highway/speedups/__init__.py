@@ -1,6 +1,6 @@
 """The optional C module for loops over bytes. README.md has its rules.
 
-A function with `@prefer_c` is replaced by the C function of the same name, if the module is in use. `IN_USE` says
+A function or class with `@prefer_c` is replaced by the one of the same name in C, if the module is in use. `IN_USE` says
 whether it is, and `REASON` why not.
 """
 

@@ -24,11 +24,14 @@ static PyMethodDef functions[] = {
     {NULL, NULL, 0, NULL},
 };
 
+static PyModuleDef_Slot steps[] = {{Py_mod_exec, add_name_lists}, {0, NULL}};
+
 static PyModuleDef definition = {
     .m_base = PyModuleDef_HEAD_INIT,
     .m_name = "highway.speedups.compiled",
     .m_doc = "Highway's loops over bytes.",
     .m_methods = functions,
+    .m_slots = steps,
 };
 
 PyMODINIT_FUNC PyInit_compiled(void) {

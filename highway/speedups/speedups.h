@@ -1,4 +1,4 @@
-/* What the files of the module share: its functions, and the only code that reads or writes through a pointer.
+/* What the files of the module share: its functions, and the only code that reads input or writes output.
  *
  * Input is a `Span`, and `take` cuts its fields off after it has checked their bounds. Output goes to a `Writer`, and
  * `put` makes room before it copies. README.md has the rules of the module.
@@ -34,6 +34,9 @@ PyObject *encode_columns(PyObject *module, PyObject *arguments);
 PyObject *split_records(PyObject *module, PyObject *arguments);
 PyObject *find_records(PyObject *module, PyObject *arguments);
 PyObject *encode_entries(PyObject *module, PyObject *arguments);
+
+/* Add the class `NameLists` to the module. Return -1 with an exception, and otherwise 0. */
+int add_name_lists(PyObject *module);
 
 /* Reading. A `take` function returns false if the span is too short. It sets no exception. */
 

@@ -10,20 +10,21 @@ from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.wire import packet_bytes
 from highway.speedups import PYTHON_VERSIONS
 from highway.storage.segment.records import _decode_checked, record_lengths
+from tests.speedups.name_lists import function_of
 
 __all__ = ["compare"]
 
 
 def compare(compiled, name, arguments) -> bool:
     """Assert that Python confirms the result of a C function. Return whether that has accepted the input."""
-    function = getattr(compiled, name)
+    function = function_of(vars(compiled), name)
     if isinstance(arguments[0], bytes):
         function = _with_exact_buffer(function)
     check = _CHECKS.get(name)
     if check is not None:
         return check(function, *arguments)
     result = _outcome(function, arguments)
-    assert result == _outcome(PYTHON_VERSIONS[name], arguments)
+    assert result == _outcome(function_of(PYTHON_VERSIONS, name), arguments)
     return bool(result) and result not in (ValueError, IndexError)
 
 

@@ -21,8 +21,10 @@ from highway.speedups import SWITCH, load
 from highway.speedups.compiler import compile_module
 from tests.speedups.comparing import compare
 from tests.speedups.inputs import ARGUMENTS
+from tests.speedups.name_lists import read_while_growing
 
 SANITIZERS = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-g", "-O1"]
+ROUNDS_FOR_THREADS = 500  # a run with threads takes about as long as this many rounds
 MODULE = "HIGHWAY_FUZZED_MODULE"  # an environment variable, with the path for the second process
 
 
@@ -45,6 +47,7 @@ def start(seconds: str, seed: str) -> int:
 
 def fuzz(seconds: float, seed: int) -> None:
     compiled, rng = load(Path(os.environ[MODULE])), Random(seed)
+    sys.setswitchinterval(0.0001)  # threads take turns as often as in the broker
     print(f"seed {seed}", flush=True)  # noqa: T201
     rounds, accepted = 0, Counter()
     end = time.monotonic() + seconds
@@ -57,6 +60,8 @@ def fuzz(seconds: float, seed: int) -> None:
             except Exception as error:
                 error.add_note(f"in {name}{arguments!r}")
                 raise
+        if rounds % ROUNDS_FOR_THREADS == 0:
+            read_while_growing(compiled.NameLists, rng)
     print(f"{rounds} inputs for each function; accepted: {dict(accepted)}")  # noqa: T201
 
 

@@ -177,11 +177,29 @@ def encode_entries(rng):
     return (array("I", accumulate([rng.choice([0, 255, 256]), *distances])),)
 
 
-# By the name of the function.
+def name_lists(rng):
+    """Return calls that fill a `NameLists`, and a name, names and an entry for the last calls."""
+    numbers = range(mostly(rng, 3, 40))
+    known = [b"s/%d" % number for number in numbers] + [text(rng), rng.choice([b"", *TOPICS])]
+    entry = mostly(rng, 0, 2**31 - 3, 2**32 - 1000)
+
+    def frame():
+        # Equal names are not always the same object.
+        names = [bytes(bytearray(name)) for name in rng.choices(known, k=rng.randrange(6))]
+        return rng.choice([list, tuple, set])(names + mostly(rng, [], [text(rng)]))
+
+    calls = [("create", name, entry) for name in known]
+    for _ in range(mostly(rng, rng.randrange(8), 100)):
+        entry = max(entry + mostly(rng, rng.randrange(3), -1), 0)
+        calls.append(mostly(rng, ("append", frame(), entry), ("create", text(rng), entry)))
+    return calls, mostly(rng, rng.choice(known), text(rng)), frame(), max(entry + rng.randint(-5, 1), 0)
+
+
+# By the name of the function or class.
 ARGUMENTS = {
     make.__name__: make
     for make in (
         *(read_plain, read_single, read_ack_run, split_connect, split_subscribe, publish_bytes, join_publishes),
         *(encode_columns, split_records, find_records, encode_entries),
     )
-}
+} | {"NameLists": name_lists}

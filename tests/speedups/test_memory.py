@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import operator
 import sys
 from array import array
 from contextlib import suppress
@@ -11,6 +12,7 @@ from random import Random
 import pytest
 
 from tests.speedups.inputs import ARGUMENTS
+from tests.speedups.name_lists import function_of
 
 REPETITIONS = 50
 WRONG = [None, -1, 2**70, "text", b"", [], (None,), [b"x"], (1,) * 4, {}]
@@ -45,6 +47,22 @@ def call(function, arguments):
         function(*with_new_lists(arguments))
 
 
+def direct_calls(compiled, name, count):
+    """Return a function and `count` cases that run no Python code, because that leaks when an allocation fails."""
+    rng = Random(name)
+    cases = [ARGUMENTS[name](rng) for _ in range(count)]
+    if name != "NameLists":
+        return getattr(compiled, name), cases
+    direct = [(compiled.NameLists,)]
+    for calls, topic_name, names, entry in cases[:5]:
+        lists = compiled.NameLists()
+        for method, *arguments in calls:
+            getattr(lists, method)(*arguments)
+        direct += [(lists.append, names, entry), (lists.append, [*names, b"unknown"], entry), (lists.sorted_names,)]
+        direct += [(lists.create, topic_name, entry), (lists.entries_from, topic_name, 0)]
+    return operator.call, direct
+
+
 def assert_nothing_is_kept(action, cases):
     """Anything that one case keeps, or releases too often, changes a count by REPETITIONS."""
     watched = [None, True, False, b"", *range(8), *parts_of(cases)]
@@ -64,21 +82,20 @@ def assert_nothing_is_kept(action, cases):
 def test_nearly_valid_input_leaves_nothing(compiled, name):
     rng = Random(name)
     cases = [ARGUMENTS[name](rng) for _ in range(300)]
-    assert_nothing_is_kept(lambda case: call(getattr(compiled, name), case), cases)
+    assert_nothing_is_kept(lambda case: call(function_of(vars(compiled), name), case), cases)
 
 
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_arguments_of_a_wrong_type_leave_nothing(compiled, name):
-    rng = Random(name)
-    valid = [ARGUMENTS[name](rng) for _ in range(5)]
+    function, valid = direct_calls(compiled, name, 5)
     cases = [(*case[:at], wrong, *case[at + 1 :]) for case in valid for at in range(len(case)) for wrong in WRONG]
-    assert_nothing_is_kept(lambda case: call(getattr(compiled, name), case), cases)
+    assert_nothing_is_kept(lambda case: call(function, case), cases)
 
 
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_a_failed_allocation_leaves_nothing(compiled, name):
     testcapi = pytest.importorskip("_testcapi")
-    function, rng = getattr(compiled, name), Random(name)
+    function, valid = direct_calls(compiled, name, 20)
     failed = set()
 
     def fail_one_allocation(case):
@@ -94,6 +111,5 @@ def test_a_failed_allocation_leaves_nothing(compiled, name):
         finally:
             testcapi.remove_mem_hooks()
 
-    valid = [ARGUMENTS[name](rng) for _ in range(20)]
     assert_nothing_is_kept(fail_one_allocation, [(number, case) for case in valid for number in range(25)])
     assert failed

@@ -82,7 +82,7 @@ def test_a_search_follows_growing_postings(drawn, wanted, backwards):
 def test_every_reader_reads_the_entries_beyond_a_limit(monkeypatch, limit):
     monkeypatch.setattr(topic_postings, limit, 40 if limit == "MAX_TEXT_BYTES" else 10)
     postings, _ = build([(False, {topic}) for topic in TOPICS])
-    assert len(postings._lists) == 10
+    assert len(postings._lists.sorted_names()) == 10
     for form in (postings, stored(postings, 40)):
         assert entries_with(form, [b"+/3"]) == [3, *range(10, 40)]
         assert entries_with(form, [b"t/30"]) == list(range(10, 40))
@@ -191,3 +191,14 @@ def test_an_impossible_number_of_blocks_is_refused_before_they_are_read():
     head = struct.pack(">4I", 1, 1 << 27, (1 << 31) + 16, 0)
     with pytest.raises(CorruptionError, match="134217728 blocks"):
         read_from(head + struct.pack(">I", crc32c(head)))
+
+
+def test_a_repeated_name_counts_once_in_an_entry(monkeypatch):
+    monkeypatch.setattr(topic_postings, "_ENOUGH_PAIRS", 40)
+    postings = TopicPostings()
+    for entry in range(20):
+        assert not postings.is_large
+        postings.add(entry, [b"a", b"a"])
+        postings.add(entry, (b"b", b"a", b"b"))
+    assert postings.is_large
+    assert postings.encode(20) == build([(False, {b"a", b"b"})] * 20)[0].encode(20)

@@ -181,5 +181,7 @@ def _joined(batches: Sequence[RecordBatch]) -> RecordBatch:
         return first
     count = last.end_offset - first.base_offset
     data = b"".join([batch.data for batch in batches])
-    topics = set().union(*[batch.repeated_topics for batch in batches])
+    topics: list[bytes] = []
+    for batch in batches:
+        topics += batch.repeated_topics
     return RecordBatch(first.base_offset, count, first.base_ms, last.last_ms, data, topics)

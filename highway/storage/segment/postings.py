@@ -12,9 +12,8 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, repeat
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import accumulate
 from operator import sub
 from typing import TypeAlias
 
@@ -55,13 +54,51 @@ _HEAD_BYTES = _HEAD.size + _CRC.size
 _FIRST_NAMES, _UNLISTED, _NAMES = range(3)
 
 
-class TopicPostings:
-    """The postings of an active segment. One thread may add to them while others read them."""
+@prefer_c
+class NameLists:
+    """The ascending entries of each name. One thread may change them while others read them."""
 
-    __slots__ = ("__weakref__", "_lists", "_pairs", "_text", "progress", "unlisted")
+    __slots__ = ("_lists",)
 
     def __init__(self) -> None:
         self._lists: dict[bytes, array[int]] = {}
+
+    def create(self, name: bytes, entry: int, /) -> None:
+        """Begin the list of a name with an entry, unless the name has a list."""
+        self._lists.setdefault(name, array("I", (entry,)))
+
+    def append(self, names: Collection[bytes], entry: int, /) -> tuple[int, set[bytes]]:
+        """Append an entry to the list of each name, if it is above the last one there. Names may be repeated.
+
+        Return how many lists grew, and the names without a list. If there is such a name, no list changes.
+        The C version lets other threads run meanwhile.
+        """
+        distinct = set(names)
+        if unknown := distinct.difference(self._lists):
+            return 0, unknown
+        growing = [entries for entries in map(self._lists.__getitem__, distinct) if entries[-1] < entry]
+        for entries in growing:
+            entries.append(entry)
+        return len(growing), unknown
+
+    def entries_from(self, name: bytes, first: int, /) -> bytes:
+        """Return the entries of a name from `first` on, as the bytes of an `array("I")`; none if it has no list."""
+        entries = self._lists.get(name)
+        return b"" if entries is None else entries[bisect_left(entries, first) :].tobytes()
+
+    def sorted_names(self) -> list[bytes]:
+        """Return the names that have a list."""
+        return sorted(self._lists)
+
+
+class TopicPostings:
+    """The postings of an active segment. One thread may add to them while others read them."""
+
+    __slots__ = ("__weakref__", "_lists", "_names", "_pairs", "_text", "progress", "unlisted")
+
+    def __init__(self) -> None:
+        self._lists = NameLists()
+        self._names = 0
         self._text = bytearray(SEPARATOR)  # the names in the order of arrival, as `join_names` returns them
         self._pairs = 0
         self.unlisted = array("I")
@@ -71,68 +108,61 @@ class TopicPostings:
     @property
     def is_large(self) -> bool:
         """Whether the segment should be sealed."""
-        return self._pairs >= max(_ENOUGH_PAIRS, _ENOUGH_PAIRS_PER_NAME * len(self._lists))
+        return self._pairs >= max(_ENOUGH_PAIRS, _ENOUGH_PAIRS_PER_NAME * self._names)
 
-    def add(self, entry: int, topic_names: Iterable[bytes]) -> None:
-        """Add the topics of a frame in `entry`, which must be the last entry or a new one."""
+    def add(self, entry: int, topic_names: Collection[bytes]) -> None:
+        """Add the topics of a frame in `entry`, which must be the last entry or a new one. Names may be repeated."""
         is_listed = self._pairs < MAX_PAIRS and self._list(entry, topic_names)
         if not is_listed and entry not in self.unlisted[-1:]:
             self.unlisted.append(entry)
         self.progress = (self.progress[0] + 1, entry)
 
-    def _list(self, entry: int, topic_names: Iterable[bytes]) -> bool:
+    def _list(self, entry: int, topic_names: Collection[bytes]) -> bool:
         """Add an entry to the list of each name; return False at the first name that doesn't fit."""
-        lists = self._lists
-        if entry > self.progress[1] and isinstance(topic_names, set):
-            # Usually all names are known. Then no Python code runs for each, while the event loop waits.
-            known = list(filter(None, map(lists.get, topic_names)))
-            if len(known) == len(topic_names):
-                deque(map(array.append, known, repeat(entry)), maxlen=0)
-                self._pairs += len(known)
-                return True
-        added = 0
-        fits = True
-        for name in topic_names:
-            entries = lists.get(name)
-            if entries is None:
-                fits = self._has_room_for(name)
-                if not fits:
-                    break
-                lists[name] = array("I", (entry,))
-                self._text += name + SEPARATOR  # last, because a reader looks up the names that it finds here
-                added += 1
-            elif entries[-1] != entry:
-                entries.append(entry)
-                added += 1
-        self._pairs += added
-        return fits
+        grown, unknown = self._lists.append(topic_names, entry)
+        for name in unknown:
+            if not self._has_room_for(name):
+                return False
+            self._lists.create(name, entry)
+            self._text += name + SEPARATOR  # after `create`, because a reader looks up the names that it finds here
+            self._names += 1
+            self._pairs += 1
+        if unknown:
+            grown, _ = self._lists.append(topic_names, entry)
+        self._pairs += grown
+        return True
 
     def _has_room_for(self, name: bytes) -> bool:
-        if len(self._lists) >= MAX_NAMES or len(self._text) >= MAX_TEXT_BYTES:
+        if self._names >= MAX_NAMES or len(self._text) >= MAX_TEXT_BYTES:
             return False
         return len(name) <= MAX_NAME_BYTES and SEPARATOR not in name
 
-    def lists_of(self, filters: FilterSet, searched: int = 0) -> tuple[dict[bytes, Sequence[int]], int]:
-        """Return the matching names with their lists, which keep growing, and `searched` for the next call.
+    def names_for(self, filters: FilterSet, searched: int = 0) -> tuple[list[bytes], int]:
+        """Return the matching names, and `searched` for the next call.
 
         That call may leave out the names that this one has returned.
         """
-        lists = self._lists
         end = len(self._text)
-        if not searched and not filters.has_wildcards and len(filters) <= len(lists):
-            names = [name for name in filters if name in lists]
+        if not searched and not filters.has_wildcards and len(filters) <= self._names:
+            names = [name for name in filters if self._lists.entries_from(name, 0)]
         else:
             names = filters.select(bytes(self._text[searched:end]))
-        return {name: lists[name] for name in names}, end - len(SEPARATOR)
+        return names, end - len(SEPARATOR)
+
+    def lists_of(self, names: Iterable[bytes], first: int = 0) -> Iterator[array[int]]:
+        """Yield a copy of the entries from `first` on, for each name that has such entries."""
+        for name in names:
+            if entries := self._lists.entries_from(name, first):
+                yield array("I", entries)
 
     def encode(self, entries: int) -> bytes:
         """Return the body of the index section; `entries` is the number of entries in the index."""
-        names = sorted(self._lists)
+        names = self._lists.sorted_names()
         blocks = [names[start : start + BLOCK_NAMES] for start in range(0, len(names), BLOCK_NAMES)]
         compress = zstandard.ZstdCompressor(level=1).compress
         parts = [join_names(names[::BLOCK_NAMES]), to_big_endian(self.unlisted)]
         parts += [compress(join_names(block)) for block in blocks]
-        parts += [_encode_lists([self._lists[name] for name in block]) for block in blocks]
+        parts += [_encode_lists(self.lists_of(block)) for block in blocks]
         ends = accumulate(map(len, parts))
         table = to_big_endian(array("I", [*ends, *map(crc32c, parts)]))
         head = _HEAD.pack(entries, len(blocks), len(table), crc32c(table))

@@ -11,6 +11,7 @@ import weakref
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 
 from highway.matching import FilterSet
 
@@ -42,12 +43,12 @@ def search_for(topic_filters: Collection[bytes]) -> Search | None:
 class _Found:
     """The entries of one segment that a search has found."""
 
-    __slots__ = ("entries", "lists", "progress", "searched")
+    __slots__ = ("entries", "names", "progress", "searched")
 
     def __init__(self, entries: Iterable[int] = ()) -> None:
         self.entries = array("I", entries)  # ascending
-        # For growing postings: the lists of the matching names, and how far the postings were when they were searched.
-        self.lists: dict[bytes, Sequence[int]] = {}
+        # For growing postings: the matching names, and how far the postings were when they were searched.
+        self.names: list[bytes] = []
         self.progress = (0, -1)
         self.searched = 0
 
@@ -56,12 +57,13 @@ class _Found:
         progress = postings.progress  # first, because the writer goes on
         if progress == self.progress:
             return
-        lists, self.searched = postings.lists_of(filters, self.searched)
-        self.lists.update(lists)
+        names, self.searched = postings.names_for(filters, self.searched)
+        self.names += names
         # The last entry of the last call is searched again, because more frames may share it now.
         first, last = max(self.progress[1], 0), progress[1]
-        grown = (one for one in (postings.unlisted, *self.lists.values()) if one and one[-1] >= first)
-        added = (one[bisect_left(one, first) : bisect_right(one, last)] for one in grown)
+        unlisted = postings.unlisted[bisect_left(postings.unlisted, first) :]
+        grown = chain([unlisted], postings.lists_of(self.names, first))
+        added = (one[: bisect_right(one, last)] for one in grown)
         del self.entries[bisect_left(self.entries, first) :]
         self.entries.extend(_union(added, range(first, last + 1)))
         self.progress = progress
