@@ -26,7 +26,7 @@ from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian, to_big_endian
 
-# The limits of one segment. In memory a name takes about 170 B and twice its length, and a pair of name and entry 4 B.
+# The limits of one segment. In memory a name takes at most about 170 B and twice its length, and a pair of name and entry 4 B.
 MAX_NAMES = 262_144
 MAX_NAME_BYTES = 1024
 MAX_TEXT_BYTES = 24 * 1024 * 1024  # of all names together
