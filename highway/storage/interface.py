@@ -33,7 +33,7 @@ class KeyValues(Protocol):
         """Return the last value put for `key`, also if it isn't durable yet; None if there is none."""
 
     def items(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Return a copy of the (key, value) pairs whose keys begin with `prefix`."""
+        """Return a copy of the (key, value) pairs whose keys begin with `prefix`, in no particular order."""
 
 
 class Times(Protocol):

@@ -108,3 +108,16 @@ def test_the_end_of_a_replay_is_reported_only_to_subscribers_of_end_topics(harne
     reader = harness.connect5("r")
     reader.send(packets5.subscribe(1, ("$replay/earliest/#", 0), user_property=[("replay-until", "latest")]))
     assert [message.payload for message in reader.messages()] == [b"0", b"1"]
+
+
+def test_the_newest_subscription_of_a_member_still_counts_after_a_restart(harness, monkeypatch):
+    monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 3)  # the stored keys change their order
+    reader = harness.connect("r", clean=False)
+    for form in ("$share/g/$replay/1h/t{}", "$share/g/t{}"):
+        reader.send(packets.subscribe(1, *((form.format(number), 1) for number in range(8))))
+        harness.advance(0.01)
+    harness.restart()
+    again = harness.connect("r", clean=False)
+    for number in range(8):
+        publish(harness, f"t{number}", [number])
+    assert [message.topic for message in again.messages()] == [f"t{number}" for number in range(8)]

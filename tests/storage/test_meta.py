@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import random
 import time
 import tracemalloc
 from pathlib import Path
 
 import pytest
 
+from highway.compression import compress
 from highway.errors import CorruptionError
 from highway.storage import DISK, Durability
 from highway.storage.checkpoint.meta import Meta, list_snapshots, parse_snapshot, write_snapshot
@@ -43,6 +45,38 @@ def test_the_cost_of_listing_a_few_keys_does_not_depend_on_the_others():
     for _ in range(1000):
         assert list(meta.items(b"s/")) == [(b"s/a", b"b")]
     assert time.thread_time() - began < 2.0  # a search of all keys would take 20 ms each time
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_compressed_keys_of_sessions_behave_like_a_dict(seed, monkeypatch):
+    monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 4)
+    chance = random.Random(seed)
+    keys = [b"%b/%d" % (kind, number) for kind in (b"s", b"u", b"p", b"r") for number in range(150)]
+    expected = {key: key * 2 for key in chance.sample(keys, 200)}
+    meta, copies = Meta(expected), []
+    for step in range(3000):
+        key, value = chance.choice(keys), chance.choice([None, b"", chance.randbytes(40)])
+        assert meta.get(key) == expected.get(key)
+        meta.apply(key, value)
+        expected = {k: v for k, v in (expected | {key: value}).items() if v is not None}
+        if step % 300 == 0:
+            assert dict(meta.items(b"u/1")) == {k: v for k, v in expected.items() if k.startswith(b"u/1")}
+            copies.append((meta.copy(), expected))
+    for copy, values in copies:  # later changes have left each as it was
+        assert sorted(copy) == sorted(values.items())
+
+
+def test_the_keys_of_a_session_take_a_fraction_of_their_size(monkeypatch):
+    monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 50)  # as full as with 100,000 sessions
+    row = b'{"owner":"s%d","expiry_ms":604800000,"expires_at_ms":%d,"next_packet_id":1,"protocol":4,"history":{}}'
+    compress(row)  # makes the context of this thread
+    tracemalloc.start()
+    meta = Meta()
+    for number in range(5000):
+        meta.apply(b"s/s%d" % number, row % (number, 1_800_000_000_000 + 37 * number))
+    used, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert used < 5000 * 60  # a dict takes 230 bytes for each
 
 
 def test_a_snapshot_can_be_written_and_read():

@@ -1,5 +1,6 @@
 """Load stored sessions and groups, at the start or from another node. `stored_format` describes the format."""
 
+from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Any
 
@@ -68,10 +69,8 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
         if "notices" in row or "held" in row:
             rows_with_more.append((session, row))
 
-    for key, value in meta.items(b"u/" + prefix):
-        owner = sessions.get(key[2:].partition(b"\0")[0].decode())
-        if owner is not None:
-            _load_subscription(owner, parse_row(value), groups, upgrade)
+    for owner, row in _subscription_rows(meta.items(b"u/" + prefix), sessions):
+        _load_subscription(owner, row, groups, upgrade)
     _load_cursors(groups, sessions, prefix)
     if not prefix:
         _load_groups(groups)
@@ -83,6 +82,21 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
             positions.restore_checks(reader)
     upgrade.finish()
     return sessions
+
+
+def _subscription_rows(
+    items: Iterable[tuple[bytes, bytes]], sessions: dict[str, Session]
+) -> Iterator[tuple[Session, dict[str, Any]]]:
+    """Yield each stored subscription with its session. Shared ones come oldest first, because a member's newest one counts."""
+    shared = []
+    for key, value in items:
+        client_id, _, name = key[2:].partition(b"\0")
+        owner = sessions.get(client_id.decode())
+        if owner is not None and name.startswith(SHARE_PREFIX):
+            shared.append((owner, parse_row(value)))
+        elif owner is not None:
+            yield owner, parse_row(value)
+    yield from sorted(shared, key=lambda found: found[1].get("begun_ms", 0))
 
 
 def _load_cursors(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:

@@ -289,7 +289,7 @@ class Subscriptions:
             "begun_ms": subscription.begun_ms,
             "retained_owed": name in self.snapshots,
         }
-        # The engine keeps each row in memory, so those of a fleet leave out what no release requires.
+        # The rows of a fleet leave out what no release requires.
         row |= reader.offsets.to_store(reader, subscription)
         if reader.source:
             row["plain"] = subscription.is_plain

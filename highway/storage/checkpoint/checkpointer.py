@@ -13,7 +13,7 @@ One checkpoint is written at a time, in these steps:
 Only the loop thread uses this module; the work itself runs in the pool.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from highway.coroutines import answer_to, run, wait_for_all
@@ -28,7 +28,7 @@ from highway.storage.recovery.recovery import Recovery
 from highway.storage.segment.segment import Segment
 
 from .checkpoint import Checkpoint, LogState, encode_log_state
-from .meta import write_snapshot
+from .meta import Meta, write_snapshot
 from .stopped_logs import carry_forward
 
 _QUIET_CHECKPOINTS = 3  # number of checkpoints for which the tail of a quiet log may stay in memory
@@ -125,7 +125,7 @@ class Checkpointer:
         # Copy Meta before the sync, which then covers all of its changes.
         snapshot = None
         if committer.last_put >= self._snapshot_entry and (clean or is_due) and not committer.stalled:
-            snapshot = committer.entry + 1, committer.meta.copy().items()
+            snapshot = committer.entry + 1, committer.meta.copy()
         durable = False
         if await answer_to(committer.when_synced) is None:
             await self._write_segments(clean=clean)
@@ -211,12 +211,10 @@ class Checkpointer:
         if root >= 0:
             self._core.filesystem.close(root)
 
-    async def _write_snapshot(self, entry: int, items: Collection[tuple[bytes, bytes]]) -> None:
+    async def _write_snapshot(self, entry: int, meta: Meta) -> None:
         """Write a snapshot of Meta. Without it, a checkpoint still allows retention and frees journal files."""
         core = self._core
-        if await self._try(
-            partial(write_snapshot, core.filesystem, core.layout.meta, items, entry), "write a snapshot"
-        ):
+        if await self._try(partial(write_snapshot, core.filesystem, core.layout.meta, meta, entry), "write a snapshot"):
             self._snapshot_entry = entry
             self._snapshot_position = self._committer.frame_of(entry)[0]
 

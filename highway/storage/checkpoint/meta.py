@@ -17,7 +17,8 @@ has been recycled the sessions are stored nowhere else.
 import logging
 import struct
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 
 from crc32c import crc32c
@@ -26,12 +27,15 @@ from highway.errors import CorruptionError
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import numbered, numbers_of, read_file, replace_file
 
+from .packed_values import PackedValues
+
 _MAGIC = b"HWMETA\r\n"
 _FORMAT = 1
 _HEADER = struct.Struct(">8sIIQQ")
 _LENGTHS = struct.Struct(">II")
 _CRC_BYTES = 4
 _KIND_BYTES = 2
+_PACKED_KINDS = (b"s/", b"u/", b"p/")  # sessions, subscriptions and positions
 _KEPT_SNAPSHOTS = 2
 _PART_BYTES = 256 * 1024  # written at once; encoding a whole snapshot would take four times its size in memory
 COPY_SUFFIX = ".copy"
@@ -44,14 +48,16 @@ class Meta:
     """The current state. Only the loop thread uses it, and only Storage changes it.
 
     Keys of one kind begin with the same two bytes, such as `s/`. Each kind has a dict of its own, so that reading all
-    keys of one kind doesn't take longer when there are many others.
+    keys of one kind doesn't take longer when there are many others. The kinds that every session has are compressed.
     """
 
     __slots__ = ("_kinds",)
 
     def __init__(self, values: dict[bytes, bytes] | None = None) -> None:
-        self._kinds: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+        self._kinds: defaultdict[bytes, dict[bytes, bytes] | PackedValues] = defaultdict(dict)
         self.update((values or {}).items())
+        for start in _PACKED_KINDS:
+            self._kinds[start] = PackedValues(self._kinds[start].items())
 
     def get(self, key: bytes) -> bytes | None:
         kind = self._kinds.get(key[:_KIND_BYTES])
@@ -63,15 +69,18 @@ class Meta:
         kinds = [kind for start, kind in self._kinds.items() if start.startswith(prefix[:_KIND_BYTES])]
         return iter([item for kind in kinds for item in kind.items() if item[0].startswith(prefix)])
 
-    def copy(self) -> dict[bytes, bytes]:
-        """Return all keys and values. Unlike `items`, it makes no object for each, which would block the loop thread."""
-        values: dict[bytes, bytes] = {}
-        for kind in self._kinds.values():
-            values.update(kind)
-        return values
+    def copy(self) -> "Meta":
+        """Return a copy, which another thread may read. Unlike `items`, it makes no object for each key."""
+        other = Meta()
+        other._kinds.update({start: kind.copy() for start, kind in self._kinds.items()})
+        return other
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all keys and values, which must not change meanwhile."""
+        return chain.from_iterable(kind.items() for kind in self._kinds.values())
 
     def __len__(self) -> int:
-        return sum(map(len, self._kinds.values()))
+        return sum(1 for _ in self)
 
     def apply(self, key: bytes, value: bytes | None) -> None:
         """Set `key`, or delete it if `value` is None. Only for Storage, which also writes the change to the journal."""
@@ -92,9 +101,9 @@ def snapshot_path(directory: Path, entry: int) -> Path:
     return directory / numbered(entry, SNAPSHOT_SUFFIX)
 
 
-def _encode(items: Collection[tuple[bytes, bytes]], entry: int) -> Iterator[bytes]:
+def _encode(items: Iterable[tuple[bytes, bytes]], count: int, entry: int) -> Iterator[bytes]:
     """Yield a snapshot in parts."""
-    part = bytearray(_HEADER.pack(_MAGIC, _FORMAT, 0, entry, len(items)))
+    part = bytearray(_HEADER.pack(_MAGIC, _FORMAT, 0, entry, count))
     checksum = 0
     for key, value in items:
         part += _LENGTHS.pack(len(key), len(value))
@@ -109,12 +118,13 @@ def _encode(items: Collection[tuple[bytes, bytes]], entry: int) -> Iterator[byte
 
 def write_snapshot(filesystem: FileSystem, directory: Path, items: Iterable[tuple[bytes, bytes]], entry: int) -> None:
     """Write and sync a snapshot that covers all journal entries before `entry`; delete all but the newest two."""
-    if not isinstance(items, Collection):
+    if isinstance(items, Iterator):
         items = list(items)  # they are counted, and encoded twice
+    count = sum(1 for _ in items)
     target = snapshot_path(directory, entry)
     copy = target.with_suffix(COPY_SUFFIX)
-    replace_file(filesystem, copy, _encode(items, entry))
-    replace_file(filesystem, target, _encode(items, entry))
+    replace_file(filesystem, copy, _encode(items, count, entry))
+    replace_file(filesystem, target, _encode(items, count, entry))
     for _, path in list_snapshots(filesystem, directory)[:-_KEPT_SNAPSHOTS]:
         filesystem.unlink(path)
     for earlier in numbers_of(filesystem.listdir(directory), COPY_SUFFIX):
