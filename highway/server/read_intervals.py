@@ -11,8 +11,8 @@ from operator import itemgetter
 
 # What the sockets did in one window decides about the next one.
 WINDOW_S = 0.05
-# With fewer active sockets in a window, an interval of 2 ms would rarely find two messages.
-MIN_SOCKETS = 32
+# With fewer active sockets in a window, the broker is mostly idle. Waiting would add latency, and save what nobody needs.
+MIN_SOCKETS = 128
 # Sockets that are ready more often in a window, on average, belong to clients that wait for each answer. A wake, from
 # CONNECT to DISCONNECT, makes its socket ready four times.
 MAX_EVENTS_PER_SOCKET = 5

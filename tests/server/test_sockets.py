@@ -101,13 +101,17 @@ def server(request, monkeypatch):
 # Gathering.
 
 
-def keep_busy(server):
-    """Let a fleet send one message a millisecond, each device in its turn, until the broker must have noticed."""
+def keep_busy(server, each_ms=5):
+    """Let a fleet send so many messages a millisecond, each device in its turn, until the broker must have noticed."""
     fleet = [server.connect() for _ in range(2 * MIN_SOCKETS)]
-    for number in range(int(3 * WINDOW_S / MS)):
+    for number in range(int(3 * WINDOW_S / MS) * each_ms):
         fleet[number % len(fleet)].socket.send(b"1")
-        server.loop.advance(MS)
+        server.loop.advance(MS / each_ms)
     return fleet[0]
+
+
+def test_a_thousand_messages_a_second_are_read_at_once(server):
+    assert server.reads_at_once(keep_busy(server, each_ms=1))
 
 
 def test_a_busy_broker_reads_within_two_milliseconds(server):
