@@ -37,6 +37,27 @@ def lone_message(clients: Clients, count: int) -> Callable[[], None]:
     return lambda: send(count)
 
 
+def first_reading(clients: Clients, count: int) -> Callable[[], None]:
+    """Connected sensors publish one after the other, each the first reading on its topic. Nobody subscribes."""
+    sensors = [clients.connect(f"s{number}") for number in range(count + 1)]
+    clients.serve_until_ready()
+
+    def publish(some: list[Client]) -> None:
+        for sensor in some:
+            sensor.publish(f"fleet/{sensor.name}/telemetry", READINGS[0])
+            clients.serve_until(lambda: sensor.published == sensor.acknowledged)  # noqa: B023
+
+    publish([sensors.pop()])
+    return lambda: publish(sensors)
+
+
+def later_reading(clients: Clients, count: int) -> Callable[[], None]:
+    """The same sensors publish their second readings."""
+    publish = first_reading(clients, count)
+    publish()
+    return publish
+
+
 def wake(clients: Clients, count: int) -> Callable[[], None]:
     """Sensors connect to their sessions, subscribe again, publish a reading and leave, AT_ONCE at a time."""
 
@@ -81,4 +102,10 @@ def returning_sensor(clients: Clients, count: int) -> Callable[[], None]:
     return return_all
 
 
-LOADS: dict[str, Load] = {"message": lone_message, "wake": wake, "return": returning_sensor}
+LOADS: dict[str, Load] = {
+    "message": lone_message,
+    "first": first_reading,
+    "later": later_reading,
+    "wake": wake,
+    "return": returning_sensor,
+}

@@ -48,9 +48,9 @@ class ClientRates:
         self._messages.take(key, settings.publish_rate, messages, now)
         self._bytes.take(key, settings.publish_bytes, size, now)
 
-    def charge_topics(self, key: str, count: int) -> None:
-        """Count topics that were not in use before."""
-        self._topics.take(key, self._core.settings.new_topics, count, self._core.clock.monotonic())
+    def charge_topics(self, key: str, count: int) -> bool:
+        """Count topics that were not in use before; return whether the client is in debt now."""
+        return self._topics.take(key, self._core.settings.new_topics, count, self._core.clock.monotonic()) > 0
 
     def delay(self, key: str, *, is_message: bool) -> tuple[float, str]:
         """Return the seconds after which a client should ask again, and the limit that it has reached; 0: go on."""

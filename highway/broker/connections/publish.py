@@ -136,6 +136,8 @@ class Publisher:
         # PUBACK is the two bytes with which that packet begins. After the CONNECT, only a PUBLISH sorts lower.
         if not decoder.known_topics and data < PUBACK:
             self._know_first_topic(data)
+            if not decoder.known_topics:
+                return 0
         single = decoder.read_single(data)
         if single is None:
             return self._take_columns(partial(decoder.read_plain, data, 0))
@@ -144,6 +146,8 @@ class Publisher:
 
     def take_plain_from(self, protocol: ServerProtocol, *, is_metered: bool) -> None:
         """Take the plain messages that come next in the inbox; if `is_metered`, as many as the rates allow."""
+        if not self._decoder.known_topics:
+            return
         if not is_metered:
             self._take_columns(protocol.read_publishes)
             return
@@ -286,8 +290,7 @@ class Publisher:
 
         topics_before = self._router.new_topics
         self._take_checked(packet, is_allowed=is_allowed)
-        if self._router.new_topics != topics_before:
-            self._count_new_topics(topics_before)
+        if self._router.new_topics != topics_before and self._count_new_topics(topics_before):
             inbox.run(inbox.wait_for_rates(is_message=False))  # `new_topics` may be the only rate that is limited
 
     async def _try_again(self, packet: PublishPacket, wait: Callable[[], Awaitable[None]]) -> None:
@@ -377,9 +380,8 @@ class Publisher:
         is_new = self._dispatcher.add(packet, route, self._recipient, requests)
         assert route.feed is not None
         log = route.feed.log
-        durability = max(log.acknowledge_at, requests.durability)
         if not is_new:
-            self._answer_publish(packet, durability=durability)
+            self._answer_publish(packet, durability=max(log.acknowledge_at, requests.durability))
             return
         self._router.resolve_early(route)
 
@@ -388,7 +390,7 @@ class Publisher:
             answer = _ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id])
             if not self._core.peers.may_publish:
                 answer.properties.add_user_property("offset", str(log.log_end_offset))
-            answer.properties.add_user_property("durability", durability.name)
+            answer.properties.add_user_property("durability", max(log.acknowledge_at, requests.durability).name)
             with_offset = answer.encode(self._client.version)
         index = len(self._buffer.batch.payloads) - 1
         packet_ids = [packet.packet_id.to_bytes(2, "big")] if packet.qos else []
@@ -577,10 +579,10 @@ class Publisher:
         self._client.end_because(why, reason_code)
         return False
 
-    def _count_new_topics(self, before: int) -> None:
-        """Charge the rate `new_topics` for the topics that came into use since `Router.new_topics` was `before`."""
-        if not self._client.identity.is_internal:
-            self._rates.charge_topics(self._client.rate_key, self._router.new_topics - before)
+    def _count_new_topics(self, before: int) -> bool:
+        """Charge the topics that came into use since `Router.new_topics` was `before`; return whether that leaves a debt."""
+        client, count = self._client, self._router.new_topics - before
+        return not client.identity.is_internal and self._rates.charge_topics(client.rate_key, count)
 
     async def _wait_for_storage(self) -> None:
         """Wait while storage is behind, before a packet that may expand to many times its size.
