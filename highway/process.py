@@ -12,7 +12,9 @@ from pathlib import Path
 # versions.
 _MACOS_LIMITS = (61_440, 10_240)
 _MAX_ADDRESS_BYTES = 103  # of a unix socket on macOS; Linux has room for 107
-_M_ARENA_MAX = -8  # of glibc's malloc.h
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # of glibc's malloc.h
+_LARGE_BLOCK_BYTES = 2 * 1024 * 1024  # more than the buffers that come and go with each batch
+_SPARE_HEAP_BYTES = 8 * 1024 * 1024  # returning less to the system would only make it map the pages again
 # When such a thread and the event loop need the same processor, the loop gets three quarters of it. With less for the
 # thread, the loop would wait longer when the thread is interrupted while it holds the interpreter lock, and the thread
 # would hardly run on a busy machine.
@@ -51,6 +53,19 @@ def share_free_memory() -> None:
             import ctypes  # noqa: PLC0415  some builds of Python lack it
 
             ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
+
+
+def unmap_large_blocks() -> None:
+    """Let the memory of a large block go back to the system when it is freed.
+
+    By default, glibc raises its limit for that to the largest block that it has seen. Each table of a growing fleet would
+    then leave its earlier sizes in the heap.
+    """
+    with suppress(ImportError, OSError, AttributeError):
+        import ctypes  # noqa: PLC0415  some builds of Python lack it
+
+        ctypes.pythonapi.mallopt(_M_MMAP_THRESHOLD, _LARGE_BLOCK_BYTES)
+        ctypes.pythonapi.mallopt(_M_TRIM_THRESHOLD, _SPARE_HEAP_BYTES)
 
 
 def open_file_limit() -> int:

@@ -19,7 +19,13 @@ from highway.broker import Broker
 from highway.config import Settings, Source
 from highway.errors import NodeExpelledError, StorageError
 from highway.log_lines import LogHandler
-from highway.process import open_file_limit, raise_open_file_limit, release_free_memory, share_free_memory
+from highway.process import (
+    open_file_limit,
+    raise_open_file_limit,
+    release_free_memory,
+    share_free_memory,
+    unmap_large_blocks,
+)
 
 from .garbage_collector import Collector
 from .lifecycle import serving
@@ -48,6 +54,7 @@ def run(settings: Settings, source: Source) -> int:
     `source` is where `settings` were read from. A reload reads it again.
     """
     share_free_memory()
+    unmap_large_blocks()
     log_handler = LogHandler(with_time="JOURNAL_STREAM" not in os.environ)  # systemd's journal adds the time itself
     log_handler.configure(settings.file.logging.format, settings.file.logging.level)
     log_handler.install()

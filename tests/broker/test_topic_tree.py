@@ -1,7 +1,10 @@
 """The tree of topic records finds what the plain matching rules find."""
 
+from unittest.mock import patch
+
 from hypothesis import given, strategies as st
 
+from highway.broker.logs import topic_tree
 from highway.broker.logs.router import Route
 from highway.broker.logs.topic_tree import TopicTree
 from tests.broker.naive_matcher import naive_matches
@@ -15,8 +18,13 @@ FILTERS = st.builds(
 ).filter(bool)
 
 
-@given(st.lists(NAMES, min_size=30, max_size=120), st.lists(FILTERS, min_size=5))
-def test_a_filter_finds_each_matching_record_once(names, topic_filters):
+@given(st.lists(NAMES, min_size=30, max_size=120), st.lists(FILTERS, min_size=5), st.integers(1, 9))
+def test_a_filter_finds_each_matching_record_once_although_levels_share_a_hash(names, topic_filters, children):
+    with patch.multiple(topic_tree, MAX_TUPLE=4, MAX_CHILDREN=children**3):
+        check(names, topic_filters)
+
+
+def check(names, topic_filters):
     tree, routes = TopicTree(), [Route(name) for name in names]
     for route in routes:
         tree.add(route)

@@ -7,6 +7,7 @@ A session outlives its connection for as long as the client requested and the se
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.registry import (
@@ -21,6 +22,7 @@ from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.history import Events
 from highway.broker.sessions.link import host_of
 from highway.broker.sessions.session import Session
+from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicCache
 from highway.coroutines import run
 
@@ -164,21 +166,19 @@ class IdleSessions:
     """The offline sessions of each user, which may give way to new ones. Those of anonymous clients have the owner None."""
 
     def __init__(self) -> None:
-        self._by_owner: dict[str | None, dict[Session, None]] = {}  # the one that is offline longest comes first
+        self._by_owner: dict[str | None, Mapping[Session, None]] = {}  # the one that is offline longest comes first
         # A full broker may get thousands of CONNECTs a second, and must not look at all users for each of them.
         self._above_limit: set[str | None] = set()
         self._limit: int | None = None  # for which `_above_limit` is kept; None until the broker is full
 
     def add(self, session: Session) -> None:
-        self._by_owner.setdefault(session.owner, {})[session] = None
+        self._by_owner[session.owner] = with_item(self._by_owner.get(session.owner, NO_ITEMS), session, None)
         if self._limit is not None:
             self._compare_with_limit(session.owner, self._limit)
 
     def remove(self, session: Session) -> None:
         """Remove a session that has resumed or ended, if it was offline."""
-        idle = self._by_owner.get(session.owner, {})
-        idle.pop(session, None)
-        if not idle:
+        if without(self._by_owner.get(session.owner, NO_ITEMS), session) is NO_ITEMS:
             self._by_owner.pop(session.owner, None)
         if self._limit is not None:
             self._compare_with_limit(session.owner, self._limit)

@@ -10,12 +10,15 @@ An entry is one `bytes` object, because the tuples and numbers of a record would
 
     offset u64, order of arrival after the commit time i64, commit time ms u64, flags u8,
     end of the topic u32 (0: the entry has no record), end of the properties u32, topic, properties, payload
+
+A few small entries are one object together. Most sensors miss no more, and an object for each would double the memory.
 """
 
+import marshal
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain
 
 from highway.broker.arrival_order import COUNTER_BITS
@@ -30,6 +33,11 @@ MAX_ENTRIES = 1_000_000
 # Memory for the records of all backlogs, and of one. Further messages are listed without their records.
 MAX_RECORD_BYTES = 64 * 1024 * 1024
 MAX_BACKLOG_BYTES = 1024 * 1024
+# Up to this many entries, and this many bytes of their records, are one object.
+FEW_ENTRIES = 16
+_FEW_BYTES = 1024
+_MARSHAL_VERSION = 2  # later ones look for repeated objects
+_NO_ENTRIES = marshal.dumps([], _MARSHAL_VERSION)
 
 _HEAD = struct.Struct(">QqQBII")
 _HEAD_BYTES = _HEAD.size
@@ -77,8 +85,22 @@ class Backlog:
     routed_from: int  # that of the feed. If it changes there, messages became visible that aren't listed here
     # Readers below this offset have missed too much for a backlog, so no entries are kept or searched for them.
     floor: int = 0
-    entries: list[bytes] = field(default_factory=list)  # by offset, none below `start`
+    count: int = 0  # of the entries
     record_bytes: int = 0  # of their records
+    _entries: list[bytes] | bytes = _NO_ENTRIES
+
+    @property
+    def entries(self) -> list[bytes]:
+        """The entries by offset, none below `start`. It may be a copy: a change needs `set_entries`."""
+        entries = self._entries
+        return marshal.loads(entries) if isinstance(entries, bytes) else entries  # noqa: S302
+
+    def set_entries(self, entries: list[bytes], record_bytes: int) -> None:
+        self.count, self.record_bytes = len(entries), record_bytes
+        if self.count > FEW_ENTRIES or record_bytes > _FEW_BYTES:
+            self._entries = entries
+        else:
+            self._entries = marshal.dumps(entries, _MARSHAL_VERSION) if entries else _NO_ENTRIES
 
     def index_of(self, offset: int) -> int:
         """Return the index of the first entry at or above an offset."""
@@ -142,35 +164,35 @@ class Backlogs:
             # The readers took a part of the batch live. `prepend` would list these messages a second time.
             entries = entries[bisect_left(entries, (backlog.start,)) :]
         before = room = min(MAX_RECORD_BYTES - self.record_bytes, MAX_BACKLOG_BYTES - backlog.record_bytes)
+        packed = backlog.entries
         for listed in entries:
             entry = _pack(listed, room)
             room -= len(entry) - _HEAD_BYTES
-            backlog.entries.append(entry)
-        backlog.record_bytes += before - room
+            packed.append(entry)
+        backlog.set_entries(packed, backlog.record_bytes + before - room)
         self.record_bytes += before - room
         self.entries += len(entries)
         self._keep_limits(backlog)
 
     def prepend(self, backlog: Backlog, earlier: Backlog) -> None:
         """Move the entries of `earlier`, which ends at the start of `backlog`, to the front of that."""
-        backlog.entries[:0] = earlier.entries
-        backlog.record_bytes += earlier.record_bytes
+        backlog.set_entries(earlier.entries + backlog.entries, earlier.record_bytes + backlog.record_bytes)
         backlog.start = min(backlog.start, earlier.start)
         backlog.floor = max(backlog.floor, earlier.floor)
-        earlier.entries, earlier.record_bytes = [], 0
+        earlier.set_entries([], 0)
         self._keep_limits(backlog)
 
     def trim(self, backlog: Backlog, offset: int) -> None:
         """Drop the entries below an offset, which no reader needs."""
         if offset > backlog.start:
             backlog.start = offset
-            if backlog.entries:
+            if backlog.count:
                 self._drop(backlog, backlog.index_of(offset))
 
     def pass_by(self, topic_filter: bytes, feed: Feed) -> None:
         """Note that a batch had messages of a filter, and that all its readers have got them."""
         backlog = self._by_feed.get(feed, NO_ITEMS).get(topic_filter)
-        if backlog is None or backlog.entries or backlog.routed_from != feed.routed_from:
+        if backlog is None or backlog.count or backlog.routed_from != feed.routed_from:
             self.trim(self.of(topic_filter, feed), feed.visible_end)
         else:
             backlog.start = feed.visible_end
@@ -182,18 +204,21 @@ class Backlogs:
 
     def discard(self, backlog: Backlog) -> None:
         """Free the memory of a backlog that is not used any more."""
-        self._drop(backlog, len(backlog.entries))
+        self._drop(backlog, backlog.count)
 
     def _drop(self, backlog: Backlog, count: int) -> None:
-        is_all = count == len(backlog.entries)
-        size = backlog.record_bytes if is_all else _record_bytes(backlog.entries[:count])
-        del backlog.entries[:count]
-        backlog.record_bytes -= size
+        if count == backlog.count:
+            entries, size = [], backlog.record_bytes
+        else:
+            entries = backlog.entries
+            size = _record_bytes(entries[:count])
+            del entries[:count]
+        backlog.set_entries(entries, backlog.record_bytes - size)
         self.record_bytes -= size
         self.entries -= count
 
     def _keep_limits(self, backlog: Backlog) -> None:
-        if len(backlog.entries) > MAX_BACKLOG:
+        if backlog.count > MAX_BACKLOG:
             self._keep_last(backlog, MAX_BACKLOG)
         if self.entries > MAX_ENTRIES:
             self._drop_largest()
@@ -203,7 +228,7 @@ class Backlogs:
 
     def _drop_largest(self) -> None:
         """Free a quarter of the budget, so that this search through all backlogs is rare."""
-        used = [one for by_filter in self._by_feed.values() for one in by_filter.values() if one.entries]
-        used.sort(key=lambda backlog: len(backlog.entries))
+        used = [one for by_filter in self._by_feed.values() for one in by_filter.values() if one.count]
+        used.sort(key=lambda backlog: backlog.count)
         while used and self.entries > MAX_ENTRIES * 3 // 4:
             self._keep_last(used.pop(), 0)

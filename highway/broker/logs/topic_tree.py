@@ -1,7 +1,8 @@
 """The records of topics by the levels of their names, so that a new filter finds those that it matches.
 
-Unlike a `TopicMap`, it has no table by name and no node for a handful of names. So a topic takes 75 bytes here instead of
-230, and the topics of one sensor are in one tuple. Records are only added; the owner begins a new tree from time to time.
+Unlike a `TopicMap`, it has no table by name, no node for a few dozen names, and only a short hash of each level. So a
+topic of a large fleet takes 20 bytes here instead of 230. The tree only narrows a search: each record that it finds is
+compared with the filter. Records are only added; the owner begins a new tree from time to time.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ if TYPE_CHECKING:
     from .router import Route
 
 
-# The next levels, and None for the names that end here. A tuple has all records below its level.
-_Node: TypeAlias = "dict[bytes | None, _Node | tuple[Route, ...]]"
+# The hashes of the next levels, and None for the names that end here. A tuple has all records below its level.
+_Node: TypeAlias = "dict[int | None, _Node | tuple[Route, ...]]"
 
-MAX_TUPLE = 8
+MAX_TUPLE = 24
+MAX_CHILDREN = 16_384  # of a node
 
 
 class TopicTree:
@@ -33,12 +35,13 @@ class TopicTree:
         node = self._root
         self.records += 1
         for depth, level in enumerate([*route.topic_name.split(b"/"), None]):
-            child = node.get(level, ())
+            key = None if level is None else hash(level) % MAX_CHILDREN
+            child = node.get(key, ())
             if isinstance(child, tuple):
-                if len(child) < MAX_TUPLE or level is None:
-                    node[level] = (*child, route)
+                if len(child) < MAX_TUPLE or key is None:
+                    node[key] = (*child, route)
                     return
-                child = node[level] = _by_level(child, depth + 1)
+                child = node[key] = _by_level(child, depth + 1)
                 self.nodes += 1
             node = child
 
@@ -53,9 +56,9 @@ class TopicTree:
             if level == b"#":
                 nearby += _below(nodes)
                 break
-            parents, nodes = nodes, []
+            parents, nodes, key = nodes, [], None if level is None else hash(level) % MAX_CHILDREN
             for parent in parents:
-                for child in parent.values() if level == b"+" else [parent.get(level, ())]:
+                for child in parent.values() if level == b"+" else [parent.get(key, ())]:
                     if isinstance(child, tuple):
                         nearby += child
                     else:
@@ -67,11 +70,11 @@ class TopicTree:
 
 def _by_level(routes: tuple[Route, ...], depth: int) -> _Node:
     """Return a node that divides records by the level with the index `depth`."""
-    groups: dict[bytes | None, tuple[Route, ...]] = {}
+    groups: dict[int | None, tuple[Route, ...]] = {}
     for route in routes:
         levels = route.topic_name.split(b"/")
-        level = levels[depth] if depth < len(levels) else None
-        groups[level] = (*groups.get(level, ()), route)
+        key = hash(levels[depth]) % MAX_CHILDREN if depth < len(levels) else None
+        groups[key] = (*groups.get(key, ()), route)
     return dict(groups)
 
 
