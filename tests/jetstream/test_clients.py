@@ -381,3 +381,37 @@ class Roaming:
         node.engine.end()
         self.nodes.append(Node(self.server))
         self.connect("p", clean=True).drop()  # the others take over at the latest when a client is looked for
+
+
+def with_will(node, client_id):
+    return node.unsettled(packets.connect(client_id, clean=False, will=("wills/1", b"gone", 0, False)))
+
+
+def test_the_end_of_a_connection_shares_its_message_with_the_next_connect(pair, monkeypatch):
+    node, _ = pair
+    first = with_will(node, "a")
+    run_until(pair, lambda: first.link.written)
+    node.connect("b", clean=False).drop()
+    monkeypatch.setattr("highway.jetstream.stream._LINGER_S", 3600)
+    state = node.storage._streams.state
+    before = state.position.sequence
+    first.feed(packets.DISCONNECT)
+    node.engine.follow()
+    assert state.unstored
+    second = with_will(node, "b")
+    assert not second.link.written, "its will isn't stored yet"
+    run_until([node], lambda: second.link.written)
+    assert (state.position.sequence - before, len(state.unstored)) == (1, 0)
+
+
+def test_the_end_of_a_connection_is_stored_although_nothing_waits_for_it(pair):
+    node, other = pair
+    client = with_will(node, "a")
+    run_until(pair, lambda: client.link.written)
+    assert node.storage.meta.get(b"w/a") is not None
+    client.feed(packets.DISCONNECT)
+    node.engine.run_until(lambda: not node.storage._streams.state.unstored)
+    node.engine.kill()
+    take_over(other, node)
+    assert "a" in other.broker.sessions
+    assert other.storage.meta.get(b"w/a") is None
