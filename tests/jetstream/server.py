@@ -83,6 +83,10 @@ class NatsServer:
             time.sleep(0.01)
 
     @property
+    def pid(self):
+        return self._process.pid
+
+    @property
     def is_running(self):
         return self._process.poll() is None
 
