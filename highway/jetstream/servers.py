@@ -115,10 +115,10 @@ class Servers:
                 raise StorageError(why, "set `sync_interval: always` on every server, or use BALANCED")
         if unchecked := sorted({name for name, ran_at in holders if ran_at > self._synced_until.get(name, -math.inf)}):
             why = f"SAFE is refused: no monitor says that these NATS servers sync: {', '.join(unchecked)}"
-            raise StorageError(why, "`storage.monitors` needs the `http` address of each server")
+            raise StorageError(why, "`storage.monitors` needs the monitor of each server")
         if len(self._answers) <= len(self._silent):
             why = f"can't check that the NATS servers sync: no answer from {', '.join(self._silent) or 'any'}"
-            raise UnavailableError(why, "`storage.monitors` needs the `http` address of each server")
+            raise UnavailableError(why, "`storage.monitors` needs the monitor of each server")
 
     @property
     def warnings(self) -> list[str]:
