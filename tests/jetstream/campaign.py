@@ -26,7 +26,7 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.fork_server import ForkServer
 from tests.harness.http import request
 from tests.jetstream.cluster import Cluster
-from tests.jetstream.roaming import WINDOW, RoamingPublisher, RoamingSubscriber
+from tests.jetstream.roaming import WINDOW, RoamingPublisher, RoamingSubscriber, number_in
 
 TOPICS = [
     {"topic": "safe/#", "log": "safe", "durability": "SAFE", "retention_bytes": "1MiB", "segment_bytes": "1MiB"},
@@ -237,10 +237,12 @@ def _contents(node):
         try:
             with node.client("") as client:
                 client.subscribe(("+/+", 0))
-                retained = {message.topic: int(message.payload) for message in client.messages(6)}
+                retained = {message.topic: number_in(message.payload) for message in client.messages(6)}
             answer = request(node.data / "admin.sock", "/api/v1/logs/safe/records?from=earliest&limit=1000000")
             assert answer.status == 200
-            records = {row["offset"]: (row["topic"], int(row["payload"])) for row in answer.lines() if "topic" in row}
+            records = {
+                row["offset"]: (row["topic"], number_in(row["payload"])) for row in answer.lines() if "topic" in row
+            }
             start = request(node.data / "admin.sock", "/api/v1/logs/safe").json()["log_start_offset"]
             assert start <= min(records), "retention has overtaken the read"
         except (OSError, AssertionError, HTTPException):

@@ -46,12 +46,12 @@ class Cluster:
 
     def end(self):
         """Kill everything, and delete the files of the servers."""
-        for node in self.nodes:
-            if node.process is not None:
-                node.kill()
-        for server in self.servers:
-            server.end()
-        self._stack.close()
+        with self._stack as ending:  # it goes on after an error, such as that Ctrl+C has ended a fork server
+            for server in self.servers:
+                ending.callback(server.end)
+            for node in self.nodes:
+                if node.process is not None:
+                    ending.callback(node.kill)
 
     def leader_of(self, stream):
         """Return the running server that leads a stream."""

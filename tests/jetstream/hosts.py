@@ -40,7 +40,7 @@ DELAY_S = 0.02
 LIGHT_LOSS, HEAVY_LOSS = 0.01, 0.25
 FAULTS = (
     "isolate-node:18",  # longer than its lease
-    "mute-node:7",  # its packets are dropped
+    "mute-node:13",  # its packets are dropped, and TCP delivers them after its clients have moved
     "deafen-node:7",  # the packets for it are dropped
     "isolate-leader:7",
     "mute-leader:7",
@@ -138,6 +138,11 @@ class HostCampaign(Campaign):
         self.network.delay_s, self.network.loss = DELAY_S, self.random.choice((0, LIGHT_LOSS))
         super()._round(fault)
         self.network.delay_s = self.network.loss = 0  # the checks would take much longer
+
+    def _parts(self, target):
+        """Choose a node that has a publisher with QoS 2, because only its messages must be stored once."""
+        busy = [one.visited[-1] for one in self.safe if one.qos == 2 and one.visited]
+        return [self.random.choice(busy or self.cluster.nodes)] if target == "node" else super()._parts(target)
 
     def _fail(self, fault, seconds):
         action, _, target = fault.partition("-")

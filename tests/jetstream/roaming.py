@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import threading
 import time
 from contextlib import suppress
@@ -13,6 +14,10 @@ PATIENCE_S = 5.0
 CONNECT_S = 15.0
 WINDOW = 5
 PUBACK, PUBREC, PUBREL, PUBCOMP = 0x40, 0x50, 0x62, 0x70
+
+
+def number_in(payload):
+    return int(payload.split()[0])
 
 
 class Roamer(threading.Thread):
@@ -85,7 +90,8 @@ class RoamingPublisher(Roamer):
 
     def send_more(self, client):
         while self.sent < self.goal and len(self._unanswered) < self.window:
-            payload, packet_id = b"%0200d" % self.sent, self.sent % 65_535 + 1
+            payload = f"{self.sent} {os.urandom(200).hex()}".encode()  # it must fill the log also if it is compressed
+            packet_id = self.sent % 65_535 + 1
             options = {"qos": self.qos, "packet_id": packet_id, "retain": True}
             self._unanswered[packet_id] = packets.publish(self.topic, payload, dup=True, **options)
             self.sent += 1
@@ -126,7 +132,7 @@ class RoamingSubscriber(Roamer):
         elif first_byte >> 4 == 3:
             message = packets.parse_publish(first_byte, body)
             if message.qos == 1 or message.packet_id not in self._unreleased:
-                self.numbers.setdefault(message.topic, []).append(int(message.payload))
+                self.numbers.setdefault(message.topic, []).append(number_in(message.payload))
             if message.qos == 2:
                 self._unreleased.add(message.packet_id)
             client.send(packets.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
