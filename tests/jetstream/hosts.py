@@ -46,6 +46,7 @@ FAULTS = (
     "mute-leader:7",
     "deafen-leader:7",
     "unlink-leader:7",  # from one other server
+    "strand-follower:9",  # from both other servers: it passes on what its nodes sent when they have sent it again
     "split-leader:12",  # together with two nodes
     "lose:6",
     "kill-node",
@@ -79,8 +80,15 @@ class HostServer(NatsServer):
             super().start()
 
     def state(self):
+        return self._ask("jsz?streams=1")
+
+    def clients(self):
+        """Return the addresses of the nodes that are connected to it."""
+        return {one["ip"] for one in self._ask("connz")["connections"]}
+
+    def _ask(self, page):
         tls = ssl.create_default_context(cafile=self._files / "ca.pem")
-        url = f"https://{self.host.address}:8222/jsz?streams=1"
+        url = f"https://{self.host.address}:8222/{page}"
         with self.host.entered(), urllib.request.urlopen(url, context=tls) as answer:
             return json.load(answer)
 
@@ -140,9 +148,15 @@ class HostCampaign(Campaign):
         self.network.delay_s = self.network.loss = 0  # the checks would take much longer
 
     def _parts(self, target):
-        """Choose a node that has a publisher with QoS 2, because only its messages must be stored once."""
+        """Prefer the nodes and servers through which a publisher with QoS 2 writes: its messages must be stored once."""
         busy = [one.visited[-1] for one in self.safe if one.qos == 2 and one.visited]
-        return [self.random.choice(busy or self.cluster.nodes)] if target == "node" else super()._parts(target)
+        if target == "node":
+            return [self.random.choice(busy or self.cluster.nodes)]
+        if target == "follower":
+            (leader,) = super()._parts("leader")
+            followers = [server for server in self.cluster.servers if server is not leader]
+            return [max(followers, key=lambda server: len(server.clients() & {node.address for node in busy}))]
+        return super()._parts(target)
 
     def _fail(self, fault, seconds):
         action, _, target = fault.partition("-")
@@ -151,7 +165,7 @@ class HostCampaign(Campaign):
             before, network.loss = network.loss, HEAVY_LOSS
             time.sleep(seconds)
             network.loss = before
-        elif action in ("isolate", "mute", "deafen", "unlink", "split"):
+        elif action in ("isolate", "mute", "deafen", "unlink", "strand", "split"):
             dropped = network.packets["cut"]
             network.cut = self._partition(action, {part.host.address for part in self._parts(target)})
             time.sleep(seconds)
@@ -164,9 +178,9 @@ class HostCampaign(Campaign):
         """Return the pairs of addresses between which no packet passes."""
         if action == "split":
             inside = inside.union(self.random.sample(NODES, 2))
-        outside = {*SERVERS, *NODES} - inside
+        outside = set(SERVERS if action in ("unlink", "strand") else SERVERS + NODES) - inside
         if action == "unlink":
-            outside = {self.random.choice(sorted(outside.intersection(SERVERS)))}
+            outside = {self.random.choice(sorted(outside))}
         outwards, inwards = set(itertools.product(inside, outside)), set(itertools.product(outside, inside))
         return {"mute": outwards, "deafen": inwards}.get(action, outwards | inwards)
 
