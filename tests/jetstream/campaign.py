@@ -57,11 +57,15 @@ SETTLED_ROUNDS = 12  # by then the log is full
 class Campaign:
     """All rounds on one cluster."""
 
+    lead_s = 1.0  # a fault begins within this time, while some clients move and the others publish
+
     def __init__(self, cluster, seed):
         self.random = random.Random(seed)
         self.cluster = cluster
         orders = list(enumerate([cluster.nodes, cluster.nodes[::-1]]))
-        self.safe = [RoamingPublisher(f"safe/{qos}-{index}", qos, order) for qos in (1, 2) for index, order in orders]
+        self.safe = [RoamingPublisher(f"safe/1-{index}", 1, order) for index, order in orders]
+        for index in range(len(cluster.nodes)):  # only QoS 2 shows that a node has stored a message twice
+            self.safe.append(RoamingPublisher(f"safe/2-{index}", 2, cluster.nodes[index:] + cluster.nodes[:index]))
         self.publishers = [*self.safe, *(RoamingPublisher(f"brief/{index}", 1, order) for index, order in orders)]
         self.subscribers = [RoamingSubscriber(f"reader-{index}", order) for index, order in orders]
         self.members = [RoamingSubscriber(f"member-{index}", order, "$share/g/safe/#") for index, order in orders]
@@ -112,7 +116,7 @@ class Campaign:
             publisher.goal += MESSAGES
         for client in self.random.sample(self.clients, len(self.clients) // 2):  # a fault drives all to one node
             client.must_move = True
-        time.sleep(self.random.uniform(0.3, 1))
+        time.sleep(self.random.uniform(0.3, self.lead_s))
         name, _, seconds = fault.partition(":")
         self._fail(name, float(seconds or self.random.random()))
         for publisher in self.publishers:
@@ -154,8 +158,8 @@ class Campaign:
         """Check everything since the first round; return the start of the log."""
         last = {publisher.topic: publisher.goal - 1 for publisher in self.publishers}
         for node in self.cluster.nodes:
-            retained, records = _contents(node)
-            assert retained == last
+            retained, records = _contents(node, len(last))
+            assert retained == last, f"{node.directory.name} retains {retained} instead of {last}"
             for offset, message in records.items():
                 assert self.stored.setdefault(offset, message) == message, f"offset {offset} has changed"
             expected = range(min(records), len(self.stored))
@@ -230,14 +234,14 @@ def _check_numbers(who, publisher, numbers):
         assert found == expected, f"{who} has {found} instead of {expected} on {publisher.topic}"
 
 
-def _contents(node):
+def _contents(node, topics):
     """Return the retained numbers by topic and the log by offset, as soon as a node serves clients."""
     deadline = time.monotonic() + RECOVERY_S
     while True:
         try:
             with node.client("") as client:
                 client.subscribe(("+/+", 0))
-                retained = {message.topic: number_in(message.payload) for message in client.messages(6)}
+                retained = {message.topic: number_in(message.payload) for message in client.messages(topics)}
             answer = request(node.data / "admin.sock", "/api/v1/logs/safe/records?from=earliest&limit=1000000")
             assert answer.status == 200
             records = {

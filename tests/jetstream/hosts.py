@@ -131,6 +131,8 @@ class HostCluster(Cluster):
 class HostCampaign(Campaign):
     """All rounds on one network. Create and run it on the host of the clients."""
 
+    lead_s = 3.0  # a move takes many round trips
+
     def __init__(self, directory, seed, network):
         super().__init__(HostCluster(directory, network), seed)
         self.network = network
