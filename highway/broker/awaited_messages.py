@@ -254,7 +254,7 @@ class AwaitedMessages:
         """Return the messages below `end` that the backlog of a filter has for its readers."""
         filters, log = self._router.filters, feed.log
         backlog = filters.backlogs.find(subscribers.topic_filter, feed) if subscribers.topic_filter in filters else None
-        if backlog is None or not backlog.count:
+        if backlog is None or not backlog.entries:
             return {}
         starts = [skip_gaps(log.gaps, max(start, log.log_start_offset)) for start in _positions(subscribers, feed)]
         start = min((start for start in starts if start >= backlog.start), default=end)

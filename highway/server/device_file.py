@@ -32,7 +32,7 @@ class StoredDevices:
 
     ends: dict[str, int] = field(default_factory=dict)
     unread: dict[str, list[range]] = field(default_factory=dict)
-    topics: dict[bytes, Device] = field(default_factory=dict)
+    topics: list[Device] = field(default_factory=list)
     refusals: dict[str, Refusal] = field(default_factory=dict)
 
 
@@ -44,9 +44,9 @@ def write_devices(path: Path, stored: StoredDevices) -> None:
 def _lines(stored: StoredDevices) -> Iterator[dict[str, object]]:
     unread = {log: [[part.start, part.stop] for part in parts] for log, parts in stored.unread.items()}
     yield {"format": _FORMAT, "ends": stored.ends, "unread": unread}
-    topics, clients = list(stored.topics), list(stored.refusals)
+    topics, clients = stored.topics, list(stored.refusals)
     for start in range(0, len(topics), _LINE_ROWS):
-        devices = {name.decode(): stored.topics[name] for name in topics[start : start + _LINE_ROWS]}
+        devices = {device.topic_name.decode(): device for device in topics[start : start + _LINE_ROWS]}
         rows = [(name, device.last_ms, device.client_id, device.samples_ms) for name, device in devices.items()]
         yield {"topics": rows, "users": {name: device.user for name, device in devices.items() if device.user}}
     for start in range(0, len(clients), _LINE_ROWS):
@@ -73,13 +73,13 @@ def _read(path: Path) -> StoredDevices:
         stored = StoredDevices({log: int(end) for log, end in head["ends"].items()})
         stored.unread = {log: [range(start, end) for start, end in parts] for log, parts in head["unread"].items()}
         for line in map(json.loads, file):
+            users = line.get("users", {})
             for name, last, client_id, intervals_ms in line.get("topics", ()):
                 last_ms = int(last)
                 device = Device(name.encode(), last_ms, sys.intern(str(client_id)), last_ms)
-                stored.topics[device.topic_name] = device
                 device.intervals_ms = tuple(map(int, intervals_ms))
-            for name, user in line.get("users", {}).items():
-                stored.topics[name.encode()].user = sys.intern(str(user))
+                device.user = sys.intern(str(users[name])) if name in users else None
+                stored.topics.append(device)
             for name, when_ms, reason, peer in line.get("refusals", ()):
                 stored.refusals[str(name)] = Refusal(int(when_ms), str(reason), str(peer))
     return stored

@@ -309,7 +309,7 @@ class DeviceWatch:
             devices.mark_stored()
             self._add_other_nodes()
             unread = {log: list(parts) for log, parts in self._unread.items()}
-            stored = StoredDevices(self._log_ends(), unread, devices.topics.copy(), dict(devices.refusals))
+            stored = StoredDevices(self._log_ends(), unread, list(devices.topics.values()), dict(devices.refusals))
             try:
                 await asyncio.to_thread(write_devices, self._path, stored)
             except OSError as error:
@@ -384,14 +384,14 @@ class DeviceWatch:
                     if is_sign_of_life(flags, payload):
                         time_ms = wall_ms(commit_ms)
                         found.note_dated(name, "", min(time_ms, original_time_ms(flags, properties) or time_ms))
-        await self._merge(found.topics)
+        await self._merge(found.topics.values())
 
     def _is_known_after(self, name: bytes, time_ms: int) -> bool:
         device = self._devices.topics.get(name)
         return device is not None and device.last_ms >= time_ms and len(device.intervals_ms) == SAMPLES
 
-    async def _merge(self, topics: dict[bytes, Device]) -> None:
-        for number, device in enumerate(topics.values(), 1):
+    async def _merge(self, devices: Iterable[Device]) -> None:
+        for number, device in enumerate(devices, 1):
             self._devices.merge(device)
             if not number % _STEP_TOPICS:
                 await asyncio.sleep(0)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from highway.broker.logs import backlog_refills, feed, next_messages, router
+from highway.broker.arrival_order import COUNTER_BITS
+from highway.broker.logs import backlog, backlog_refills, feed, next_messages, router
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_resuming import EARLIEST, numbers, publish, subscribe_and_sleep, wake, with_each_stop
@@ -161,3 +162,13 @@ def test_a_reader_with_many_filters_examines_each_missed_message_a_few_times_onl
     monkeypatch.setattr(next_messages, "COPIED_BYTES", next_messages.MIN_COPIED_BYTES)
     assert harness.connect("reader", clean=False).numbers() == [*range(1000)]
     assert 1000 <= len(examined) < 5000
+
+
+@pytest.mark.parametrize(("later_ms", "property_bytes"), [(0, 0), (-5, 65_535), (2**31, 0), (0, 65_536)])
+def test_an_entry_has_its_whole_record_or_none(later_ms, property_bytes):
+    record = (7, 1, 1_800_000_000_000, b"dev/1", b"p" * property_bytes, b"on")
+    order = ((1_800_000_000_000 + later_ms) << COUNTER_BITS) + 3
+    backlogs, listed = backlog.Backlogs(), backlog.Backlog(0, 0)
+    backlogs.add(listed, [(7, order, record)])
+    fits = later_ms < 2**31 and property_bytes < 2**16
+    assert list(map(backlog.unpack, listed.entries)) == [(7, order, record if fits else None)]

@@ -8,17 +8,14 @@ the log instead, which costs only time.
 
 An entry is one `bytes` object, because the tuples and numbers of a record would take three times the memory:
 
-    offset u64, order of arrival after the commit time i64, commit time ms u64, flags u8,
-    end of the topic u32 (0: the entry has no record), end of the properties u32, topic, properties, payload
-
-A few small entries are one object together. Most sensors miss no more, and an object for each would double the memory.
+    offset u64, order of arrival u64, its time minus the commit time ms i32, flags u8,
+    length of the topic u16 (0: the entry has no record), length of the properties u16, topic, properties, payload
 """
 
-import marshal
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 
 from highway.broker.arrival_order import COUNTER_BITS
@@ -28,20 +25,16 @@ from .feed import BacklogEntry, Feed
 
 # Messages in one backlog. A reader that has missed more gets them about as fast from the log, in batches.
 MAX_BACKLOG = 1000
-# Messages in all backlogs, 80 bytes each without their records.
+# Messages in all backlogs, 72 bytes each without their records.
 MAX_ENTRIES = 1_000_000
 # Memory for the records of all backlogs, and of one. Further messages are listed without their records.
 MAX_RECORD_BYTES = 64 * 1024 * 1024
 MAX_BACKLOG_BYTES = 1024 * 1024
-# Up to this many entries, and this many bytes of their records, are one object.
-FEW_ENTRIES = 16
-_FEW_BYTES = 1024
-_MARSHAL_VERSION = 2  # later ones look for repeated objects
-_NO_ENTRIES = marshal.dumps([], _MARSHAL_VERSION)
 
-_HEAD = struct.Struct(">QqQBII")
+_HEAD = struct.Struct(">QQiBHH")
 _HEAD_BYTES = _HEAD.size
 _OFFSET_BYTES = 8
+_MAX_LATER_MS, _MAX_PROPERTY_BYTES = 2**31 - 1, 2**16 - 1
 
 
 def _pack(listed: BacklogEntry, room: int) -> bytes:
@@ -49,22 +42,23 @@ def _pack(listed: BacklogEntry, room: int) -> bytes:
     offset, order, record = listed
     if record is not None:
         _, flags, commit_ms, topic_name, properties, payload = record
-        topic_end = _HEAD_BYTES + len(topic_name)
-        properties_end = topic_end + len(properties)
-        if properties_end + len(payload) - _HEAD_BYTES <= room:
-            head = _HEAD.pack(offset, order - (commit_ms << COUNTER_BITS), commit_ms, flags, topic_end, properties_end)
+        later_ms = (order >> COUNTER_BITS) - commit_ms
+        fits_head = abs(later_ms) <= _MAX_LATER_MS and len(properties) <= _MAX_PROPERTY_BYTES
+        if fits_head and len(topic_name) + len(properties) + len(payload) <= room:
+            head = _HEAD.pack(offset, order, later_ms, flags, len(topic_name), len(properties))
             return b"".join((head, topic_name, properties, payload))
-    commit_ms, counter = divmod(order, 1 << COUNTER_BITS)
-    return _HEAD.pack(offset, counter, commit_ms, 0, 0, 0)
+    return _HEAD.pack(offset, order, 0, 0, 0, 0)
 
 
 def unpack(entry: bytes) -> BacklogEntry:
     """Return the message of an entry."""
-    offset, later, commit_ms, flags, topic_end, properties_end = _HEAD.unpack_from(entry)
-    order = (commit_ms << COUNTER_BITS) + later
-    if not topic_end:
+    offset, order, later_ms, flags, topic_bytes, property_bytes = _HEAD.unpack_from(entry)
+    if not topic_bytes:
         return offset, order, None
+    topic_end = _HEAD_BYTES + topic_bytes
+    properties_end = topic_end + property_bytes
     topic_name, properties = entry[_HEAD_BYTES:topic_end], entry[topic_end:properties_end]
+    commit_ms = (order >> COUNTER_BITS) - later_ms
     return offset, order, (offset, flags, commit_ms, topic_name, properties, entry[properties_end:])
 
 
@@ -85,22 +79,8 @@ class Backlog:
     routed_from: int  # that of the feed. If it changes there, messages became visible that aren't listed here
     # Readers below this offset have missed too much for a backlog, so no entries are kept or searched for them.
     floor: int = 0
-    count: int = 0  # of the entries
+    entries: list[bytes] = field(default_factory=list)  # by offset, none below `start`
     record_bytes: int = 0  # of their records
-    _entries: list[bytes] | bytes = _NO_ENTRIES
-
-    @property
-    def entries(self) -> list[bytes]:
-        """The entries by offset, none below `start`. It may be a copy: a change needs `set_entries`."""
-        entries = self._entries
-        return marshal.loads(entries) if isinstance(entries, bytes) else entries  # noqa: S302
-
-    def set_entries(self, entries: list[bytes], record_bytes: int) -> None:
-        self.count, self.record_bytes = len(entries), record_bytes
-        if self.count > FEW_ENTRIES or record_bytes > _FEW_BYTES:
-            self._entries = entries
-        else:
-            self._entries = marshal.dumps(entries, _MARSHAL_VERSION) if entries else _NO_ENTRIES
 
     def index_of(self, offset: int) -> int:
         """Return the index of the first entry at or above an offset."""
@@ -164,35 +144,35 @@ class Backlogs:
             # The readers took a part of the batch live. `prepend` would list these messages a second time.
             entries = entries[bisect_left(entries, (backlog.start,)) :]
         before = room = min(MAX_RECORD_BYTES - self.record_bytes, MAX_BACKLOG_BYTES - backlog.record_bytes)
-        packed = backlog.entries
         for listed in entries:
             entry = _pack(listed, room)
             room -= len(entry) - _HEAD_BYTES
-            packed.append(entry)
-        backlog.set_entries(packed, backlog.record_bytes + before - room)
+            backlog.entries.append(entry)
+        backlog.record_bytes += before - room
         self.record_bytes += before - room
         self.entries += len(entries)
         self._keep_limits(backlog)
 
     def prepend(self, backlog: Backlog, earlier: Backlog) -> None:
         """Move the entries of `earlier`, which ends at the start of `backlog`, to the front of that."""
-        backlog.set_entries(earlier.entries + backlog.entries, earlier.record_bytes + backlog.record_bytes)
+        backlog.entries[:0] = earlier.entries
+        backlog.record_bytes += earlier.record_bytes
         backlog.start = min(backlog.start, earlier.start)
         backlog.floor = max(backlog.floor, earlier.floor)
-        earlier.set_entries([], 0)
+        earlier.entries, earlier.record_bytes = [], 0
         self._keep_limits(backlog)
 
     def trim(self, backlog: Backlog, offset: int) -> None:
         """Drop the entries below an offset, which no reader needs."""
         if offset > backlog.start:
             backlog.start = offset
-            if backlog.count:
+            if backlog.entries:
                 self._drop(backlog, backlog.index_of(offset))
 
     def pass_by(self, topic_filter: bytes, feed: Feed) -> None:
         """Note that a batch had messages of a filter, and that all its readers have got them."""
         backlog = self._by_feed.get(feed, NO_ITEMS).get(topic_filter)
-        if backlog is None or backlog.count or backlog.routed_from != feed.routed_from:
+        if backlog is None or backlog.entries or backlog.routed_from != feed.routed_from:
             self.trim(self.of(topic_filter, feed), feed.visible_end)
         else:
             backlog.start = feed.visible_end
@@ -204,21 +184,18 @@ class Backlogs:
 
     def discard(self, backlog: Backlog) -> None:
         """Free the memory of a backlog that is not used any more."""
-        self._drop(backlog, backlog.count)
+        self._drop(backlog, len(backlog.entries))
 
     def _drop(self, backlog: Backlog, count: int) -> None:
-        if count == backlog.count:
-            entries, size = [], backlog.record_bytes
-        else:
-            entries = backlog.entries
-            size = _record_bytes(entries[:count])
-            del entries[:count]
-        backlog.set_entries(entries, backlog.record_bytes - size)
+        is_all = count == len(backlog.entries)
+        size = backlog.record_bytes if is_all else _record_bytes(backlog.entries[:count])
+        del backlog.entries[:count]
+        backlog.record_bytes -= size
         self.record_bytes -= size
         self.entries -= count
 
     def _keep_limits(self, backlog: Backlog) -> None:
-        if backlog.count > MAX_BACKLOG:
+        if len(backlog.entries) > MAX_BACKLOG:
             self._keep_last(backlog, MAX_BACKLOG)
         if self.entries > MAX_ENTRIES:
             self._drop_largest()
@@ -228,7 +205,7 @@ class Backlogs:
 
     def _drop_largest(self) -> None:
         """Free a quarter of the budget, so that this search through all backlogs is rare."""
-        used = [one for by_filter in self._by_feed.values() for one in by_filter.values() if one.count]
-        used.sort(key=lambda backlog: backlog.count)
+        used = [one for by_filter in self._by_feed.values() for one in by_filter.values() if one.entries]
+        used.sort(key=lambda backlog: len(backlog.entries))
         while used and self.entries > MAX_ENTRIES * 3 // 4:
             self._keep_last(used.pop(), 0)

@@ -154,7 +154,7 @@ class _Pass:
         """Continue at the next reader of a filter if the first ones have missed too much."""
         found = part.found
         # `Backlogs` can free only the backlogs in use, so large parts must not take its whole budget.
-        is_large = found.count * len(self._parts) > limits.MAX_ENTRIES // 2
+        is_large = len(found.entries) * len(self._parts) > limits.MAX_ENTRIES // 2
         if is_large and self._backlogs.entries > limits.MAX_ENTRIES // 2:
             self._backlogs.give_up(found, offset_of(found.entries[-1]) + 1)
         if found.floor:

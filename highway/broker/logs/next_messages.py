@@ -84,7 +84,7 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
     offset, feed = cursor.next_offset, cursor.feed
     tails = tails_of(cursor.reader, feed, offset, router)
     if tails is not None:
-        count = sum([backlog.count - index for backlog, index in tails])
+        count = sum([len(backlog.entries) - index for backlog, index in tails])
         # Batches are encoded once for all readers. But they don't have the order of arrival, which several logs need.
         is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible_end - offset
         if not is_dense:
@@ -122,7 +122,7 @@ def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tu
         start = max(offset, starts.get(topic_filter, 0)) if starts else offset
         if start < (feed.routed_from if backlog is None else backlog.start):
             return None
-        if backlog is not None and (index := backlog.index_of(start)) < backlog.count:
+        if backlog is not None and (index := backlog.index_of(start)) < len(backlog.entries):
             tails.append((backlog, index))
     return tails
 

@@ -113,5 +113,5 @@ class Filters(TopicMap[Subscribers]):
     def tidy(self, topic_filter: bytes, feed: Feed) -> None:
         """Free the entries that all readers of a filter have got, if these are few."""
         backlog, subscribers = self.backlogs.find(topic_filter, feed), self[topic_filter]
-        if backlog is not None and backlog.count and len(subscribers.online) <= FEW_READERS:
+        if backlog is not None and backlog.entries and len(subscribers.online) <= FEW_READERS:
             self.backlogs.trim(backlog, subscribers.needed_from(feed, backlog))

@@ -93,7 +93,7 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
         return Lag(stored, is_upper_bound=True, first_offset=offset, unlisted=frozenset(unlisted))
     if not tails:
         return Lag(0, is_upper_bound=False, first_offset=offset)
-    count = sum(backlog.count - index for backlog, index in tails)
+    count = sum(len(backlog.entries) - index for backlog, index in tails)
     first_offset = min((offset_of(backlog.entries[index]) for backlog, index in tails), default=offset)
     if count > MAX_EXAMINED:
         return Lag(min(count, stored), is_upper_bound=True, first_offset=first_offset)
