@@ -31,6 +31,14 @@ def doubts(harness, name="a"):
     return [gap.may_be_loss for gap in gaps]
 
 
+@pytest.mark.parametrize(("log", "words"), [(BALANCED, "; only unused offsets skipped"), (FAST, "; 1 gap recorded")])
+def test_the_report_of_a_start_speaks_of_a_gap_only_if_it_may_be_a_loss(log, words):
+    harness = running(log)
+    harness.kill()
+    harness.reopen()
+    assert str(harness.storage.report).endswith(words)
+
+
 def test_a_kill_takes_messages_only_from_a_fast_log():
     harness = running(BALANCED, LogSettings("fast", Durability.FAST))
     harness.kill()

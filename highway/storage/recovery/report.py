@@ -86,8 +86,10 @@ class RecoveryReport:
             parts.append(f"{counted(self.torn_bytes_cut, 'torn byte')} cut and kept in quarantine")
         if self.rebuilt:
             parts.append("state rebuilt without a checkpoint")
-        if self.gaps:
-            parts.append(f"{counted(len(self.gaps), 'gap')} recorded")
+        if losses := sum(gap.may_be_loss for _, gap in self.gaps):
+            parts.append(f"{counted(losses, 'gap')} recorded")
+        elif self.gaps:
+            parts.append("only unused offsets skipped")
         if self.closed_gaps:
             parts.append(f"intact copies of missing records found in {counted(len(self.closed_gaps), 'log')}")
         if self.damaged:
