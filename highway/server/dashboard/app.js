@@ -97,12 +97,12 @@ function addRates(before, now) {
   }
 }
 
-function askForToken(error) {
+function askForToken() {
   const input = h("input", { type: "password", class: "wide", autocomplete: "off", required: true });
   const form = h("form", { class: "card controls" },
     h("label", {}, "This broker requires a token", input),
     h("button", { class: "main" }, "Connect"),
-    h("p", { class: "note" }, error.message));
+    h("p", { class: "note" }, "The configuration has it under http: token."));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     setToken(input.value);
@@ -115,7 +115,7 @@ function askForToken(error) {
 function onState(connected, error) {
   if (error instanceof Problem && error.status === 401) {
     setHealth("token required", "warn");
-    askForToken(error);
+    askForToken();
   } else if (!connected) {
     setHealth("no connection", "bad");
   }

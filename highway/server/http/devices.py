@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
+from highway.broker.access.authorisation import ALARMS
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
 from highway.server.value_alarms.open_alarms import OpenAlarm
@@ -104,9 +105,13 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
 
 
 async def topics_by_state(api: Api, search: str) -> dict[str, list[bytes]]:
-    """Return the topics in each state that a search for a casefolded text finds."""
+    """Return the topics of sensors in each state that a search for a casefolded text finds."""
     found = await _find_rows(api, search, await _last_refusals(api))
-    return {state: rows.topics for state, rows in zip(STATES, found, strict=True)}
+    of_gateways = (b"$SYS/", ALARMS)  # their states, and the alarms that they forward
+    return {
+        state: [topic for topic in rows.topics if not topic.startswith(of_gateways)]
+        for state, rows in zip(STATES, found, strict=True)
+    }
 
 
 def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]:

@@ -41,6 +41,7 @@ def broker(tmp_path_factory, http_port):
         with process.client("gateway") as gateway:
             numbers = random.Random(1).sample(range(MANY), MANY)
             gateway.send(b"".join(packets.publish(f"plain/{n:04}", b"%d" % n) for n in numbers))
+            gateway.publish("$SYS/broker/connection/site7/state", b"1")  # what a bridge says of itself is no sensor
             gateway.publish("yard/gate", b'{"temp": 3}')
             gateway.publish("hall/north", NORTH)
             gateway.publish(HOSTILE_TOPIC, json.dumps({MARKUP: MARKUP * 100}).encode())
