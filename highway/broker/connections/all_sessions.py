@@ -7,7 +7,8 @@ A session outlives its connection for as long as the client requested and the se
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from operator import attrgetter
 
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.registry import (
@@ -42,12 +43,11 @@ class Sessions(dict[str, Session]):
         self._router = router
         self.groups = groups
         self.wills = wills
-        self.idle = IdleSessions()
+        self.idle = IdleSessions(self.values())
         # What happened to sessions that have ended, by client id. The client's next session continues it.
         self.histories: TopicCache[Events] = TopicCache(MAX_HISTORIES)
         self._is_closed = False
-        for session in sorted(self.values(), key=lambda session: session.since_ms):
-            self.idle.add(session)
+        for session in self.values():
             session.count_loaded()
         self._count()
 
@@ -163,24 +163,28 @@ class Sessions(dict[str, Session]):
 
 
 class IdleSessions:
-    """The offline sessions of each user, which may give way to new ones. Those of anonymous clients have the owner None."""
+    """The offline sessions of each user, which may give way to new ones. Those of anonymous clients have the owner None.
 
-    def __init__(self) -> None:
+    A full broker may get thousands of CONNECTs a second, and must not look at all sessions for each of them. A broker that
+    was never full keeps no list.
+    """
+
+    def __init__(self, sessions: Iterable[Session]) -> None:
+        self._sessions = sessions  # a view of all
         self._by_owner: dict[str | None, Mapping[Session, None]] = {}  # the one that is offline longest comes first
-        # A full broker may get thousands of CONNECTs a second, and must not look at all users for each of them.
         self._above_limit: set[str | None] = set()
-        self._limit: int | None = None  # for which `_above_limit` is kept; None until the broker is full
+        self._limit: int | None = None  # for which both are kept; None until the broker is full
 
     def add(self, session: Session) -> None:
-        self._by_owner[session.owner] = with_item(self._by_owner.get(session.owner, NO_ITEMS), session, None)
         if self._limit is not None:
+            self._by_owner[session.owner] = with_item(self._by_owner.get(session.owner, NO_ITEMS), session, None)
             self._compare_with_limit(session.owner, self._limit)
 
     def remove(self, session: Session) -> None:
         """Remove a session that has resumed or ended, if it was offline."""
-        if without(self._by_owner.get(session.owner, NO_ITEMS), session) is NO_ITEMS:
-            self._by_owner.pop(session.owner, None)
         if self._limit is not None:
+            if without(self._by_owner.get(session.owner, NO_ITEMS), session) is NO_ITEMS:
+                self._by_owner.pop(session.owner, None)
             self._compare_with_limit(session.owner, self._limit)
 
     def _count(self, owner: str | None) -> int:
@@ -200,8 +204,10 @@ class IdleSessions:
         nothing to do with each other, so their sessions never give way.
         """
         if limit != self._limit:
-            self._limit = limit
-            self._above_limit = {owner for owner, idle in self._by_owner.items() if len(idle) > limit}
+            self._limit, self._by_owner, self._above_limit = limit, {}, set()
+            for session in sorted(self._sessions, key=attrgetter("since_ms")):
+                if session.connection is None:
+                    self.add(session)
         owner = newcomer
         if newcomer not in self._above_limit:
             owner = max(self._above_limit, key=self._count, default=None)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, MutableMapping, Sequence
 from itertools import filterfalse
 from mmap import mmap
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 from highway.broker.access.authorisation import ALARMS, Right, Rights
@@ -24,7 +24,7 @@ from .cursor import Reader
 from .feed import Feed
 from .harmless_gaps import HarmlessGaps
 from .message_copies import Copy
-from .subscribers import Filters, MatchingFilters, Subscribers
+from .subscribers import Filters, Subscribers
 from .subscription import Subscription
 from .topic_logs import Logs, TopicLogs
 from .topic_tree import TopicTree
@@ -62,6 +62,21 @@ _MATCHING = attrgetter("matching")  # `map` with it takes half the time of a com
 OWN_TOPIC = "the broker"
 
 
+class FilterGroup:
+    """Several topic filters, or none."""
+
+    __slots__ = ("has_subscribers", "topic_filters")
+
+    def __init__(self, topic_filters: tuple[bytes, ...], *, has_subscribers: bool) -> None:
+        self.topic_filters = topic_filters
+        self.has_subscribers = has_subscribers  # at any node
+
+
+# The topic filters that match a topic, whether their readers are online or not. Topics with equal filters share one
+# object, so that batches can be grouped by it. Most topics of a fleet have one filter, and need no object for that.
+MatchingFilters: TypeAlias = Subscribers | FilterGroup
+
+
 class Route(Device):
     """The one record of a topic: where its messages go, and as a `Device` when they came.
 
@@ -96,7 +111,7 @@ class Router:
         self._route_bytes = 0  # estimated memory of the routes that were added since the table was thinned out
         self._known = mmap(-1, KNOWN_SLOTS)
         self._resolved = TopicTree()  # routes that have or had their matching filters
-        self._matching: dict[tuple[bytes, ...], MatchingFilters] = {}  # for topics with no filter, or with several
+        self._matching: dict[tuple[bytes, ...], FilterGroup] = {}
         self._allowed: WeakKeyDictionary[Rights, dict[Right, set[Route]]] = WeakKeyDictionary()
         self._matching_items = 0
         self._slow_early_s = 0.0  # spent in slow calls of `resolve_early` since a batch was routed
@@ -233,12 +248,10 @@ class Router:
     def _resolve(self, route: Route) -> MatchingFilters:
         self._count_items(0)
         topic_filters = tuple(self.filters.find(route.topic_name))
-        matching = (
-            self.filters[topic_filters[0]].alone if len(topic_filters) == 1 else self._matching.get(topic_filters)
-        )
+        matching = self.filters[topic_filters[0]] if len(topic_filters) == 1 else self._matching.get(topic_filters)
         if matching is None:
             has_subscribers = bool(topic_filters) or self._core.peers.may_subscribe
-            matching = self._matching[topic_filters] = MatchingFilters(topic_filters, has_subscribers=has_subscribers)
+            matching = self._matching[topic_filters] = FilterGroup(topic_filters, has_subscribers=has_subscribers)
             self._matching_items += len(topic_filters)
         if not route.is_in_tree:
             route.is_in_tree = True

@@ -18,35 +18,21 @@ from .topic_logs import Logs
 FEW_READERS = 16
 
 
-class MatchingFilters:
-    """The topic filters that match a topic, whether their readers are online or not.
-
-    Topics with equal filters share one object, so that batches can be grouped by it.
-    """
-
-    __slots__ = ("has_subscribers", "topic_filters")
-
-    def __init__(self, topic_filters: tuple[bytes, ...], *, has_subscribers: bool) -> None:
-        self.topic_filters = topic_filters
-        self.has_subscribers = has_subscribers  # at any node
-
-
 class Subscribers:
-    """The subscriptions to one topic filter."""
+    """The subscriptions to one topic filter. It is also the `MatchingFilters` of the topics that no other one matches."""
 
-    __slots__ = ("_alone", "offline", "online", "topic_filter")
+    __slots__ = ("offline", "online", "topic_filter")
+
+    has_subscribers = True
 
     def __init__(self, topic_filter: bytes) -> None:
         self.topic_filter = topic_filter
         self.online: dict[Reader, Subscription] = NO_ITEMS
         self.offline: Mapping[Reader, Subscription] = NO_ITEMS  # also paused ones
-        self._alone: MatchingFilters | None = None
 
     @property
-    def alone(self) -> MatchingFilters:
-        """The matching filters of the topics that no other filter matches. A fleet needs no table for them."""
-        self._alone = self._alone or MatchingFilters((self.topic_filter,), has_subscribers=True)
-        return self._alone
+    def topic_filters(self) -> tuple[bytes, ...]:
+        return (self.topic_filter,)
 
     def set(self, reader: Reader, subscription: Subscription, *, is_online: bool) -> None:
         """Add the subscription of a reader, or replace it."""

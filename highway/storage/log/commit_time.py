@@ -57,6 +57,7 @@ class CommitTime(Calendar):
         self._first_shift = self._own_shift = shift  # by the clock of this machine: at the start, and now
         self._heard_shift: int | None = None  # by the clock of another broker
         self._synchronised_ms: Callable[[], int | None] = getattr(clock, "synchronised_ms", lambda: None)
+        self._last_read_ms = began_ms
         self._is_synchronised = False
         self._is_confirmed = False  # the kernel or another broker has agreed with the dates of this run
         self._believed_ms = began_ms  # since when they are believed, if they are
@@ -85,7 +86,11 @@ class CommitTime(Calendar):
         return round(self._clock.monotonic() * 1000)
 
     def now_ms(self) -> int:
-        return self._zero_ms + round(self._clock.monotonic() * 1000)
+        now_ms, last_ms = self._zero_ms + round(self._clock.monotonic() * 1000), self._last_read_ms
+        if now_ms == last_ms:
+            return last_ms  # one object for all sessions and subscriptions that keep this time
+        self._last_read_ms = now_ms
+        return now_ms
 
     def for_append_ms(self) -> int:
         """Return `now_ms` for new records. After a step of the wall clock, they may belong to a new run."""
