@@ -50,11 +50,11 @@ class Load(NamedTuple):
     bursts: int  # in a round
 
 
-CONNECTED = Load("a reading, 30 at once", "report", 30, 60)
+READINGS = [Load("a reading, 300 at once", "report", 300, 10), Load("a reading, 30 at once", "report", 30, 40)]
 WAKES = [
-    Load("a wake at the sensor's node, 10 at once", "wake_at_home", 10, 30),
-    Load("the same, one at a time", "wake_at_home", 1, 60),
-    Load("a wake at any node, 10 at once", "wake_anywhere", 10, 15),
+    Load("a wake at the sensor's node, 10 at once", "wake_at_home", 10, 20),
+    Load("a wake at the sensor's node, alone", "wake_at_home", 1, 40),
+    Load("a wake at any node, 10 at once", "wake_anywhere", 10, 8),
 ]
 
 
@@ -189,7 +189,7 @@ async def costs(nodes, servers):
 
     fleet = Fleet(nodes, servers)
     await fleet.begin()
-    found = {CONNECTED: await measure(CONNECTED)}
+    found = {load: await measure(load) for load in READINGS}
     fleet.fall_asleep()
     await asyncio.sleep(1)
     for load in WAKES:
@@ -207,8 +207,8 @@ def table(results):
 
     titles = [{0: "one broker", 1: "1 node"}.get(count, f"{count} nodes") for count in results]
     rows = [["processor time of all nodes for", *titles], ["---", *["---:"] * len(results)]]
-    rows += [[load.title, *(cell(count, load) for count in results)] for load in (CONNECTED, *WAKES)]
-    for load in (CONNECTED, WAKES[0]):
+    rows += [[load.title, *(cell(count, load) for count in results)] for load in (*READINGS, *WAKES)]
+    for load in (READINGS[1], WAKES[0]):
         cells = [f"{found[load][1]:,.0f} us" if count else "" for count, found in results.items()]
         rows.append([f"the three servers, for {load.title}", *cells])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
