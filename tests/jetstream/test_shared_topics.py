@@ -30,7 +30,7 @@ class Node:
 
     def write(self, *others, **changes):
         file = {"storage": storage_of(self._site.server), "topics": [*others, ENTRY | changes]}
-        (self._directory / "highway.yaml").write_text(json.dumps(file))
+        (self._directory / "highway.yaml").write_text(json.dumps(file | {"defaults": self._site.defaults}))
 
     async def restart(self, *others, allows_trim=False, **changes):
         await self.stop()
@@ -66,6 +66,7 @@ class Node:
 class Site:
     def __init__(self, server, directory):
         self.server, self.directory = server, directory
+        self.defaults = {}
 
     @asynccontextmanager
     async def nodes(self):
@@ -144,6 +145,30 @@ def test_a_start_neither_takes_topics_from_a_safe_log_nor_trims_a_log_without_an
         await one.restart(old)
         assert "keep less of these logs: old" in one.warnings[0]
 
+    site.run(steps)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "max_age_s"),
+    [
+        ({}, {}, 0),
+        ({"retention_bytes": "1GiB"}, {"retention_bytes": "1GiB"}, 0),
+        ({"retention": "2d"}, {}, 0),
+        ({}, {"retention": "1d"}, DAY_S),
+    ],
+)
+def test_a_node_that_follows_lets_the_servers_delete_only_by_an_age_that_the_operator_chose(
+    site, before, after, max_age_s
+):
+    async def steps(one, two):
+        site.defaults = after
+        one.write(retention="90d")
+        await one.reloader.reload(allow_trim=True)
+        assert await two.days() == 90
+        assert two.storage.logs["other"].settings == one.storage.logs["other"].settings
+        assert (await two.storage.link.describe("HW_log-other"))["config"]["max_age"] == max_age_s * 1e9
+
+    site.defaults = before
     site.run(steps)
 
 

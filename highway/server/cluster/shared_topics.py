@@ -13,9 +13,11 @@ from dataclasses import replace
 from hashlib import blake2b
 
 from highway.config import Settings
+from highway.config.other_log import has_built_in_retention
 from highway.config.plan import weaker_logs
 from highway.config.schema import ConfigFile
 from highway.config.settings import to_settings
+from highway.config.topic_entries import OTHER_LOG
 from highway.config.yaml_output import to_tree
 from highway.errors import NodeExpelledError, StorageError
 from highway.storage import Cluster, Durability, Engine, LogSettings, unconfigured
@@ -58,8 +60,20 @@ def _with_topics(settings: Settings, stored: bytes) -> Settings:
         hint = "give this node the version of the others, or stop all and start one with --allow-trim to use its file"
         raise StorageError(why, hint) from error
     file = settings.file.model_copy(update={key: getattr(read, key) for key in _KEYS})
-    changed = to_settings(file, settings.auth, settings.broker.acl)
+    changed = to_settings(file, settings.auth, settings.broker.acl, built_in_day=_has_built_in_day(read, settings))
     return replace(settings, file=file, logs=changed.logs, broker=changed.broker)
+
+
+def _has_built_in_day(stored: ConfigFile, own: Settings) -> bool:
+    """Return whether nobody chose the retention of the log `other`, so that commands for sleeping sensors outlast it.
+
+    Stored entries have every key. So the node's own file says what was chosen, if it has the same limits.
+    """
+    limits = [(topic.log, topic.retention, topic.retention_bytes) for topic in stored.topics]
+    for log in own.logs:
+        if log.name == OTHER_LOG and (log.name, log.retention_ms, log.retention_bytes) in limits:
+            return log.retention_is_built_in
+    return has_built_in_retention(stored)
 
 
 def _keeps_as_much(new: LogSettings | None, old: LogSettings) -> bool:
