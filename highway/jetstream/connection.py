@@ -32,6 +32,8 @@ _PING_S = 1.0
 _RETRY_S = 0.25
 
 _logger = logging.getLogger(__name__)
+# Because of the way in which nats-py begins TLS, asyncio has this harmless warning at the end of each such connection.
+logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
 
 
 class _Client(Client):

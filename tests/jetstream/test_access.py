@@ -18,7 +18,7 @@ from tests.harness.publisher import publish_all
 from tests.jetstream.server import NatsServer
 
 
-def test_a_node_connects_with_a_private_authority_and_its_own_certificate(node, tmp_path):
+def test_a_node_connects_with_a_private_authority_and_its_own_certificate(node, tmp_path, caplog):
     authority = Authority(tmp_path / "ca")
     own, theirs = authority.client("node"), authority.server()
     files = f'cert_file: "{theirs.certfile}", key_file: "{theirs.keyfile}", ca_file: "{authority.cafile}"'
@@ -32,6 +32,10 @@ def test_a_node_connects_with_a_private_authority_and_its_own_certificate(node, 
         tmp_path, storage=storage | {"certfile": str(own.certfile), "keyfile": str(own.keyfile)}
     ) as broker:
         publish_all(broker.port, "plant/1", [b"1"])
+    node.access = Access(cafile=str(authority.cafile), certfile=str(own.certfile), keyfile=str(own.keyfile))
+    node.reopen()
+    node.close()
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
 
 
 USER = "authorization {users: [{user: u, password: p}]}"
