@@ -252,7 +252,7 @@ sinks: {}
 
 # Settings for the whole data directory. The defaults suit a machine with its own disk.
 storage:
-  engine: embedded # in data_dir. jetstream (experimental): on NATS servers, which several nodes share
+  engine: embedded # in data_dir. jetstream: on NATS servers, which several nodes share
   servers: [] # jetstream: for example ["nats://10.0.0.1:4222", "nats://10.0.0.2:4222", "nats://10.0.0.3:4222"]
   monitors: [] # jetstream: for example ["http://10.0.0.1:8222", ...]; SAFE needs them, to check that the servers sync
   replicas: 3 # jetstream: how many of the servers have each message
