@@ -32,21 +32,24 @@ SENSORS = 1000
 WEEK_S = 7 * 86_400
 DEVICE_TOPICS = 100_000
 TOPICS = [{"topic": "highway/#", "log": "telemetry", "retention": "unlimited"}]
-NAMES = [b"highway/A%d/sensor-%d/telemetry" % (number % 20, number) for number in range(SENSORS)]
+SITES = [{"topic": f"highway/A{site}/#", "log": f"A{site}", "retention": "unlimited"} for site in range(20)]
+NAMES = [b"highway/A%d/sensor-%d/telemetry" % (number % len(SITES), number) for number in range(SENSORS)]
 HOURLY = "select topic, date_trunc('hour', time) as hour, avg(speed_kmh) as mean from readings group by all"
 
 
-def fill(data, messages):
+def fill(data, messages, entries=TOPICS):
     """Store rounds in which every sensor sends one reading, so that the topic index can skip no frame."""
     rng = random.Random(1)
     harness = StorageHarness(DISK, StorageSettings(), ManualClock(int(time.time() - WEEK_S) * 1000), data)
-    harness.open([LogSettings("telemetry", retention_ms=None)])
+    harness.open([LogSettings(entry["log"], retention_ms=None) for entry in entries])
     readings = [b'{"speed_kmh":%.1f,"lane":%d}' % (rng.gauss(90, 20), rng.randrange(4)) for _ in range(50_000)]
-    orders = [rng.sample(NAMES, SENSORS) for _ in range(100)]
+    count = SENSORS // len(entries)
+    orders = [[rng.sample(NAMES[first :: len(entries)], count) for _ in range(100)] for first in range(len(entries))]
     rounds = messages // SENSORS
     for _ in range(rounds):
-        payloads = rng.choices(readings, k=SENSORS)
-        harness.log("telemetry").append(rng.choice(orders), [1] * SENSORS, [b""] * SENSORS, payloads)
+        for entry, of_log in zip(entries, orders, strict=True):
+            payloads = rng.choices(readings, k=count)
+            harness.log(entry["log"]).append(rng.choice(of_log), [1] * count, [b""] * count, payloads)
         harness.settle()
         harness.clock.advance(WEEK_S / rounds)
     harness.close()
@@ -102,6 +105,21 @@ def measure_history(broker, port, messages):
             page.select_option("#range", "earliest")
             is_drawn = "(text) => document.querySelector('#plot-note').textContent === text"
             page.wait_for_function(is_drawn, arg=f"{messages // SENSORS:,} messages")
+
+
+def measure_sites(directory, messages):
+    """The same readings, with a topic entry for each site."""
+    directory.mkdir(exist_ok=True)
+    port = free_port()
+    broker = BrokerProcess(directory, topics=SITES, http={"port": port})
+    if not broker.data.exists():
+        fill(broker.data, messages, SITES)
+    with broker:
+        wait_until(lambda: request(port, "/api/v1/devices").json()["complete"])
+        for name in NAMES[7:10]:
+            with measured(f"history of one sensor, with {len(SITES)} logs", broker):
+                (series,) = request(port, f"/api/v1/series?topic={name.decode()}").json()["series"]
+            assert series["messages"] == messages // SENSORS
 
 
 def measure_query(broker, export):
@@ -182,6 +200,7 @@ def main(directory, messages=10_000_000):
     with broker:
         measure_history(broker, port, messages)
         measure_query(broker, export)
+    measure_sites(directory / "sites", messages)
     for measure in (measure_devices, measure_sensors):
         with tempfile.TemporaryDirectory() as folder:
             measure(Path(folder))
