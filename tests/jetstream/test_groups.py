@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from highway.broker.cluster.claims import node_of
+from highway.broker.cluster.claims import log_of, node_of
 from tests.harness import packets
 from tests.jetstream.test_broker import Node, join, publish_numbers, work
-from tests.jetstream.test_new_topics import add_log
+from tests.jetstream.test_new_topics import add_log, post
 from tests.jetstream.test_owners import claims_at
 
 
@@ -43,6 +43,32 @@ def test_a_stuck_member_holds_up_no_log_while_the_group_is_behind_in_another(pai
     node.connect("p").send(packets.publish("new/1", b"99", qos=1, packet_id=1))
     node.run_timers()
     assert sorted(*work([other], member)) == [*range(1, 50), 99]
+
+
+@pytest.mark.parametrize("was_given_back", [False, True])
+def test_a_topic_that_has_moved_waits_for_the_claim_of_its_older_messages(pair, was_given_back, monkeypatch):
+    node, _ = pair
+    member, publisher = node.connect("a", clean=False), node.connect("p")
+    member.send(packets.subscribe(1, ("$share/workers/new/#", 1)))
+    if was_given_back:
+        post(publisher, b"0")
+    member.drop()
+    if not was_given_back:
+        post(publisher, b"0")
+    for one in pair:
+        add_log(one)
+    post(publisher, b"1")
+
+    claims, slow = node.storage.cluster.claims, []
+    change = claims.change
+    with monkeypatch.context() as patch:
+        patch.setattr(claims, "change", lambda *a: slow.append(a) if log_of(a[0]) == "all" else change(*a))
+        member = node.connect("a", clean=False)
+        (early,) = work(pair, member)
+    for arguments in slow:
+        change(*arguments)
+    node.settle()
+    assert early + work(pair, member)[0] == [0, 1]
 
 
 def test_a_node_that_starts_does_not_repeat_the_delayed_messages_from_before(server):

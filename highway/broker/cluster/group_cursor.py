@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import compress, count
+from itertools import chain, compress, count
 from typing import NamedTuple, cast
 
 from highway.broker.core import Puts, serve
@@ -37,6 +37,7 @@ class SharedCursor(GroupCursor):
 
     __slots__ = (
         "_claimed",
+        "_claiming",
         "_declined",
         "_freed",
         "_has_fallen_behind",
@@ -69,6 +70,7 @@ class SharedCursor(GroupCursor):
         self._holder = self._new_holder()
         self._wanted: list[int] = []  # to claim with the next change
         self._freed: list[int] = []  # to give back with it
+        self._claiming: Sequence[int] = ()  # what the change that is on its way claims in addition
         self._claimed: set[int] = set()  # what the last change that took effect has claimed
         self._declined: set[int] = set()  # given back, because no online member at this node may get them
         self._room = 0  # messages that may still be claimed with it
@@ -102,6 +104,14 @@ class SharedCursor(GroupCursor):
             return super().is_idle  # the end of a change wakes it
         claims = self._claims()
         return claims is None or self._declined.issuperset(self._free(claims))
+
+    def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
+        """Also the messages count that this node is about to claim. Another log may get its claim sooner."""
+        claims = self._claims()
+        unclaimed = chain(self._wanted, self._claiming, self._freed, () if claims is None else self._free(claims))
+        if any(offset < end and offset not in self._declined for offset in unclaimed):
+            return [topic_filter]
+        return super().unsent_below(end, topic_filter)
 
     def has_claimed(self, offset: int) -> bool:
         """Return whether this node has claimed the message that is given now."""
@@ -373,6 +383,7 @@ class SharedCursor(GroupCursor):
             )
             self._unsettle(claimed)
         self._is_storing, self._may_take = True, writes and self._is_writer and not wanted
+        self._claiming = wanted
         change = _Change(claims, holder, claimed, wanted, freed, changed.next if writes or self._is_writer else 0)
         done = partial(serve, group, self._stored, change)
         self._values.change(self._key, None if has_ended else changed.encode(), done)
@@ -417,7 +428,7 @@ class SharedCursor(GroupCursor):
         core, claims = self.reader.core, self._claims()
         holders = claims.claimed if claims else {}
         has_left = change.claimed is None and self._holder in change.before.claimed and self._holder not in holders
-        self._is_storing, self._may_take = False, True
+        self._is_storing, self._may_take, self._claiming = False, True, ()
         was_late = not (is_changed or has_left or change.holder in holders)
         if was_late:
             self._must_store = True
