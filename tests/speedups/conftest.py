@@ -14,8 +14,13 @@ def compiler():
 
 
 @pytest.fixture(scope="session")
-def compiled(compiler, tmp_path_factory):
-    """The C module, also if it is switched off. It must compile without a warning."""
+def compiled_path(compiler, tmp_path_factory):
+    """The file of the C module, also if it is switched off. It must compile without a warning."""
     path = tmp_path_factory.mktemp("speedups") / "compiled.so"
     compile_module(path, ["-Wconversion", "-Wshadow", "-Werror"])
-    return load(path)
+    return path
+
+
+@pytest.fixture(scope="session")
+def compiled(compiled_path):
+    return load(compiled_path)

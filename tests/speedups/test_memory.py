@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import operator
+import subprocess
 import sys
 from array import array
 from contextlib import suppress
+from pathlib import Path
 from random import Random
 
 import pytest
 
+from highway.speedups import load
 from tests.speedups.inputs import ARGUMENTS
 from tests.speedups.name_lists import function_of
 
@@ -20,7 +24,7 @@ WRONG = [None, -1, 2**70, "text", b"", [], (None,), [b"x"], (1,) * 4, {}]
 
 @pytest.fixture(autouse=True)
 def _no_other_threads():
-    """Keep threads of earlier tests waiting: they would change the counts, and meet the failed allocations."""
+    """Keep threads of earlier tests waiting: they would change the counts."""
     interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1000)
     yield
@@ -92,9 +96,14 @@ def test_arguments_of_a_wrong_type_leave_nothing(compiled, name):
     assert_nothing_is_kept(lambda case: call(function, case), cases)
 
 
-@pytest.mark.parametrize("name", ARGUMENTS)
-def test_a_failed_allocation_leaves_nothing(compiled, name):
-    testcapi = pytest.importorskip("_testcapi")
+def test_a_failed_allocation_leaves_nothing(compiled_path):
+    """It needs a process of its own: `NameLists` lets other threads run, and they would meet the failed allocations."""
+    pytest.importorskip("_testcapi")
+    subprocess.run([sys.executable, "-m", __name__, compiled_path], cwd=Path(__file__).parents[2], check=True)
+
+
+def check_failed_allocations(compiled, name):
+    testcapi = importlib.import_module("_testcapi")
     function, valid = direct_calls(compiled, name, 20)
     failed = set()
 
@@ -112,4 +121,10 @@ def test_a_failed_allocation_leaves_nothing(compiled, name):
             testcapi.remove_mem_hooks()
 
     assert_nothing_is_kept(fail_one_allocation, [(number, case) for case in valid for number in range(25)])
-    assert failed
+    assert failed, name
+
+
+if __name__ == "__main__":
+    module = load(Path(sys.argv[1]))
+    for each in ARGUMENTS:
+        check_failed_allocations(module, each)
