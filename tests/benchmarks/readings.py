@@ -32,7 +32,7 @@ SENSORS = 1000
 WEEK_S = 7 * 86_400
 DEVICE_TOPICS = 100_000
 TOPICS = [{"topic": "highway/#", "log": "telemetry", "retention": "unlimited"}]
-SITES = [{"topic": f"highway/A{site}/#", "log": f"A{site}", "retention": "unlimited"} for site in range(20)]
+SITES = [{"topic": f"highway/A{site}/#", "log": f"site-{site}", "retention": "unlimited"} for site in range(20)]
 NAMES = [b"highway/A%d/sensor-%d/telemetry" % (number % len(SITES), number) for number in range(SENSORS)]
 HOURLY = "select topic, date_trunc('hour', time) as hour, avg(speed_kmh) as mean from readings group by all"
 
