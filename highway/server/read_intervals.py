@@ -11,7 +11,7 @@ from operator import itemgetter
 
 # What the sockets did in one window decides about the next one.
 WINDOW_S = 0.05
-# With fewer active sockets in a window, the broker is mostly idle. Waiting would add latency, and save what nobody needs.
+# With fewer active sockets in a window, the broker is mostly idle. It has processor time to spare, so it reads at once.
 MIN_SOCKETS = 128
 # Sockets that are ready more often in a window, on average, belong to clients that wait for each answer. A wake, from
 # CONNECT to DISCONNECT, makes its socket ready four times.

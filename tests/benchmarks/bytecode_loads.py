@@ -38,7 +38,7 @@ def lone_message(clients: Clients, count: int) -> Callable[[], None]:
 
 
 def first_reading(clients: Clients, count: int) -> Callable[[], None]:
-    """Connected sensors publish one after the other, each the first reading on its topic. Nobody subscribes."""
+    """Each connected sensor publishes its first reading, one sensor at a time. The topics have no subscribers."""
     sensors = [clients.connect(f"s{number}") for number in range(count + 1)]
     clients.serve_until_ready()
 

@@ -106,7 +106,7 @@ class SharedCursor(GroupCursor):
         return claims is None or self._declined.issuperset(self._free(claims))
 
     def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
-        """Also the messages count that this node is about to claim. Another log may get its claim sooner."""
+        """Count the messages that this node is about to claim as unsent, because a claim in another log may succeed first."""
         claims = self._claims()
         unclaimed = chain(self._wanted, self._claiming, self._freed, () if claims is None else self._free(claims))
         if any(offset < end and offset not in self._declined for offset in unclaimed):

@@ -65,9 +65,10 @@ def _with_topics(settings: Settings, stored: bytes) -> Settings:
 
 
 def _has_built_in_day(stored: ConfigFile, own: Settings) -> bool:
-    """Return whether nobody chose the retention of the log `other`, so that commands for sleeping sensors outlast it.
+    """Return whether the log `other` has its built-in retention, which doesn't delete commands for sleeping sensors.
 
-    Stored entries have every key. So the node's own file says what was chosen, if it has the same limits.
+    Stored entries have every key, so they don't show which ones the operator wrote. The node's own file does, if it has
+    the same limits.
     """
     limits = [(topic.log, topic.retention, topic.retention_bytes) for topic in stored.topics]
     for log in own.logs:

@@ -1,7 +1,7 @@
 """Keys and values that are written often and hardly ever read, compressed in memory.
 
-The broker has objects for its sessions, and reads their stored keys at the start. Afterwards, the keys are needed only for
-the next snapshot. In a dict they would take 800 bytes for each session; here they take less than a tenth of that.
+The broker has objects for its sessions, and reads their stored keys at the start. Afterwards, only snapshots and changes
+of subscriptions read them. In a dict they would take 800 bytes for each session; here they take about 100.
 
 The keys are divided among pages by their hash. A page has a compressed dict, and the changes since that was compressed.
 """
@@ -14,7 +14,7 @@ from zlib import crc32  # unlike `hash`, it gives each run the same order of key
 
 from highway.compression import compress, decompressor
 
-# With 100,000 keys, a page has 100, and reading one of them takes about 30 us.
+# With 100,000 keys, a page has 100. Reading one key decompresses its page.
 _PAGES = 1024
 # A page is compressed again after this many changed keys, plus a share of its size. So a change has a constant cost.
 _FEW_CHANGES = 8
