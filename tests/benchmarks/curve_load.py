@@ -132,6 +132,7 @@ class Bench:
         limits = {
             "connect_rate_per_address": "unlimited",
             "max_connections": 20_000,
+            "max_held_bytes": "1GiB",
             "max_connections_per_address": 20_000,
         }
         self.broker.write_config(
