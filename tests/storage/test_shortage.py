@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import resource
 from contextlib import contextmanager
@@ -115,11 +116,13 @@ def test_a_start_without_descriptors_reports_them_and_not_the_disk():
 
 @pytest.fixture
 def few_descriptors():
-    """Let the process open only about 100 more files. Earlier tests may have left some open."""
+    """Let the process open only 100 more files. Those that earlier tests have left open may have any numbers."""
+    gc.collect()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    next_free = os.dup(0)
-    os.close(next_free)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (next_free + 100, hard))
+    free = [os.dup(0) for _ in range(100)]
+    for descriptor in free:
+        os.close(descriptor)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1, hard))
     yield
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
