@@ -37,3 +37,25 @@ def test_threads_share_one_heap_unless_the_operator_chooses_more(chosen, heaps):
     command = [sys.executable, "-c", _THREADS_THAT_ALLOCATE]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     assert done.stderr.count("Arena ") == heaps
+
+
+_A_TABLE_THAT_IS_FREED = """
+import sys
+from highway.process import resident_bytes, unmap_large_blocks
+if sys.argv[1] == "True":
+    unmap_large_blocks()
+larger = bytearray(20 << 20)
+del larger
+table, later = bytearray(10 << 20), bytearray(1 << 20)
+before = resident_bytes()
+del table
+print(before - resident_bytes() > 9 << 20)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc raises its limit for large blocks")
+@pytest.mark.parametrize("is_set", [True, False])
+def test_a_large_block_goes_back_to_the_system_even_after_a_larger_one(is_set):
+    command = [sys.executable, "-c", _A_TABLE_THAT_IS_FREED, str(is_set)]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stdout == f"{is_set}\n"
