@@ -1,6 +1,7 @@
 """Read what earlier releases have stored in other forms, and convert it. All other modules know only today's forms.
 
     the subscriptions of a session, inside its own key `s/`              `SessionUpgrade`
+    a session that never expires, without `left_ms`                      `SessionUpgrade`
     `since` of a subscription, in place of marks                         `SessionUpgrade`
     replays without the field `plain`                                    `is_stored_plain`
     `F/<log> NUL <topic>`: a topic that a full entry has passed on       `passed_on_topics`
@@ -41,6 +42,11 @@ class SessionUpgrade:
         self._sessions: dict[Session, None] = {}  # to store again
         self._starts: dict[SessionReader, dict[Subscription, dict[str, int]]] = {}  # where they continue, by log
 
+    def note_session(self, session: Session, row: Mapping[str, Any]) -> None:
+        """Store when the client left, if that is missing. Otherwise it would seem to have just left at each start."""
+        if row["expiry_ms"] is None and "left_ms" not in row:
+            self._sessions[session] = None
+
     def subscriptions_in(self, session: Session, row: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the subscriptions that are stored inside the row of a session, each as a row of its own."""
         if "subscriptions" not in row:
@@ -64,7 +70,7 @@ class SessionUpgrade:
             try:
                 self._core.storage.put(session.change_puts(names), Durability.BALANCED)
             except StorageError as error:  # nothing can be stored until the next start
-                what = "subscriptions could not be converted to the new format, the next start will retry: %s"
+                what = "sessions could not be converted to the new format, the next start will retry: %s"
                 logger.warning(what, error)
                 return
 

@@ -7,6 +7,7 @@ import pytest
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.access.token_bucket import Rate
+from highway.broker.sessions.stored_format import as_json, parse_row
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.authenticator import EveryoneAuthenticator
@@ -62,6 +63,32 @@ def test_a_user_with_too_many_idle_sessions_loses_the_oldest_ones_in_a_full_brok
     assert "limits.max_sessions is reached: the oldest offline sessions of user 'greedy' end" in warnings[0]
     harness.kill()
     assert sessions(harness) == "ABCabefg"
+
+
+@pytest.mark.parametrize("stop", ["restart", "kill"])
+@pytest.mark.parametrize("expiry_ms", [None, 1_000_000])
+def test_a_start_keeps_the_order_in_which_clients_have_left(harness, stop, expiry_ms):
+    harness.settings = replace(harness.settings, session_expiry_ms=expiry_ms)
+    harness.restart()
+    visit(harness, "abcdefghcba", "fleet")
+    harness.advance(2)
+    getattr(harness, stop)()
+    visit(harness, "123456", "fleet")
+    assert sessions(harness) == "123456ab"
+
+
+def test_sessions_that_a_release_stored_without_a_time_end_first_and_oldest_first(harness):
+    harness.settings = replace(harness.settings, session_expiry_ms=None)
+    harness.restart()
+    visit(harness, "hgfedcba", "fleet")
+    storage = harness.broker.core.storage
+    rows = {key: parse_row(value) for key, value in storage.meta.items(b"s/")}
+    storage.put([(key, as_json({name: row[name] for name in row.keys() - {"left_ms"}})) for key, row in rows.items()])
+    harness.restart()
+    visit(harness, "h", "fleet")
+    harness.restart()
+    visit(harness, "123", "fleet")
+    assert sessions(harness) == "123abcdh"
 
 
 @pytest.mark.parametrize(("user", "answer", "left"), [("greedy", NEW, "ABCDEdef"), (None, REFUSED, "ABCDEabc")])

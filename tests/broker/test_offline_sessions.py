@@ -43,6 +43,21 @@ def test_an_operator_sees_the_same_session_after_a_start(harness, stop):
         assert after[key] == before[key]
 
 
+@pytest.mark.parametrize("stop", STOPS)
+def test_subscriptions_keep_their_order_among_those_of_a_fleet(harness, stop):
+    def shown():
+        return [one["filter"] for one in administration.session_detail(harness.broker.sessions["door"])["filters"]]
+
+    for number in range(300):
+        sleep(harness, f"s{number}")
+    names = [*(f"door/{number}" for number in range(30, 0, -1)), "$share/g/door/#", "$share/g/$replay/latest/door/#"]
+    door = harness.connect("door", clean=False).send(packets.subscribe(1, *((name, 1) for name in names)))
+    door.send(packets.subscribe(2, (names[3], 0))).drop()
+    assert shown() == names
+    getattr(harness, stop)()
+    assert shown() == names
+
+
 def test_a_session_keeps_nothing_of_its_connection(harness):
     def bytes_after_a_wake(count):
         for name in map(str, range(count)):

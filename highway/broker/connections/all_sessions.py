@@ -205,7 +205,7 @@ class IdleSessions:
         """
         if limit != self._limit:
             self._limit, self._by_owner, self._above_limit = limit, {}, set()
-            for session in sorted(self._sessions, key=attrgetter("since_ms")):
+            for session in sorted(self._sessions, key=attrgetter("since_ms", "begun_ms")):
                 if session.connection is None:
                     self.add(session)
         owner = newcomer

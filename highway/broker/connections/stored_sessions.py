@@ -1,6 +1,7 @@
 """Load stored sessions and groups, at the start or from another node. `stored_format` describes the format."""
 
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
@@ -57,13 +58,14 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     `prefix` is `<client id> NUL` to load a single session, and empty to load all, with their groups.
     """
     core, meta = groups.core, groups.core.storage.meta
-    upgrade = SessionUpgrade(core)
+    upgrade, now_ms = SessionUpgrade(core), core.time.now_ms()
     sessions: dict[str, Session] = {}
     rows_with_more: list[tuple[Session, dict[str, Any]]] = []
-    for client_id, value in stored.items():
+    for client_id, value in sorted(stored.items()):  # stored keys come in no particular order
         row = parse_row(value)
         session = sessions[client_id] = Session(core, groups.router, client_id)
-        session.load(row, core.time.now_ms())
+        session.load(row, now_ms)
+        upgrade.note_session(session, row)
         for subscription_row in upgrade.subscriptions_in(session, row):
             _load_subscription(session, subscription_row, groups, upgrade)
         if "notices" in row or "held" in row:
@@ -87,16 +89,12 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
 def _subscription_rows(
     items: Iterable[tuple[bytes, bytes]], sessions: dict[str, Session]
 ) -> Iterator[tuple[Session, dict[str, Any]]]:
-    """Yield each stored subscription with its session. Shared ones come oldest first, because a member's newest one counts."""
-    shared = []
-    for key, value in items:
-        client_id, _, name = key[2:].partition(b"\0")
-        owner = sessions.get(client_id.decode())
-        if owner is not None and name.startswith(SHARE_PREFIX):
-            shared.append((owner, parse_row(value)))
-        elif owner is not None:
-            yield owner, parse_row(value)
-    yield from sorted(shared, key=lambda found: found[1].get("begun_ms", 0))
+    """Yield each stored subscription with its session, oldest first. Of those to one group, the newest one counts."""
+    for client_id, found in groupby(sorted(items), key=lambda item: item[0][2:].partition(b"\0")[0]):
+        if (owner := sessions.get(client_id.decode())) is not None:
+            rows = [parse_row(value) for _, value in found]
+            for row in sorted(rows, key=lambda row: (row.get("begun_ms", 0), row.get("place", 0))):
+                yield owner, row
 
 
 def _load_cursors(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:
@@ -130,6 +128,7 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, up
         row["retain_as_published"],
         row["identifier"],
         begun_ms if begun_ms <= groups.core.time.now_ms() else 0,  # a clock was wrong, so any layout may be newer
+        place=row.get("place", 0),
         is_plain=is_stored_plain(row),
         is_paused=row.get("paused_at") is not None,
         with_offset=(row.get("replay") or row).get("with_offset", False),

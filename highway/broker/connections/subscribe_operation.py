@@ -341,6 +341,7 @@ class SubscribeOperation:
         identifiers = self._packet.properties.subscription_identifiers
         name = request.topic_filter
         reader = self._session.subscriptions.reader_of(name)
+        before = None if reader is None else reader.subscriptions[name]
         return Subscription(
             name,
             topic_filter,
@@ -348,7 +349,8 @@ class SubscribeOperation:
             request.no_local,
             request.retain_as_published,
             identifiers[0] if identifiers else 0,
-            self._core.time.now_ms() if reader is None else reader.subscriptions[name].begun_ms,
+            self._core.time.now_ms() if before is None else before.begun_ms,
+            place=len(self._session.subscriptions) if before is None else before.place,
             is_plain=special is not None and special.is_plain,
             with_offset=self._options.with_offset,
         )

@@ -36,6 +36,7 @@ class Subscription:
     begun_ms: int = 0  # commit time; 0 if an earlier version stored the subscription without it
     is_paused: bool = False  # until the client has the right to it again
     with_offset: bool = field(default=False, kw_only=True)  # see `replay_requests`
+    place: int = field(default=0, kw_only=True)  # orders those of a session that began in the same millisecond
     options: DeliveryOptions = field(init=False)  # for topics that no other subscription of its reader matches
 
     is_plain: bool = False  # a replay in the form of the first release: see `plain_replays`

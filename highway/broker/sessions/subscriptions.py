@@ -291,6 +291,8 @@ class Subscriptions:
         }
         # The rows of a fleet leave out what no release requires.
         row |= reader.offsets.to_store(reader, subscription)
+        if subscription.place:
+            row["place"] = subscription.place
         if reader.source:
             row["plain"] = subscription.is_plain
         if replay is not None:
