@@ -21,7 +21,7 @@ run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:18
 	exec $(BIN)/highway serve $(ARGS)
 
 test: $(VENV)/.installed-test speedups ## Install and run all tests; ARGS="..." goes to pytest
-	$(BIN)/python -m pytest -n 3 $(ARGS)
+	$(BIN)/python -m pytest -n 4 $(ARGS)
 
 # The other folders would take several minutes more, or most of their tests need a process.
 QUICK := $(addprefix tests/,broker conformance forwarding metrics mqtt test_tidy.py)
