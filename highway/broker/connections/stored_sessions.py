@@ -1,7 +1,7 @@
 """Load stored sessions and groups, at the start or from another node. `stored_format` describes the format."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
@@ -61,8 +61,8 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     upgrade, now_ms = SessionUpgrade(core), core.time.now_ms()
     sessions: dict[str, Session] = {}
     rows_with_more: list[tuple[Session, dict[str, Any]]] = []
-    for client_id, value in sorted(stored.items()):  # stored keys come in no particular order
-        row = parse_row(value)
+    for client_id in sorted(stored):  # stored keys come in no particular order
+        row = parse_row(stored[client_id])
         session = sessions[client_id] = Session(core, groups.router, client_id)
         session.load(row, now_ms)
         upgrade.note_session(session, row)
@@ -90,11 +90,13 @@ def _subscription_rows(
     items: Iterable[tuple[bytes, bytes]], sessions: dict[str, Session]
 ) -> Iterator[tuple[Session, dict[str, Any]]]:
     """Yield each stored subscription with its session, oldest first. Of those to one group, the newest one counts."""
-    for client_id, found in groupby(sorted(items), key=lambda item: item[0][2:].partition(b"\0")[0]):
-        if (owner := sessions.get(client_id.decode())) is not None:
-            rows = [parse_row(value) for _, value in found]
-            for row in sorted(rows, key=lambda row: (row.get("begun_ms", 0), row.get("place", 0))):
-                yield owner, row
+    by_client: defaultdict[str, list[bytes]] = defaultdict(list)
+    for key, value in items:
+        by_client[key[2:].partition(b"\0")[0].decode()].append(value)
+    for client_id, owner in sessions.items():
+        rows = map(parse_row, by_client.get(client_id, ()))
+        for row in sorted(rows, key=lambda row: (row.get("begun_ms", 0), row.get("place", 0), row["name"])):
+            yield owner, row
 
 
 def _load_cursors(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:
