@@ -8,7 +8,7 @@ import pytest
 
 from highway.broker.operations import administration
 from highway.broker.operations.lag import session_lag
-from highway.broker.sessions.stored_format import position_key
+from highway.broker.sessions.stored_format import as_json, parse_row, position_key
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError, StorageError
 from highway.storage import Durability
@@ -56,6 +56,18 @@ def test_subscriptions_keep_their_order_among_those_of_a_fleet(harness, stop):
     assert shown() == names
     getattr(harness, stop)()
     assert shown() == names
+
+
+def test_subscriptions_that_a_release_stored_without_an_order_are_loaded_by_name(harness):
+    names = [f"door/{number}" for number in range(30, 0, -1)]
+    harness.connect("door", clean=False).send(packets.subscribe(1, *((name, 1) for name in names))).drop()
+    storage = harness.broker.core.storage
+    rows = {key: parse_row(value) for key, value in storage.meta.items(b"u/")}
+    unordered = {"place", "begun_ms"}
+    storage.put([(key, as_json({name: row[name] for name in row.keys() - unordered})) for key, row in rows.items()])
+    harness.restart()
+    filters = administration.session_detail(harness.broker.sessions["door"])["filters"]
+    assert [one["filter"] for one in filters] == sorted(names)
 
 
 def test_a_session_keeps_nothing_of_its_connection(harness):
