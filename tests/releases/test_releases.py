@@ -44,7 +44,7 @@ def test_everything_that_a_release_offered_is_still_offered(tmp_path):
 
 
 def test_the_core_exports_no_new_name_that_no_guide_uses():
-    new = set(exported_names()) - lines_of(RELEASES / "264fbefe" / "listing.txt")
+    new = set(exported_names()) - lines_of(RELEASES / "d2793d10" / "listing.txt")
     names = re.findall(r"^name highway\.(?:broker|storage|jetstream)\.(\w+)$", "\n".join(new), re.MULTILINE)
     guides = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
     assert set(names) - set(re.findall(r"\w+", guides)) == set()
