@@ -1,4 +1,4 @@
-"""What the operator says that the topics of an entry send. `highway.exporting` reads payloads accordingly."""
+"""What the operator says that the topics of an entry send. `highway.readings` reads payloads accordingly."""
 
 from typing import Any, NamedTuple
 

@@ -15,8 +15,8 @@ from highway.cli.cluster_copy import cluster_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
-from highway.exporting.selection import Selection
 from highway.mqtt.topics import matches
+from highway.readings.selection import Selection
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
 from highway.storage.checking.findings import Finding, Verification

@@ -35,10 +35,10 @@ from highway.exporting.export import (
     encode_jsonl,
     partial_of,
 )
-from highway.exporting.readings import COMMIT_TIME, FIELD_PATTERN, Column, Decoder, described_columns
 from highway.exporting.rows import parse_columns
-from highway.exporting.selection import NO_END, Period, Selection, searched
 from highway.extras import install_command
+from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, Column, Decoder, described_columns
+from highway.readings.selection import NO_END, Period, Selection, searched
 from highway.storage import Record
 from highway.storage.checking.directory_view import DirectoryView, look_at
 from highway.storage.log.reader import Lost

@@ -29,10 +29,10 @@ from highway.cli.terminal import print_data, say
 from highway.config.last_run import descriptions_of
 from highway.config.units import parse_size
 from highway.exporting.csv_text import encode_rows
-from highway.exporting.readings import Column
-from highway.exporting.selection import Part, Period, Selection, searched
-from highway.exporting.values import to_text
 from highway.extras import install_command
+from highway.readings.decoding import Column
+from highway.readings.selection import Part, Period, Selection, searched
+from highway.readings.values import to_text
 from highway.storage.log.reader import Lost
 
 if TYPE_CHECKING:

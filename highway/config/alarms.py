@@ -7,7 +7,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field, PlainValidator, WithJsonSchema, model_validator
 
 from highway.config.sections import Section, duration
-from highway.exporting.values import CONVERTERS, to_number
+from highway.readings.values import CONVERTERS, to_number
 
 MAX_TEXT_CHARS = 200  # of a value in an alarm
 

@@ -12,9 +12,9 @@ from highway.config.alarms import AlarmSection
 from highway.config.problems import KeyPath
 from highway.config.sections import Section, matching
 from highway.config.yaml_loader import Document
-from highway.exporting.readings import COMMIT_TIME, FIELD_PATTERN
 from highway.exporting.rows import RESERVED_NAMES
-from highway.exporting.times import ISO_8601, UNITS_PER_S, zone_named
+from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN
+from highway.readings.times import ISO_8601, UNITS_PER_S, zone_named
 
 NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # of a column; PostgreSQL cuts off longer ones
 # Columns of a table in PostgreSQL that identify the message. `offset` would need quotes in each query.

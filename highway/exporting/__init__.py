@@ -1,1 +1,1 @@
-"""Writing records as JSON Lines, CSV or Parquet, for other programs."""
+"""Readings for other programs: files of JSON Lines, CSV or Parquet, and SQL."""

@@ -12,8 +12,7 @@ from typing import Any
 
 from highway.broker.descriptions import SENML, Description
 from highway.errors import HighwayError
-
-from .readings import (
+from highway.readings.decoding import (
     BARE_OR_VALUE,
     WHOLE,
     Column,
@@ -24,8 +23,9 @@ from .readings import (
     units_of,
     value_at,
 )
+from highway.readings.values import CONVERTERS, is_long_integer, is_missing, to_number
+
 from .statements import Use, Uses
-from .values import CONVERTERS, is_long_integer, is_missing, to_number
 
 MAX_FOUND_COLUMNS = 500
 _PADDED = re.compile(r"0\d+")  # as a number, it loses its zeros

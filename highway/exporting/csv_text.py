@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from .values import to_number, to_text
+from highway.readings.values import to_number, to_text
 
 _FORMULA = re.compile(r"\s*[=+\-@]")
 _NEEDS_QUOTES = re.compile(r'[",;\t\r\n]')  # some spreadsheets also split at semicolons and tabs

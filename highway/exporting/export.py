@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from highway.errors import HighwayError
+from highway.readings.decoding import Column, Decoder
+from highway.readings.selection import NO_END
 from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES
 from highway.storage import DISK, replace_file
 from highway.storage.segment.records import Record
 
 from .csv_text import encode_rows
-from .readings import Column, Decoder
 from .rows import RECORD_COLUMNS, decoder_of, payload_members, rows_of
-from .selection import NO_END
 
 # A chunk ends at the first of these limits. It is kept in memory.
 _CHUNK_RECORDS = 65_536

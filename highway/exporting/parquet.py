@@ -16,13 +16,13 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from highway.readings.decoding import Column, Decoder, as_columns
+from highway.readings.values import is_nan, to_text
 from highway.storage import DISK
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
 
 from .export import incomplete
-from .readings import Column, Decoder, as_columns
 from .rows import decoder_of
-from .values import is_nan, to_text
 
 # Readers skip row groups and read them in parallel. DuckDB writes the same size.
 ROW_GROUP = 122_880

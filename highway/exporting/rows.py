@@ -7,10 +7,9 @@ from typing import Any
 
 from highway.errors import HighwayError
 from highway.log_lines import rfc3339
+from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, WHOLE, Column, Decoder, as_columns, path_of
+from highway.readings.values import CONVERTERS, to_text
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
-
-from .readings import COMMIT_TIME, FIELD_PATTERN, WHOLE, Column, Decoder, as_columns, path_of
-from .values import CONVERTERS, to_text
 
 # The first columns of every row.
 RECORD_COLUMNS = ("offset", "time", "time_ms", "topic", "qos", "retain")

@@ -14,12 +14,12 @@ import pyarrow as pa
 
 from highway.broker.descriptions import Description
 from highway.errors import HighwayError
+from highway.readings.decoding import COMMIT_TIME, Column, Decoder
+from highway.readings.selection import Part
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 
 from .columns import SqlError, TableColumns
 from .parquet import ARROW_TYPES, text_or_none
-from .readings import COMMIT_TIME, Column, Decoder
-from .selection import Part
 from .statements import TABLE, Uses
 
 _RESULT_ROWS = 2048

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 from highway.broker.descriptions import UNDESCRIBED, Description
 from highway.config.sinks import SinkSection
-from highway.exporting.batched_readings import split
-from highway.exporting.readings import Column, Decoder, as_columns, path_of
 from highway.mqtt.topics import matches
+from highway.readings.batched_readings import split
+from highway.readings.decoding import Column, Decoder, as_columns, path_of
 from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Columns, Record
 

@@ -6,10 +6,10 @@ import pytest
 
 from highway.broker.descriptions import UNDESCRIBED, DescribedField, Description
 from highway.exporting.columns import SqlError
-from highway.exporting.readings import as_columns
 from highway.exporting.rows import parse_columns
-from highway.exporting.selection import Part
 from highway.exporting.sql import run_query
+from highway.readings.decoding import as_columns
+from highway.readings.selection import Part
 
 
 def ask(statement, logs, *, sampled=None, fields=()):

@@ -17,11 +17,11 @@ from highway.broker.extensions.replay_requests import parse_from
 from highway.broker.logs.feed import Feed
 from highway.callbacks import scan
 from highway.config.units import parse_duration
-from highway.exporting.readings import FIELD_PATTERN, Decoder, as_columns, parse_payload
-from highway.exporting.selection import MAX_LEAD_MS, NO_END, Period, Selection, searched
-from highway.exporting.series import AGGREGATES, Series, Stepped, Thinned, Unthinned
-from highway.exporting.times import CLOCK_TOLERANCE_MS, zone_named
 from highway.mqtt.topics import has_wildcard
+from highway.readings.decoding import FIELD_PATTERN, Decoder, as_columns, parse_payload
+from highway.readings.selection import MAX_LEAD_MS, NO_END, Period, Selection, searched
+from highway.readings.series import AGGREGATES, Series, Stepped, Thinned, Unthinned
+from highway.readings.times import CLOCK_TOLERANCE_MS, zone_named
 from highway.record_fields import OFFSET, PAYLOAD
 from highway.storage import Record
 

@@ -10,12 +10,12 @@ from aiohttp import web
 from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of
 from highway.errors import OffsetError
-from highway.exporting.batched_readings import split
-from highway.exporting.last_values import LastValue, Recent
-from highway.exporting.readings import Decoder, as_columns, parse_payload
-from highway.exporting.times import CLOCK_TOLERANCE_MS
-from highway.exporting.values import to_text
 from highway.mqtt.topics import has_wildcard
+from highway.readings.batched_readings import split
+from highway.readings.decoding import Decoder, as_columns, parse_payload
+from highway.readings.last_values import LastValue, Recent
+from highway.readings.times import CLOCK_TOLERANCE_MS
+from highway.readings.values import to_text
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record, RecordBatch
 

@@ -11,8 +11,8 @@ from itertools import islice
 from aiohttp import web
 
 from highway.broker.logs.feed import Feed
-from highway.exporting.last_values import Recent
-from highway.exporting.times import CLOCK_TOLERANCE_MS
+from highway.readings.last_values import Recent
+from highway.readings.times import CLOCK_TOLERANCE_MS
 
 from . import models
 from .api import Api

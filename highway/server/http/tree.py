@@ -19,9 +19,9 @@ from highway.broker.descriptions import UNDESCRIBED, Description
 from highway.broker.logs.feed import Feed
 from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetError, StorageError
-from highway.exporting.batched_readings import split
-from highway.exporting.readings import Decoder, FieldReader, as_columns, main_field, parse_payload
-from highway.exporting.times import CLOCK_TOLERANCE_MS
+from highway.readings.batched_readings import split
+from highway.readings.decoding import Decoder, FieldReader, as_columns, main_field, parse_payload
+from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.storage import RecordBatch, pick
 
 from .api import Api

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from highway.broker.descriptions import DescribedField, Description
 from highway.config.schema import TopicSection
-from highway.exporting.values import CONVERTERS
+from highway.readings.values import CONVERTERS
 
 OK, ABOVE, BELOW, EQUALS = "ok", "above", "below", "equals"
 

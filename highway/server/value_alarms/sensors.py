@@ -23,9 +23,9 @@ from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
 from highway.config.alarms import MAX_TEXT_CHARS
 from highway.errors import StorageError
-from highway.exporting.batched_readings import split
-from highway.exporting.readings import Column, Decoder, as_columns, described_columns
-from highway.exporting.times import CLOCK_TOLERANCE_MS
+from highway.readings.batched_readings import split
+from highway.readings.decoding import Column, Decoder, as_columns, described_columns
+from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.storage import Record
 
 from .open_alarms import OpenAlarm, OpenAlarms, open_key

@@ -15,9 +15,9 @@ from urllib.parse import urlencode
 import pytest
 
 from highway import Broker
-from highway.exporting import last_values
-from highway.exporting.readings import parse_payload
-from highway.exporting.series import Series, Thinned
+from highway.readings import last_values
+from highway.readings.decoding import parse_payload
+from highway.readings.series import Series, Thinned
 from highway.server.http import history as handlers
 from highway.storage import RecordBatch
 from tests.harness.broker_process import BrokerProcess

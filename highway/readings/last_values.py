@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from highway.broker.descriptions import Description
 
-from .readings import FieldReader, Rank, charted_fields, listed_fields, rank_of, units_of
+from .decoding import FieldReader, Rank, charted_fields, listed_fields, rank_of, units_of
 from .values import is_missing
 
 _DECIDING_READINGS = 16  # with numbers; they choose the default field

@@ -12,7 +12,7 @@ from highway.broker.descriptions import SENML, Description
 from highway.storage import Columns, Record
 
 from . import senml
-from .readings import arrival_times, as_columns, parse_payload, path_of, value_at
+from .decoding import arrival_times, as_columns, parse_payload, path_of, value_at
 
 # Each reading repeats the topic and the fields beside the list. A message that would grow beyond this stays whole.
 MAX_SPLIT_BYTES = 32 * 1024 * 1024

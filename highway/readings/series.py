@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 from highway.broker.descriptions import SENML, UNDESCRIBED, Description
 from highway.clock import END_OF_TIME_MS
 
-from .readings import MAX_FIELDS, FieldReader, charted_fields, listed_fields, main_field, units_of
+from .decoding import MAX_FIELDS, FieldReader, charted_fields, listed_fields, main_field, units_of
 from .times import step_start_ms
 from .values import is_missing, to_level
 

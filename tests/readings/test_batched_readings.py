@@ -6,9 +6,9 @@ from datetime import datetime
 import pytest
 
 from highway.broker.descriptions import Description
-from highway.exporting import batched_readings
-from highway.exporting.readings import Decoder, as_columns, parse_payload, units_of
 from highway.exporting.rows import parse_columns
+from highway.readings import batched_readings
+from highway.readings.decoding import Decoder, as_columns, parse_payload, units_of
 
 ARRIVAL_MS = 1_790_000_000_000
 SENML = Description(time_field="bt", time_format="s", readings="senml")

@@ -17,7 +17,7 @@ from highway.mqtt.topics import has_wildcard, matches
 from highway.storage import Columns, RecordBatch
 
 from .batched_readings import split
-from .readings import COMMIT_TIME, Decoder, as_columns
+from .decoding import COMMIT_TIME, Decoder, as_columns
 
 # How far the clock of a device or gateway may be ahead. Local time without a zone is up to 14 hours ahead.
 MAX_LEAD_MS = 86_400_000

@@ -12,9 +12,9 @@ from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, Trail
 from highway.broker.extensions.replay_requests import user_property
 from highway.exporting.csv_text import encode_rows
 from highway.exporting.export import encode_jsonl
-from highway.exporting.readings import Decoder, FieldReader, as_columns
 from highway.exporting.rows import parse_columns
-from highway.exporting.values import CONVERTERS
+from highway.readings.decoding import Decoder, FieldReader, as_columns
+from highway.readings.values import CONVERTERS
 from highway.storage.segment.records import RecordBatch, encode_record
 
 COMMIT_MS = 1_790_000_009_000
