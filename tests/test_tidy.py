@@ -31,6 +31,7 @@ RANKS = {
     "server": 10,
     "bridge": 9,
     "sinks": 9,
+    "alarms": 8,
     "forwarding": 7,
     "config": 6,
     "exporting": 5,
@@ -128,7 +129,7 @@ def layer_faults(layer, imported):
         faults.append(f"imports {other}, which is not below it")
     # Only the public interface, so that another storage engine can replace this one.
     name = imported.removeprefix("highway.storage.")
-    if layer in ("broker", "server") and name != imported and name not in EXPORTED:
+    if layer in ("broker", "alarms", "server") and name != imported and name not in EXPORTED:
         faults.append(f"imports {imported}, which highway.storage doesn't export")
     return faults
 
@@ -270,7 +271,9 @@ def foreign_changes(module, code):
 
 
 def test_the_fields_of_clients_sessions_and_readers_change_only_in_their_own_modules():
-    paths = [path for path in MODULES if layer_of(path) in ("broker", "server") or path.name == "local_client.py"]
+    paths = [
+        path for path in MODULES if layer_of(path) in ("broker", "alarms", "server") or path.name == "local_client.py"
+    ]
     changes = [foreign_changes(str(path.relative_to(PACKAGE)), path.read_text("utf-8")) for path in paths]
     assert not set().union(*changes), "call a method of that object"
 

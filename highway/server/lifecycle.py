@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 
+from highway.alarms.monitor import Monitor
 from highway.broker import Broker
 from highway.broker.access.stored_users import StoredUsers
 from highway.clock import SystemClock
@@ -82,6 +83,27 @@ def _new_broker(
     return Broker(broker_settings, storage, loop, clock, authenticator, generation, begins_generation=True)
 
 
+def _monitor_for(reloader: Reloader) -> Monitor:
+    monitor = Monitor(reloader.broker, lambda: reloader.settings)
+    reloader.on_new_entries = monitor.use_entries
+    return monitor
+
+
+async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abort: Connections | None) -> None:
+    """Close the parts of a broker, the storage last. `to_abort` are the connections of an expelled node."""
+    reloader.listeners.close()
+    reloader.close()
+    await http.close()
+    await monitor.close()
+    await reloader.bridges.close()
+    reloader.broker.close()
+    if to_abort is not None:
+        to_abort.abort_all()  # also those that wait for their CONNACK
+    await asyncio.to_thread(reloader.authenticator.close)
+    reloader.listeners.shut_down()  # the process may live on
+    await close_storage(reloader.broker.core.storage)
+
+
 @asynccontextmanager
 async def serving(
     settings: Settings,
@@ -128,22 +150,15 @@ async def serving(
     reloader = Reloader(
         source, settings, broker, listeners, authenticator, plugin_seconds, bridges, log_handler, shared_topics=topics
     )
-    http = _http_server_for(storage)(reloader, loop, announce)
+    monitor = _monitor_for(reloader)
+    http = _http_server_for(storage)(reloader, monitor, loop, announce)
     try:
         await bridges.configure(settings.file.bridges, settings.file.sinks)
         (await listeners.open(settings.file.listeners, anonymous=settings.auth.anonymous))()
         record_run(settings, source)  # not earlier, so that a start after a failed one repeats the warnings
         reloader.start()
+        monitor.start()
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
         yield reloader, http
     finally:
-        listeners.close()
-        reloader.close()
-        await http.close()
-        await bridges.close()
-        broker.close()
-        if is_expelled:
-            connections.abort_all()  # also those that wait for their CONNACK
-        await asyncio.to_thread(reloader.authenticator.close)
-        listeners.shut_down()  # the process may live on
-        await close_storage(storage)
+        await _close(reloader, http, monitor, connections if is_expelled else None)

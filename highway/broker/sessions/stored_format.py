@@ -36,7 +36,7 @@
     G/                                       see `generations`
     T/                                       see `extensions.bookmarks`
     A/, L/                                   silent sensors: see `operations.alarms` and `operations.broker_uptime`
-    V/                                       alarms on values: see `highway.server.value_alarms`
+    V/                                       alarms on values: see `highway.alarms.values`
     m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;
                                              with QoS bit 7, client id length u16 and client id of the publisher;

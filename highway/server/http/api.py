@@ -12,6 +12,7 @@ from urllib.parse import unquote_plus
 
 from aiohttp import web
 
+from highway.alarms.monitor import Monitor
 from highway.broker import Broker
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
@@ -58,6 +59,7 @@ class Api:
     broker: Broker
     reloader: Reloader
     sampler: Sampler
+    monitor: Monitor
     tree: Any = None  # the task of `tree.py`, if it has run
     queries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_QUERIES))
     users_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # see `user_changes.py`

@@ -8,13 +8,13 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
+from highway.alarms.silence.watch import DeviceWatch
+from highway.alarms.values.check import ValueAlarms
 from highway.broker import Broker
 from highway.broker.sessions.stored_format import warning
 from highway.config.alarms import describe_alarm
 from highway.log_lines import counted, printable, rfc3339
-from highway.server.devices import DeviceWatch
 from highway.server.reloader import Reloader
-from highway.server.value_alarms.check import ValueAlarms
 
 DISK_WARNING_DAYS = 3.0
 WINDOW_FULL_S = 60.0  # a client that acknowledges nothing for this long is stuck, not slow

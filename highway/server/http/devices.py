@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
+from highway.alarms.values.open_alarms import OpenAlarm
 from highway.broker.access.authorisation import ALARMS
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
-from highway.server.value_alarms.open_alarms import OpenAlarm
 
 from . import models
 from .api import Api, topic_filter_in
@@ -81,9 +81,9 @@ async def _last_refusals(api: Api) -> dict[str, Refusal]:
 
 async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> list[_Rows]:
     """Return the rows of each state whose topic, client id or last refusal contains a text."""
-    watch, sessions, core = api.sampler.devices, api.broker.sessions, api.broker.core
+    watch, sessions, core = api.monitor.devices, api.broker.sessions, api.broker.core
     active_elsewhere = dict(await api.sampler.ask_nodes("active_times", list(refusals)))
-    rules, alarms, now_ms = watch.rules(), api.sampler.value_alarms.open, core.clock.now_ms()
+    rules, alarms, now_ms = watch.rules(), api.monitor.values.open, core.clock.now_ms()
     found = [_Rows([], []) for _ in STATES]
     listed = set()
     async for step in watch.in_steps():
@@ -117,11 +117,11 @@ async def topics_by_state(api: Api, search: str) -> dict[str, list[bytes]]:
 def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]:
     """Return the row of one topic like `_find_rows`, without a look at the others."""
     found = [_Rows([], []) for _ in STATES]
-    rules, device = api.sampler.devices.rules(), api.broker.core.devices.topics.get(topic)
+    rules, device = api.monitor.devices.rules(), api.broker.core.devices.topics.get(topic)
     if device is not None:
         limit_ms = None if rules is None else rules[topic].silent_after_ms
         refusal, now_ms = refusals.get(device.client_id), api.broker.core.clock.now_ms()
-        state = _state(device, limit_ms, refusal, now_ms, has_alarm=topic in api.sampler.value_alarms.open)
+        state = _state(device, limit_ms, refusal, now_ms, has_alarm=topic in api.monitor.values.open)
         found[state].topics.append(topic)
     return found
 
@@ -153,7 +153,7 @@ def _describe(
     api: Api, state: str, name: bytes | str, clients: _Clients, refusals: dict[str, Refusal]
 ) -> models.Device:
     """Return the row of a topic (bytes) or of a client id."""
-    known, rules = api.broker.core.devices, api.sampler.devices.rules()
+    known, rules = api.broker.core.devices, api.monitor.devices.rules()
     topic = name if isinstance(name, bytes) else b""
     device = known.topics.get(topic)
     client_id = clients.ids[name]
@@ -171,7 +171,7 @@ def _describe(
         "last_ms": None if device is None else device.last_ms,
         "interval_ms": None if device is None else device.interval_ms,
         "silent_after_ms": rules[topic].silent_after_ms if topic and rules is not None else None,
-        "alarms": list(map(describe_open, api.sampler.value_alarms.open.get(topic, ()))),
+        "alarms": list(map(describe_open, api.monitor.values.open.get(topic, ()))),
         "client": client_id or None,
         "user": publisher or summary.get("user"),
         "online": summary.get("online", False) if client_id else None,
@@ -202,7 +202,7 @@ async def devices(api: Api, request: web.Request) -> web.Response:
     wanted = options["state"].split(",") if options.get("state") else STATES
     if not set(wanted) <= set(STATES):
         raise Problem(400, "no state", f"state={options['state']!r}: the states are {', '.join(STATES)}")
-    await api.sampler.devices.complete()
+    await api.monitor.devices.complete()
     counts: Counter[str] = Counter()
     page: list[tuple[str, bytes | str]] = []
     refusals = await _last_refusals(api)
@@ -220,7 +220,7 @@ async def devices(api: Api, request: web.Request) -> web.Response:
     answer: models.Devices = {
         "total": sum(counts[state] for state in set(wanted)),
         "states": counts,
-        "complete": api.sampler.devices.is_complete,
+        "complete": api.monitor.devices.is_complete,
         "devices": [_describe(api, state, name, clients, refusals) async for state, name in in_turns(page)],
     }
     return web.json_response(answer)
@@ -231,13 +231,13 @@ async def devices(api: Api, request: web.Request) -> web.Response:
 )
 async def forget_devices(api: Api, request: web.Request) -> web.Response:
     """Remove topics from the list until their next message, or the last refusal of a client; stored messages stay."""
-    known, watch = api.broker.core.devices, api.sampler.devices
+    known, watch = api.broker.core.devices, api.monitor.devices
     await watch.loaded()
     count = 0
     if "topic" in request.query or "client" not in request.query:
         topic_filter = topic_filter_in(request)
         count = await watch.forget(topic_filter)
-        await api.sampler.value_alarms.forget(topic_filter)
+        await api.monitor.values.forget(topic_filter)
         logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)
     if known.forget_refusal(request.query.get("client", "")):
         count += 1

@@ -41,8 +41,8 @@ async def metrics(api: Api, request: web.Request) -> web.Response:
     broker, totals = api.broker, await api.sampler.totals()
     storage = _storage(broker, api.sampler.free_bytes)
     values = {**_clients(broker), **_subscribers(broker), **storage, **_server(api.reloader)}
-    values["silent_topics"] = dict(api.sampler.devices.silent)
-    values["value_alarms"] = api.sampler.value_alarms.counts()
+    values["silent_topics"] = dict(api.monitor.devices.silent)
+    values["value_alarms"] = api.monitor.values.counts()
     feeds, counts = dict(broker.logs.feeds), dict(broker.logs.counts)
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from highway.alarms.monitor import Monitor
 from highway.config.schema import HttpSection
 from highway.server.reloader import Reloader
 from highway.storage import Cluster
@@ -25,13 +26,18 @@ class NodeHttpServer(HttpServer):
     """Also passes requests on to the other nodes, and answers theirs."""
 
     def __init__(
-        self, cluster: Cluster, reloader: Reloader, loop: asyncio.AbstractEventLoop, report: Callable[[str], None]
+        self,
+        cluster: Cluster,
+        reloader: Reloader,
+        monitor: Monitor,
+        loop: asyncio.AbstractEventLoop,
+        report: Callable[[str], None],
     ) -> None:
         self._cluster = cluster
-        super().__init__(reloader, loop, report)
+        super().__init__(reloader, monitor, loop, report)
 
     def _new_sampler(self) -> NodeSampler:
-        return NodeSampler(self._cluster, self._reloader, self._loop)
+        return NodeSampler(self._cluster, self._reloader, self._monitor, self._loop)
 
     async def _load_application(self) -> Application:
         application = await super()._load_application()

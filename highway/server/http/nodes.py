@@ -8,6 +8,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any
 
+from highway.alarms.monitor import Monitor
 from highway.errors import StorageError
 from highway.server.reloader import Reloader
 from highway.storage import Cluster
@@ -38,8 +39,8 @@ async def ask_others(cluster: Cluster, name: str, argument: object, seconds: flo
 class NodeSampler(Sampler):
     """The samples of one node, to which it adds the figures of the others."""
 
-    def __init__(self, cluster: Cluster, reloader: Reloader, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(reloader.broker, reloader, loop)
+    def __init__(self, cluster: Cluster, reloader: Reloader, monitor: Monitor, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(reloader.broker, reloader, monitor, loop)
         self._cluster = cluster
         self._others = OtherNodes(cluster)
         self._counting: asyncio.Task[None] | None = None

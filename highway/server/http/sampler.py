@@ -9,14 +9,13 @@ from collections import deque
 from itertools import pairwise
 from typing import Any
 
+from highway.alarms.monitor import Monitor
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
 from highway.broker.operations import administration
 from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
-from highway.server.devices import DeviceWatch
 from highway.server.reloader import Reloader
-from highway.server.value_alarms.check import ValueAlarms
 from highway.storage import LogTotals
 
 from .attention import FAR_BEHIND, attention, silent_topics, wrong_values
@@ -41,12 +40,11 @@ MAX_READERS = 40  # subscribers to show
 class Sampler:
     """Takes the samples, and computes from them what the dashboard shows."""
 
-    def __init__(self, broker: Broker, reloader: Reloader, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, broker: Broker, reloader: Reloader, monitor: Monitor, loop: asyncio.AbstractEventLoop) -> None:
         self._broker = broker
         self._reloader = reloader
         self._loop = loop
-        self.devices = DeviceWatch(broker, reloader)
-        self.value_alarms = ValueAlarms(broker, reloader)
+        self.monitor = monitor
         # Points of the charts: time in ms, messages received, sent and dropped since the start.
         self.samples: deque[tuple[int, int, int, int]] = deque(maxlen=HISTORY)
         self._ends: deque[tuple[float, dict[str, int]]] = deque(maxlen=RATES + 1)  # (monotonic time, end of each log)
@@ -167,7 +165,7 @@ class Sampler:
             and reader["next_offset"] < minute_ago.get(reader["log"], reader["high_watermark"])
         ]
         of_broker = attention(self._broker, self._reloader, self.days_left, far_behind)
-        return [*of_broker, *wrong_values(self.value_alarms), *silent_topics(self.devices)]
+        return [*of_broker, *wrong_values(self.monitor.values), *silent_topics(self.monitor.devices)]
 
     async def state(self) -> dict[str, Any]:
         """Return the overview for the dashboard. It is computed once a second, however many dashboards are open."""

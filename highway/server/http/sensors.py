@@ -74,7 +74,7 @@ def _describe(api: Api, topic: bytes, state: str, recent: Recent | None) -> mode
         "log": None if feed is None else feed.log.name,
         "state": state,
         "last_ms": None if device is None else device.last_ms,
-        "alarms": list(map(describe_open, api.sampler.value_alarms.open.get(topic, ()))),
+        "alarms": list(map(describe_open, api.monitor.values.open.get(topic, ()))),
         "values": [] if recent is None else _values_of(recent),
         "future": 0 if recent is None else recent.future,
     }
@@ -90,7 +90,7 @@ async def _by_name(topics: list[bytes], start: int, stop: int) -> list[bytes]:
 
 async def _by_urgency(api: Api, by_state: dict[str, list[bytes]]) -> list[tuple[str, list[bytes]]]:
     """Return groups of topics, each with its state. Wrong values come first, or an outage could hide a warm freezer."""
-    alarms = api.sampler.value_alarms.open
+    alarms = api.monitor.values.open
     with_alarm, others = [("alarm", by_state["alarm"])], []
     for state in ("silent", "overdue"):  # these hide the state `alarm`
         with_alarm.append((state, [topic async for topic in in_turns(by_state[state]) if topic in alarms]))
@@ -110,7 +110,7 @@ async def sensors(api: Api, request: web.Request) -> web.Response:
     """List the topics with their last values: those with an alarm on a value first, then by state and by name."""
     limit = min(parse_number(request.query.get("limit", str(DEFAULT_ROWS)), "limit"), MAX_ROWS)
     skip = parse_number(request.query.get("skip", "0"), "skip")
-    await api.sampler.devices.complete()
+    await api.monitor.devices.complete()
     by_state = await topics_by_state(api, request.query.get("search", "").casefold())
     page: dict[bytes, str] = {}
     for state, topics in await _by_urgency(api, by_state):
@@ -121,7 +121,7 @@ async def sensors(api: Api, request: web.Request) -> web.Response:
     answer: models.Sensors = {
         "total": sum(map(len, by_state.values())),
         "states": {state: len(topics) for state, topics in by_state.items()},
-        "complete": api.sampler.devices.is_complete,
+        "complete": api.monitor.devices.is_complete,
         "sensors": [_describe(api, topic, state, readings.get(topic)) async for topic, state in in_turns(page.items())],
     }
     return web.json_response(answer)

@@ -18,6 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from highway.alarms.monitor import Monitor
 from highway.config.schema import HttpSection
 from highway.config.units import format_address
 from highway.errors import ReadOnlyError
@@ -39,9 +40,12 @@ _BACKLOG = 128
 class HttpServer:
     """The HTTP server of one broker."""
 
-    def __init__(self, reloader: Reloader, loop: asyncio.AbstractEventLoop, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, reloader: Reloader, monitor: Monitor, loop: asyncio.AbstractEventLoop, report: Callable[[str], None]
+    ) -> None:
         """`report` gets a line with the URL over TCP."""
         self._reloader = reloader
+        self._monitor = monitor
         self._loop = loop
         self._report = report
         self.url: str | None = None  # over TCP
@@ -52,7 +56,7 @@ class HttpServer:
         self._servers: list[asyncio.Server] = []
 
     def _new_sampler(self) -> Sampler:
-        return Sampler(self._reloader.broker, self._reloader, self._loop)
+        return Sampler(self._reloader.broker, self._reloader, self._monitor, self._loop)
 
     async def _load_application(self) -> Application:
         module = await asyncio.to_thread(import_module, "highway.server.http.application")
@@ -62,8 +66,6 @@ class HttpServer:
     async def start(self, socket_path: Path, settings: HttpSection | None) -> None:
         """Listen on the unix socket, and over TCP if there are `settings` for it. Raises HighwayError if that fails."""
         self._sampler.start()
-        await self._sampler.devices.start()
-        self._sampler.value_alarms.start()
         if isinstance(self._reloader.broker.core.storage.fault, ReadOnlyError):
             logger.warning(
                 "the highway command can't reach this broker: can't create %s on a read-only disk", socket_path
@@ -120,8 +122,6 @@ class HttpServer:
             server.close()
         if self._application is not None:
             await self._application.cleanup()
-        await self._sampler.devices.close()
-        await self._sampler.value_alarms.close()
 
 
 def _listen_unix(path: Path) -> socket.socket:

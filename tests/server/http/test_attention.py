@@ -10,6 +10,7 @@ from typing import cast
 
 import pytest
 
+from highway.alarms.monitor import Monitor
 from highway.broker import Broker
 from highway.config.expiry import ExpiringFile, Expiry
 from highway.errors import StorageError
@@ -97,8 +98,14 @@ def test_a_client_that_acknowledges_nothing_is_reported(harness: BrokerHarness) 
     stuck.drop()
 
 
+def new_sampler(harness: BrokerHarness) -> Sampler:
+    reloader = server()
+    monitor = Monitor(harness.broker, lambda: reloader.settings)
+    return Sampler(harness.broker, reloader, monitor, cast("asyncio.AbstractEventLoop", Inline(harness)))
+
+
 def test_a_subscriber_that_stays_far_behind_is_reported(harness: BrokerHarness) -> None:
-    sampler = Sampler(harness.broker, server(), cast("asyncio.AbstractEventLoop", Inline(harness)))
+    sampler = new_sampler(harness)
     sampler.start()
     name = "archive\u202e" + "x" * 500
     peer = harness.connect(name, clean=False)
@@ -123,7 +130,7 @@ def test_a_subscriber_that_stays_far_behind_is_reported(harness: BrokerHarness) 
 
 
 def test_a_replay_under_way_is_not_far_behind(harness: BrokerHarness) -> None:
-    sampler = Sampler(harness.broker, server(), cast("asyncio.AbstractEventLoop", Inline(harness)))
+    sampler = new_sampler(harness)
     publisher = harness.connect("publisher")
     for _ in range(FAR_BEHIND // 100):
         publisher.send(packets.publish("a/b", b"x") * 100)
@@ -198,7 +205,7 @@ def look(sampler: Sampler, harness: BrokerHarness, bytes_each: list[int]) -> Non
 
 
 def test_days_left_follows_from_the_growth_of_the_logs(harness: BrokerHarness) -> None:
-    sampler = Sampler(harness.broker, server(), cast("asyncio.AbstractEventLoop", Inline(harness)))
+    sampler = new_sampler(harness)
     sampler.start()
     assert sampler.free_bytes > 0
     look(sampler, harness, [0, 1000])
@@ -214,7 +221,7 @@ def test_days_left_follows_from_the_growth_of_the_logs(harness: BrokerHarness) -
 
 
 def test_history_covers_the_last_hour_and_no_more(harness: BrokerHarness) -> None:
-    sampler = Sampler(harness.broker, server(), cast("asyncio.AbstractEventLoop", Inline(harness)))
+    sampler = new_sampler(harness)
     sampler.start()
     for _ in range(4000):
         harness.advance(1)
@@ -233,7 +240,7 @@ def test_messages_from_before_the_start_do_not_count_as_growth(harness: BrokerHa
         log.roll(lambda: None)
         harness.settle()
     harness.restart()
-    sampler = Sampler(harness.broker, server(), cast("asyncio.AbstractEventLoop", Inline(harness)))
+    sampler = new_sampler(harness)
     sampler.start()
     for _ in range(10):
         harness.advance(10)

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from highway import Broker
-from highway.server import devices as watching
+from highway.alarms.silence import watch as watching
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness import packets
 from tests.harness.access import SiteBroker, add_users

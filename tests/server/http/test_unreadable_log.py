@@ -51,7 +51,7 @@ def ask(harness: BrokerHarness, request: Callable[[TestClient[Any, Any]], Awaita
 
     async def serve() -> None:
         app = web.Application(middlewares=[answer_problems])
-        api = Api(harness.broker, None, None)  # type: ignore[arg-type]
+        api = Api(harness.broker, None, None, None)  # type: ignore[arg-type]
         app.router.add_get("/api/v1/logs/{log}/records", partial(records, api))
         app.router.add_get("/api/v1/logs/{log}/records/{offset}", partial(record, api))
         app.router.add_get("/api/v1/events", partial(events, api))

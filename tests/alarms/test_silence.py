@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from highway import Broker
+from highway.alarms.silence import sender as alarms
+from highway.alarms.silence.watch import DeviceWatch
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.operations import broker_uptime
 from highway.config.schema import TopicSection
 from highway.config.sources import Source
-from highway.server import alarms
-from highway.server.devices import DeviceWatch
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
@@ -44,7 +44,7 @@ class Site:
 
     def _watch(self):
         broker = self.harness.broker
-        self.watch = DeviceWatch(broker, SimpleNamespace(settings=self.settings, broker=broker))
+        self.watch = DeviceWatch(broker, lambda: self.settings)
         self.run(self.watch._load())
 
     def run(self, coroutine, each_turn=lambda: None):
@@ -254,7 +254,7 @@ def test_a_fleet_that_goes_silent_takes_many_turns(site, monkeypatch):
 
 
 def test_an_alarm_crosses_a_bridge(monkeypatch):
-    monkeypatch.setattr("highway.server.devices.CHECK_S", 0.01)
+    monkeypatch.setattr("highway.alarms.silence.watch.CHECK_S", 0.01)
     topics = [{"topic": "road/#", "log": "road", "silent_after": "1s"}]
     with Broker() as centre, RawClient.connected(centre.port, "pager") as pager:
         pager.subscribe(("site7/#", 1))

@@ -5,15 +5,14 @@ import json
 import os
 import random
 from collections import defaultdict
-from types import SimpleNamespace
 
 import pytest
 
+from highway.alarms.values import check, sensors
+from highway.alarms.values.check import ValueAlarms
 from highway.broker.extensions.bridge_properties import Trail
 from highway.config.sources import Source
 from highway.errors import StorageError
-from highway.server.value_alarms import check, sensors
-from highway.server.value_alarms.check import ValueAlarms
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 
@@ -46,8 +45,7 @@ class Site:
         self._configure(entries)
         self.harness.storage.change_logs(self.settings.logs, before - {log.name for log in self.settings.logs})
         self.harness.broker.reconfigure(self.settings.broker)
-        self.reloader.settings = self.settings
-        self.reloader.on_new_entries()
+        self.values.use_entries()
         self.harness.settle()
 
     def kill(self, *entries):
@@ -55,8 +53,7 @@ class Site:
         if entries:
             self._configure(entries)
         self.harness.kill()
-        self.reloader = SimpleNamespace(settings=self.settings)
-        self.values = ValueAlarms(self.harness.broker, self.reloader)
+        self.values = ValueAlarms(self.harness.broker, lambda: self.settings)
 
     def run(self, coroutine, turns=None):
         """Run a coroutine, or abandon it after some turns, in the last of which the storage writes nothing."""

@@ -8,22 +8,13 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from itertools import islice
 
+from highway.alarms.duty import STEP_ALARMS, is_in_charge
 from highway.broker import Broker
-from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.operations.alarms import Alarms, Change
 from highway.broker.operations.broker_uptime import Uptime
 from highway.callbacks import result_of
 from highway.storage import Durability
-
-_TASK = "=alarms"  # no bridge or sink can have this name
-STEP_ALARMS = 200  # in one turn of the event loop, about 20 us each
-
-
-async def is_in_charge(core: Core) -> bool:
-    """Return whether this node sends all alarms. If so, it now has all that the others have stored."""
-    cluster = core.storage.cluster
-    return cluster is None or await cluster.claim(_TASK)
 
 
 class AlarmSender:

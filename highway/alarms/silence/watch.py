@@ -10,12 +10,13 @@ Owner: the event loop.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from highway.alarms.duty import is_in_charge
 from highway.broker import Broker
 from highway.broker.access.authorisation import is_alarm
 from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign_of_life
@@ -24,13 +25,13 @@ from highway.broker.message import has_no_publisher
 from highway.broker.operations.alarms import Change, State
 from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.callbacks import result_of, scan
+from highway.config import Settings
 from highway.errors import StorageError
 from highway.mqtt.topics import matches
 from highway.storage import Log
 
-from .alarms import AlarmSender, is_in_charge
 from .device_file import DEVICES, StoredDevices, read_devices, write_devices
-from .reloader import Reloader
+from .sender import AlarmSender
 
 logger = logging.getLogger("highway.server")
 
@@ -72,8 +73,9 @@ class _Due(NamedTuple):
 class DeviceWatch:
     """The background work for the devices of one broker. Create it before clients connect."""
 
-    def __init__(self, broker: Broker, reloader: Reloader) -> None:
-        self._reloader = reloader
+    def __init__(self, broker: Broker, settings: Callable[[], Settings]) -> None:
+        self._settings = settings
+        self._dispatcher = broker.dispatcher
         self._core = broker.core
         self._devices = self._core.devices
         self._ends = self._log_ends()  # later messages are noted as they arrive, unless another node gets them
@@ -93,12 +95,12 @@ class DeviceWatch:
 
     @property
     def _path(self) -> Path:
-        return self._reloader.settings.data_dir / DEVICES
+        return self._settings().data_dir / DEVICES
 
     def _log_ends(self) -> dict[str, int]:
         return {name: log.high_watermark for name, log in self._core.storage.logs.items()}
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Begin to load the stored devices, and to watch. A long list doesn't delay the start."""
         self._loading = asyncio.create_task(self._load(), name="load the devices")
         self._task = asyncio.create_task(self._run(), name="watch the devices")
@@ -135,7 +137,7 @@ class DeviceWatch:
         """Have the missing messages read, and wait a moment for that."""
         self._is_asked = True
         await self.loaded()
-        await result_of(self._reloader.broker.dispatcher.note_bundles)
+        await result_of(self._dispatcher.note_bundles)
         self._add_other_nodes()
         if self._unread:
             self._has_read.clear()
@@ -145,7 +147,7 @@ class DeviceWatch:
 
     def rules(self) -> TopicCache[Rule] | None:
         """Return the rule of each topic; None if no entry has `silent_after`."""
-        entries = self._reloader.settings.file.topics
+        entries = self._settings().file.topics
         if entries is not self._entries:
             self._entries, self._rules = entries, None
             if any(entry.silent_after for entry in entries):
@@ -191,7 +193,7 @@ class DeviceWatch:
 
     def _may_sync(self, elapsed_s: float) -> bool:
         """A long `sync_interval` spares a memory card, so the file isn't written more often."""
-        return all(log.sync_interval_ms <= elapsed_s * 1000 for log in self._reloader.settings.logs)
+        return all(log.sync_interval_ms <= elapsed_s * 1000 for log in self._settings().logs)
 
     async def check(self) -> None:
         """Count the silent topics, and send the alarms that are due. Only one check may run at a time."""
@@ -209,7 +211,7 @@ class DeviceWatch:
         named: list[tuple[bytes, int]] = []
         due, change_of = _Due([], {}), self._alarms.judge(now_ms)
         if rules is not None:
-            silent.update({entry.log: 0 for entry in self._reloader.settings.file.topics if entry.silent_after})
+            silent.update({entry.log: 0 for entry in self._settings().file.topics if entry.silent_after})
             async for step in self.in_steps():
                 for name, device in step:
                     _, log, limit_ms = rules[name]
@@ -235,7 +237,7 @@ class DeviceWatch:
         now_ms = self._core.clock.now_ms()
         if not await is_in_charge(self._core):
             return
-        await result_of(self._reloader.broker.dispatcher.note_bundles)
+        await result_of(self._dispatcher.note_bundles)
         self._add_other_nodes()
         uncertain = await self._catch_up(due.silent_since_ms)
         judge = self._alarms.judge(now_ms)
@@ -249,7 +251,7 @@ class DeviceWatch:
 
     async def _end_unwatched(self) -> None:
         """After a start or a reload, end the alarms of topics that have no `silent_after` any more."""
-        entries = self._reloader.settings.file.topics
+        entries = self._settings().file.topics
         if entries is not self._ended_for and not await self._alarms.end(self._is_unwatched):
             self._ended_for = entries
 
@@ -257,7 +259,7 @@ class DeviceWatch:
         return self._rule_of(name).silent_after_ms is None
 
     def _store_runs(self, *, at_once: bool = False) -> None:
-        settings = self._reloader.settings
+        settings = self._settings()
         if limits_ms := [entry.silent_after for entry in settings.file.topics if entry.silent_after]:
             every_s = 0 if at_once else min(limits_ms) / 1000 / _RUNS_STORED_PER_LIMIT
             self._alarms.listening.store(every_s=every_s, sync_ms=max(log.sync_interval_ms for log in settings.logs))
@@ -303,7 +305,7 @@ class DeviceWatch:
         devices, storage = self._devices, self._core.storage
         await self.loaded()
         async with self._storing:
-            await result_of(self._reloader.broker.dispatcher.note_bundles)
+            await result_of(self._dispatcher.note_bundles)
             if not devices.has_changed or storage.fault is not None:
                 return
             devices.mark_stored()

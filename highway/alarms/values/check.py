@@ -13,25 +13,25 @@ Owner: the event loop.
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
 from typing import NamedTuple, TypeVar
 
+from highway.alarms.duty import STEP_ALARMS, is_in_charge
 from highway.broker import Broker
 from highway.broker.descriptions import entry_of
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.turns import TURN_S
 from highway.callbacks import result_of
+from highway.config import Settings
 from highway.errors import StorageError
 from highway.forwarding.sources import LogSource
 from highway.log_lines import printable
 from highway.mqtt.topics import matches
 from highway.record_fields import PAYLOAD
-from highway.server.alarms import STEP_ALARMS, is_in_charge
-from highway.server.reloader import Reloader
 from highway.storage import Durability, Record
 
 from .epochs import Epoch, Epochs
@@ -70,10 +70,10 @@ class _Checkpoint(NamedTuple):
 class ValueAlarms:
     """The alarms on values of one broker. Create it before clients connect."""
 
-    def __init__(self, broker: Broker, reloader: Reloader) -> None:
+    def __init__(self, broker: Broker, settings: Callable[[], Settings]) -> None:
         self._broker = broker
         self._core = broker.core
-        self._reloader = reloader
+        self._settings = settings
         self.open = OpenAlarms(broker.core)
         self._epochs = Epochs(broker.core)
         self._sensors: Sensors | None = None  # None unless this node is in charge
@@ -88,11 +88,11 @@ class ValueAlarms:
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._has_new_entries = asyncio.Event()
-        reloader.on_new_entries = self._use_entries
-        self._use_entries()
+        self.use_entries()
 
-    def _use_entries(self) -> None:
-        self._epochs.begin(self._reloader.settings.file.topics)
+    def use_entries(self) -> None:
+        """Check the messages that are stored from now on by the topic entries in force."""
+        self._epochs.begin(self._settings().file.topics)
         self._has_new_entries.set()
 
     def start(self) -> None:
@@ -192,7 +192,7 @@ class ValueAlarms:
                     behind.add(name)
                 if self._epochs.all is not epochs:
                     return True  # the next messages of the other logs may have other rules
-        if len(epochs) > 1 and not behind and self._epochs.is_newest(self._reloader.settings.file.topics):
+        if len(epochs) > 1 and not behind and self._epochs.is_newest(self._settings().file.topics):
             await self._end_epochs(sensors, epochs)
         elif self._checkpoint is not None or self._is_time_to_store(sensors):
             if len(sensors.topics) > _CROWDED_TOPICS and not has_more and not self._unreadable:
@@ -284,7 +284,7 @@ class ValueAlarms:
             self._checkpoint = _Checkpoint(list(sensors.unstored), json.dumps(self._positions).encode())
             self._unstored_records, self._stored_at = 0, self._core.clock.monotonic()
         topic_names, positions = self._checkpoint
-        sync_ms = max(log.sync_interval_ms for log in self._reloader.settings.logs)  # a long one spares a memory card
+        sync_ms = max(log.sync_interval_ms for log in self._settings().logs)  # a long one spares a memory card
         part = slice(-(most or _ROUND_TOPICS), None)
         async for names in self._in_steps(topic_names[part]):
             sensors.store(names, sync_ms)

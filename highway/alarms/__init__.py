@@ -1,0 +1,1 @@
+"""Alarms on values and on silence, and the watch over devices."""
