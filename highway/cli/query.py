@@ -50,7 +50,13 @@ class _Logs:
     """The selected messages of a data directory."""
 
     def __init__(
-        self, data_dir: Path, names: tuple[str, ...], topic: str, start: From, until: From, time_field: str | None
+        self,
+        data_dir: Path,
+        names: tuple[str, ...],
+        topic: str | None,
+        start: From,
+        until: From,
+        time_field: str | None,
     ) -> None:
         readable = readable_directory(data_dir, data_dir, dict.fromkeys(names, 0) or None)
         logs = view_of(click.get_current_context().with_resource(readable), names).logs
@@ -60,7 +66,8 @@ class _Logs:
         self.descriptions = {
             name: configured.get(entry_of(name), UNDESCRIBED).timed_by(time_field) for name in self._logs
         }
-        self._topic = topic
+        # A log that is named counts whole, as in an export. Otherwise alarms would mix with the readings of sensors.
+        self._topic = topic = topic or (None if names else "#")
         self._period = Period.between(start, until)
         self.has_period = self._period != Period()
         self._offsets = {
@@ -112,7 +119,7 @@ class _Logs:
             self.lost[name, lost.from_offset] = lost
 
         log, description = self._logs[name], self.descriptions[name]
-        selection = Selection(self._topic.encode(), offsets, period, description, log.calendar.wall_ms)
+        selection = Selection((self._topic or "").encode(), offsets, period, description, log.calendar.wall_ms)
         for messages in selected_messages(log, selection, lose):
             yield Part(name, description, messages)
 
@@ -126,7 +133,9 @@ def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) 
 
 @click.command()
 @click.argument("statement", metavar="SQL")
-@click.option("--topic", metavar="FILTER", default="#", help="Only messages whose topic matches.")
+@click.option(
+    "--topic", metavar="FILTER", help="Only messages whose topic matches.  [default: #; with --log, also $ topics]"
+)
 @click.option("--from", "start", type=POSITION, default="earliest", help="First reading.")
 @click.option("--until", type=POSITION, default="latest", help="End, exclusive.")
 @click.option("--log", "names", metavar="LOG", multiple=True, help="Only this log. May be repeated.")
@@ -141,7 +150,7 @@ def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) 
 def query(
     statement: str,
     *,
-    topic: str,
+    topic: str | None,
     start: str,
     until: str,
     names: tuple[str, ...],
@@ -169,7 +178,8 @@ def query(
         raise CommandError(f"queries need duckdb and pyarrow: {install_command('query')} ({error})") from error
     if not statement.strip().encode():
         raise click.UsageError("the statement is empty; try: describe readings")
-    check_topic_filter(topic)
+    if topic is not None:
+        check_topic_filter(topic)
     logs = _Logs(data_dir, names, topic, parse_position(start), parse_position(until), time_field)
     try:
         with sql.run_query(statement, logs, columns, memory) as result:

@@ -306,3 +306,18 @@ def test_offsets_left_unused_by_a_crash_and_then_by_a_move_are_no_damage(tmp_pat
     storage.close()
     assert rows(broker, "select value from readings") == [(1,), (2,)]
     assert run(broker, "export", "csv", "road").code == 0
+
+
+def test_a_log_that_is_named_counts_with_its_dollar_topics(tmp_path):
+    small = StorageSettings(journal_file_bytes=4 << 20, reserve_bytes=1 << 20)
+    storage = StorageHarness(DISK, small, ManualClock(BEGIN_MS), tmp_path)
+    storage.open([LogSettings("road"), LogSettings("_alarms")])
+    storage.store("road", b"1", topic=b"road/A1")
+    storage.store("_alarms", b'{"state":"high"}', b'{"state":"ok"}', topic=b"$highway/alarms/road/A1")
+    storage.close()
+    site = SimpleNamespace(data=tmp_path)
+    assert rows(site, "select state from readings", "--log", "_alarms") == [("high",), ("ok",)]
+    assert rows(site, "select state from readings", "--log", "_alarms", "--from", "-1") == [("ok",)]
+    assert rows(site, "select count(*) from readings", "--topic", "$highway/alarms/#") == [(2,)]
+    assert rows(site, "select topic from readings") == [("road/A1",)]
+    assert len(run(site, "export", "jsonl", "_alarms").out.splitlines()) == 2
