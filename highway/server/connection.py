@@ -34,7 +34,7 @@ logger = logging.getLogger("highway.server")
 MAX_WAITING_BYTES = 16 * 1024
 # Answers can't wait in a log. If a client doesn't read them, and its write buffer grows to this many times
 # `limits.write_buffer`, the broker stops reading from it. Blocking clients that send for a while before they read stay
-# far below that.
+# far below that. A large message doesn't count: see `Link.unsent_bytes`.
 UNREAD_FACTOR = 4
 # After the process was suspended (by a debugger, or in a paused virtual machine), timers are due while received bytes
 # are still unread. The keep alive waits this long for them.
@@ -133,6 +133,7 @@ class Connection:
         "_is_half_open",
         "_is_overdue",
         "_keep_alive_s",
+        "_largest_write",
         "_login_bytes",
         "_open_transport",
         "_paused",
@@ -169,6 +170,7 @@ class Connection:
         self._paused = 0  # the reasons for which reading is paused, one bit each
         self._unread_bytes = 0  # size of the write buffer at the last check
         self.congested = False
+        self._largest_write = 0  # in bytes, while it is congested
         self.can_take_plain = False  # the next read begins with a whole packet and may be handled by `take_plain`
 
     @property
@@ -260,6 +262,7 @@ class Connection:
 
     def resume_writing(self) -> None:
         self.congested = False
+        self._largest_write = 0
         self._resume(_UNREAD)
         self.client.write_buffer_drained()
 
@@ -267,7 +270,7 @@ class Connection:
         """Stop reading requests from a client that doesn't read the answers to earlier ones."""
         transport = self._open_transport
         limit = UNREAD_FACTOR * self._core.settings.write_buffer_bytes
-        if transport is not None and transport.get_write_buffer_size() > limit:
+        if transport is not None and self.unsent_bytes > limit:
             self._unread_bytes = transport.get_write_buffer_size()
             self._pause(_UNREAD)
 
@@ -396,10 +399,13 @@ class Connection:
         if self._open_transport is not None:
             self._counters.bytes_sent += len(data)
             self._open_transport.write(data)
+            if self.congested:
+                self._largest_write = max(self._largest_write, len(data))
 
     @property
     def unsent_bytes(self) -> int:
-        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+        buffered = 0 if self._transport is None else self._transport.get_write_buffer_size()
+        return max(0, buffered - self._largest_write)
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()

@@ -96,12 +96,38 @@ def test_reading_pauses_while_a_client_does_not_read_its_answers(tmp_path: Path)
     connection, transport, loop = connected(BrokerHarness(tmp_path, write_buffer_bytes=100))
     transport.written = bytes(399)
     connection.pause_writing()
-    connection.data_received(packets.PINGREQ)
+    connection.data_received(packets.PINGREQ * 2)
     loop.run()
     assert not transport.reading
     transport.written = b""
     connection.resume_writing()
     assert transport.reading
+
+
+def test_one_large_message_does_not_make_a_client_count_as_one_that_does_not_read(tmp_path):
+    harness = BrokerHarness(tmp_path, write_buffer_bytes=100)
+    office = harness.connect("office").send(packets.subscribe(1, ("plant/#", 0)))
+    connection, transport, loop = connected(harness)
+
+    def receive(data):
+        connection.data_received(data)
+        loop.run()
+        harness.settle()
+
+    def write_slowly(data):
+        transport.written += data
+        if not connection.congested:
+            connection.pause_writing()
+
+    receive(packets.subscribe(1, ("firmware", 0)))
+    transport.written, transport.write = b"", write_slowly
+    harness.connect("operator").send(packets.publish("firmware", bytes(50_000), qos=0))
+    assert len(transport.written) > 50_000
+    receive(packets.publish("plant/press", b"1", qos=1, packet_id=1))
+    assert (transport.reading, office.numbers()) == (True, [1])
+    assert not connection.client.recipient.is_backed_up  # it still gets replies and `$SYS` topics
+    receive(packets.PINGREQ * 200)
+    assert not transport.reading
 
 
 def test_many_small_packets_are_handled_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

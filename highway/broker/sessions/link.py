@@ -41,7 +41,10 @@ class Link(Protocol):
 
     @property
     def unsent_bytes(self) -> int:
-        """Return the size of the write buffer."""
+        """Return the size of the write buffer without its largest write.
+
+        This says whether the client reads. One message may be larger than all limits of the buffer, and take minutes.
+        """
 
     def close(self, last: bytes = b"") -> None:
         """Send all written data, then `last`, and close the connection. Idempotent.
