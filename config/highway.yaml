@@ -139,11 +139,16 @@ limits:
   max_keep_alive: unlimited
   # Unacknowledged QoS 1 and 2 messages to one client. With a lower number, a client catches up more slowly.
   max_inflight: 1000
+  # With `2s`, a member of a `$share` group gets 20 unacknowledged messages, and as many more as it acknowledges in
+  # that time. The members then share a backlog evenly, but one that acknowledges only after more than 20 messages
+  # stalls.
+  share_ahead: unlimited
   # Rate of stored messages to one client, for example `10MiB/s`. It also applies to shared subscriptions, and to each
   # address over HTTP. Live messages don't count.
   catchup_bytes: unlimited
   # Bytes for one subscriber that can't wait in a log: retained messages, replies to `$fetch`, and `$SYS` topics. The
-  # size limits those that are unsent, and those that are unacknowledged. A slow client takes at most four times this.
+  # size limits those that are unsent, and those that are unacknowledged. A slow client takes at most four times this,
+  # and one large message.
   write_buffer: 256KiB
   # How long received packets may wait while many clients are active, so that the broker handles them together and
   # needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits.

@@ -127,8 +127,12 @@ def _end(offline: dict[str, Any]) -> str:
 
 def _window(session: dict[str, Any]) -> str:
     """Say how long the client could not get messages because it had too many to acknowledge."""
-    since, limit = session["window_full_since_ms"], number(session["max_inflight"])
-    return "no" if since is None else f"for {age(since)}: at {limit}, the Receive Maximum or limits.max_inflight"
+    since, limit = session["window_full_since_ms"], session["max_inflight"]
+    if since is None:
+        return "no"
+    if session["inflight"] < limit:
+        return f"for {age(since)}: its $share group waits for acknowledgements, by limits.share_ahead"
+    return f"for {age(since)}: at {number(limit)}, the Receive Maximum or limits.max_inflight"
 
 
 def _subscription(subscription: dict[str, Any], *, online: bool) -> str:

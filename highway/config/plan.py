@@ -41,6 +41,7 @@ _EFFECTS = {
     "auth.acl_denied_will": NEW_CONNECTIONS,
     "limits.max_packet": NEW_CONNECTIONS,
     "limits.max_inflight": NEW_CONNECTIONS,
+    "limits.share_ahead": NEW_CONNECTIONS,
     "limits.receive_maximum": NEW_CONNECTIONS,
     "limits.max_keep_alive": NEW_CONNECTIONS,
     "limits.session_expiry": NEW_CONNECTIONS,

@@ -362,12 +362,16 @@ class LimitsSection(Section):
     """Longest keep alive of an MQTT 5 client, in whole seconds. A client that asks for more, or for none, gets this."""
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Unacknowledged QoS 1 and 2 messages to one client. With a lower number, a client catches up more slowly."""
+    share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
+    """With `2s`, a member of a `$share` group gets 20 unacknowledged messages, and as many more as it acknowledges in that
+    time. The members then share a backlog evenly, but one that acknowledges only after more than 20 messages stalls."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
     """Rate of stored messages to one client, for example `10MiB/s`. It also applies to shared subscriptions, and to
     each address over HTTP. Live messages don't count."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
     """Bytes for one subscriber that can't wait in a log: retained messages, replies to `$fetch`, and `$SYS` topics. The
-    size limits those that are unsent, and those that are unacknowledged. A slow client takes at most four times this."""
+    size limits those that are unsent, and those that are unacknowledged. A slow client takes at most four times this,
+    and one large message."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long received packets may wait while many clients are active, so that the broker handles them together and
     needs less processor time. A quiet broker and a lone client never wait. 0s: no client waits."""

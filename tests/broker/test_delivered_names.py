@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from highway.broker.delivery import encoding
-from highway.broker.delivery.groups.group import MIN_AHEAD
 from highway.mqtt.topics import matches
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
@@ -59,8 +58,6 @@ def test_stored_live_and_resent_messages_match_the_filter(
     reader.send(codec.subscribe(1, (topic_filter, qos)))
     publish(harness, "a/x", range(STORED, STORED + 2))
     expected = [name.format(offset) for offset in range(0 if is_replay else STORED, STORED + 2)]
-    if qos and topic_filter.startswith("$share/"):
-        del expected[MIN_AHEAD:]
     got = reader.messages()
     assert [message.topic for message in got] == expected
     inner = topic_filter.removeprefix("$share/g/").encode()

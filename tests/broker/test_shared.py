@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.broker import MEMBERS_RETURN_S
+from highway.broker.operations.administration import session_summary
 from highway.broker.sessions.stored_format import encode_offsets
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
@@ -155,7 +157,7 @@ def test_qos_2_messages_that_end_with_a_session_are_counted_and_logged(harness, 
 
 
 def test_a_backlog_is_shared_among_the_members_that_join(tmp_path):
-    harness = BrokerHarness(tmp_path)
+    harness = BrokerHarness(tmp_path, share_ahead_ms=2000)
     member(harness, "w0", clean=False).drop()
     publish(harness, 0, 600)
     workers, inboxes, done = [], [], []
@@ -177,7 +179,7 @@ def test_a_backlog_is_shared_among_the_members_that_join(tmp_path):
 
 
 def test_a_quick_member_soon_gets_a_full_window(tmp_path):
-    harness = BrokerHarness(tmp_path)
+    harness = BrokerHarness(tmp_path, share_ahead_ms=2000)
     worker = member(harness, "quick")
     publish(harness, 0, 3000)
     windows = []
@@ -188,11 +190,56 @@ def test_a_quick_member_soon_gets_a_full_window(tmp_path):
 
 
 def test_a_member_gets_as_many_messages_ahead_as_its_receive_maximum_asks_for(tmp_path):
-    harness = BrokerHarness(tmp_path)
+    harness = BrokerHarness(tmp_path, share_ahead_ms=2000)
     worker = harness.connect5("parallel", receive_maximum=200)
     worker.subscribe((SHARE, 1))
     publish(harness, 0, 300)
     assert worker.numbers() == list(range(200))
+
+
+@pytest.mark.parametrize(
+    ("ahead_ms", "window", "limit"), [(None, 1000, "max_inflight"), (2000, 20, "share_ahead")], ids=["default", "2s"]
+)
+def test_a_member_that_is_held_back_is_shown_as_such(tmp_path, ahead_ms, window, limit):
+    harness = BrokerHarness(tmp_path, share_ahead_ms=ahead_ms)
+    worker, session = member(harness, "worker"), harness.broker.sessions["worker"]
+    publish(harness, 0, 5)
+    assert session_summary(session)["window_full_since_ms"] is None
+    publish(harness, 5, window)
+    held = worker.messages()
+    assert len(held) == window
+    assert session_summary(session)["window_full_since_ms"] == harness.clock.now_ms()
+    assert +harness.broker.core.counters.limited == {limit: 1}
+    worker.send(b"".join(packets.ack(0x40, message.packet_id) for message in held))
+    assert session_summary(session)["window_full_since_ms"] is None
+
+
+def test_the_small_window_counts_only_the_messages_of_the_group(tmp_path):
+    harness = BrokerHarness(tmp_path, share_ahead_ms=2000)
+    worker = member(harness, "worker").send(packets.subscribe(2, ("own", 1)))
+    publish(harness, 0, 300, topic="own")
+    own = worker.messages()
+    publish(harness, 0, 300, qos=0)
+    assert len(worker.messages()) == 300
+    publish(harness, 0, 300)
+    assert worker.numbers() == list(range(20))
+    worker.send(b"".join(packets.ack(0x40, message.packet_id) for message in own))
+    assert worker.numbers() == []
+
+
+@pytest.mark.parametrize("ahead_ms", [None, 2000])
+@pytest.mark.parametrize("batch", [1, 10])
+def test_the_backlogs_of_a_client_and_of_its_groups_take_turns_in_its_window(tmp_path, ahead_ms, batch):
+    harness = BrokerHarness(tmp_path, max_inflight=10, share_ahead_ms=ahead_ms)
+    member(harness, "worker", clean=False).send(packets.subscribe(2, ("own", 1), ("$share/h/more", 1))).drop()
+    for topic in "own", "t/1", "more":
+        publish(harness, 0, 200, topic=topic)
+    worker, inbox, done = harness.connect("worker", clean=False), [], Counter()
+    while done.total() < 160:
+        inbox += worker.messages()
+        done.update(message.topic for message in inbox[:batch])
+        worker.send(b"".join(packets.ack(0x40, inbox.pop(0).packet_id) for _ in range(batch)))
+    assert sorted(done.values()) == [50, 50, 60]
 
 
 def test_a_group_waits_for_its_offline_members_across_a_restart(harness: BrokerHarness) -> None:

@@ -103,3 +103,17 @@ def test_a_writer_gives_its_qos_2_message_that_another_node_has_noted_in_the_cla
     (claims,) = claims_at(node)
     assert {node_of(holder): ranges for holder, ranges in claims.claimed.items()}[node.storage.node] == [[0, 1]]
     assert work(pair, member, bystander) == [[0], []]
+
+
+@pytest.mark.parametrize("ahead_ms", [None, 2000])
+def test_a_backlog_with_qos_0_is_claimed_in_large_batches(server, monkeypatch, ahead_ms):
+    node = Node(server, share_ahead_ms=ahead_ms)
+    node.connect("a", clean=False).send(packets.subscribe(1, ("$share/workers/plant/#", 1))).drop()
+    node.connect("p").send(b"".join(packets.publish("plant/1", b"%d" % number, qos=0) for number in range(3000)))
+    claims, changes = node.storage.cluster.claims, []
+    change = claims.change
+    monkeypatch.setattr(claims, "change", lambda *arguments: changes.append(change(*arguments)))
+    (numbers,) = work([node], node.connect("a", clean=False))
+    node.engine.end()
+    assert numbers == list(range(3000))
+    assert len(changes) <= 12

@@ -71,7 +71,7 @@ class SharedGroup(Group):
     def room(self) -> int:
         """Return how many messages the members can take now."""
         ready = [member for member in self._online if member.can_take() and not _lacks_right(member)]
-        return sum(member.room for member in ready)
+        return sum(member.demand for member in ready)
 
     def has_member_for(self, topic_name: bytes) -> bool:
         """Return whether a member at this node may get the messages on a topic, now or when it returns."""

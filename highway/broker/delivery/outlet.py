@@ -161,8 +161,8 @@ class Outlet:
             chosen = indexes[first : min(last, first + affordable)]
             numbered = packets.numbered(chosen)
             packet_ids: Sequence[int] = inflight.free_ids(min(len(numbered), inflight.quota)) if numbered else ()
-            if len(packet_ids) < len(numbered):
-                inflight.note_full()
+            is_full = len(packet_ids) < len(numbered)
+            if is_full:
                 chosen = chosen[: bisect_left(chosen, numbered[len(packet_ids)])]
                 numbered = numbered[: len(packet_ids)]
             stop = first + len(chosen)
@@ -178,6 +178,8 @@ class Outlet:
                 self._append(data, len(chosen), payload_bytes)
             if stop < last:
                 end = offsets[stop]
+            if is_full:
+                inflight.note_full()
         if denied and (skipped := denied[bisect_left(denied, (start,)) : bisect_left(denied, (end,))]):
             offset, topic_name = skipped[-1]
             self.recipient.skip("denied", topic_name, cursor.feed.log.name, offset, len(skipped))

@@ -120,10 +120,14 @@ class Inflight:
         self.unsynced_writes -= 1
 
     def note_full(self) -> None:
-        """Record that the receive window is full, so that the next messages wait in the log."""
-        if self.full_since_ms is None:
-            self.full_since_ms = self._core.time.now_ms()
-            self._core.counters.limited["max_inflight"] += self.limit == self._core.settings.max_inflight
+        """Record that the next messages wait in the log until the client has acknowledged earlier ones."""
+        if self.full_since_ms is not None:
+            return
+        self.full_since_ms = self._core.time.now_ms()
+        if self.quota > 0:
+            self._core.counters.limited["share_ahead"] += 1
+        elif self.limit == self._core.settings.max_inflight:
+            self._core.counters.limited["max_inflight"] += 1
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -236,6 +240,15 @@ class Inflight:
             self._put(packet_id, (None, message, state))
             self.skip_id(packet_id)
         return packet_id
+
+    @property
+    def newest_id(self) -> int:
+        """Return the packet id of the message that was added last, or 0 if there is none."""
+        return next(reversed(self._entries), 0)
+
+    def unused_among(self, packet_ids: set[int]) -> set[int]:
+        """Return those of some packet ids that no message in flight has."""
+        return packet_ids.difference(self._entries)
 
     def skip_id(self, packet_id: int) -> None:
         self.next_id = packet_id % MAX_PACKET_ID + 1

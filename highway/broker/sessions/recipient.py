@@ -69,6 +69,7 @@ class Recipient(Consumer):
     __slots__ = (
         "_deliveries",
         "_end",
+        "_full_windows",
         "_outbox",
         "_resending",
         "_skips_logged",
@@ -119,6 +120,7 @@ class Recipient(Consumer):
         self.inflight = session.own_inflight()
         self.inflight.set_limit(core.settings.max_inflight)
         self.has_receive_maximum = False  # whether the client has chosen how many messages it takes at a time
+        self._full_windows = 0  # see `_share_window`
         self.paused = [ANSWER]
         self._outbox: Outbox | None = None  # None while it would be empty
         # The readers in CATCHUP: those that get a turn, in their order, and those that had nothing to send in theirs.
@@ -242,11 +244,25 @@ class Recipient(Consumer):
         notices, subscriptions = session.notices, session.subscriptions
         if notices.gaps or notices.unconfirmed:
             notices.confirm(self.inflight, count)
-        if self.due or self.stalled or self.inflight.resend or subscriptions.snapshots:
-            self.wake()
         if subscriptions.groups:
-            for member in subscriptions.groups.values():
-                member.acknowledged(count)
+            self._share_window(count)
+        elif self.due or self.stalled or self.inflight.resend or subscriptions.snapshots:
+            self.wake()
+
+    def _share_window(self, freed: int) -> None:
+        """Wake the groups of the client, and its other subscriptions if they wait.
+
+        The first one with a backlog takes all free places. So the order changes whenever the window was full.
+        """
+        subscriptions = self.session.subscriptions
+        wakes: list[Callable[[], None]] = [member.acknowledged for member in subscriptions.groups.values()]
+        if self.due or self.stalled or self.inflight.resend or subscriptions.snapshots:
+            wakes.append(self.wake)
+        if self.inflight.quota <= freed:
+            self._full_windows += 1
+        first = self._full_windows % len(wakes)
+        for wake in wakes[first:] + wakes[:first]:
+            wake()
 
     def may_catch_up(self) -> bool:
         """Return whether `limits.catchup_bytes` allows more stored messages now; if not, set a timer to continue."""

@@ -50,7 +50,7 @@ class Membership(SessionReader):
         """Schedule a delivery by the group, and have its positions stored."""
 
     @abstractmethod
-    def acknowledged(self, count: int) -> None:
+    def acknowledged(self) -> None:
         """Let the group go on, because the client has acknowledged messages."""
 
     @abstractmethod

@@ -73,6 +73,7 @@ class SteppedBroker(BrokerHarness):
         segment_bytes=1 << 20,
         flush_records=1000,
         max_inflight=100,
+        share_ahead_ms=None,
         **bounds,
     ):
         self.loop_writes, self.slow_logins, self.plugins = loop_writes, slow_logins, plugins
@@ -100,6 +101,7 @@ class SteppedBroker(BrokerHarness):
             clock=TickingClock() if ticks else ManualClock(),
             storage=replace(SMALL, cache_bytes=cache_bytes, scrub_rate=0),
             max_inflight=max_inflight,
+            share_ahead_ms=share_ahead_ms,
             reconnect_rate=None,
         )
 

@@ -80,6 +80,7 @@ SETUPS = st.fixed_dictionaries(
         "segment_bytes": one_of(1 << 20, 400, 1 << 20),
         "flush_records": one_of(1, 5, 1000),
         "max_inflight": one_of(100, 2, 10),
+        "share_ahead_ms": one_of(None, 2000),
     }
 )
 

@@ -2,7 +2,7 @@
 
 A group has one position in each log, and exists as long as any session subscribes to it, online or offline. Members get
 messages in turn. A member is skipped while it can't take a message, because it is offline, its receive window is full,
-it has enough work (`OnlineMember.room`), or its socket is congested. When its connection ends, its unacknowledged QoS 1
+it has enough work (`work_ahead`), or its socket is congested. When its connection ends, its unacknowledged QoS 1
 messages return to the group. Those with QoS 2 stay with its session, and end with it: 5.0 [MQTT-4.8.2-4], [MQTT-4.8.2-5].
 
     $share/<name>/<filter>                   the group starts with new messages
@@ -53,15 +53,12 @@ from highway.storage import Durability, Gap, Record
 
 from .cursor import TURN_RECORDS, GroupCursor
 from .offline_members import OfflineMembers, Reading
+from .work_ahead import WorkAhead
 
 logger = logging.getLogger("highway.broker")
 
 # Sessions with messages of a group in flight that are examined at once when a member goes offline (2 us each).
 MANY_HOLDERS = 100
-# A member gets messages ahead for this long, at the rate at which it has acknowledged in the last second, and these in
-# addition. The others wait in the log for the members that are quicker, or that join later.
-AHEAD_S = 2
-MIN_AHEAD = 20
 
 
 class Member(Membership):
@@ -115,9 +112,9 @@ class Member(Membership):
         self.group.mark_dirty()
         self.group.wake()
 
-    def acknowledged(self, count: int) -> None:
-        if isinstance(self.online, OnlineMember):
-            self.online.measure_rate(count)
+    def acknowledged(self) -> None:
+        if isinstance(self.online, OnlineMember) and self.online.ahead is not None:
+            self.online.ahead.note_acknowledgements()
         self.wake_group()
 
     def suspend_puts(self) -> Puts:
@@ -132,30 +129,28 @@ class Member(Membership):
 class OnlineMember(OnlineReader):
     """A member while its client is connected."""
 
-    __slots__ = ("_acknowledged_at", "_rate", "_unread", "_unused")
+    __slots__ = ("_unread", "ahead")
 
     reader: Member
 
     def __init__(self, reader: Member, recipient: Recipient) -> None:
         super().__init__(reader, recipient)
         self._unread: list[GroupCursor] = []  # positions that were before the member's `replay-until` at the last look
-        self._rate = self._acknowledged_at = 0.0  # of its acknowledgements: in a second, and the time of the last one
-        self._unused = 0  # places in the receive window that the group leaves free
-        self.measure_rate(0)
-
-    def measure_rate(self, acknowledged: int) -> None:
-        """Give the member as many messages ahead as its rate allows, or as its client has asked for."""
-        recipient = self.recipient
-        if not recipient.has_receive_maximum:
-            now = recipient.monotonic()
-            self._rate = self._rate * max(0, 1 - (now - self._acknowledged_at)) + acknowledged
-            self._acknowledged_at = now
-            self._unused = max(0, recipient.inflight.limit - MIN_AHEAD - int(AHEAD_S * self._rate))
+        ahead_ms = recipient.core.settings.share_ahead_ms
+        is_limited = ahead_ms is not None and not recipient.has_receive_maximum
+        self.ahead = WorkAhead(recipient, ahead_ms or 0) if is_limited else None
 
     @property
     def room(self) -> int:
         """Return how many more unacknowledged messages the member may have."""
-        return self.recipient.inflight.quota - self._unused
+        quota = self.recipient.inflight.quota
+        return quota if self.ahead is None else min(quota, self.ahead.room)
+
+    @property
+    def demand(self) -> int:
+        """Return how many messages the member is likely to take now, including those with QoS 0."""
+        quota = self.recipient.inflight.quota
+        return quota if self.ahead is None else min(quota, self.ahead.room + self.ahead.expected_without_id)
 
     def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
         """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
@@ -184,7 +179,10 @@ class OnlineMember(OnlineReader):
             return False
         if recipient.inflight.resend:
             return False
-        return self.room > 0 and (self.pace is None or self.may_go_on())
+        if self.room <= 0:
+            recipient.inflight.note_full()
+            return False
+        return self.pace is None or self.may_go_on()
 
     def is_before_end(self, feed: Feed, offset: int) -> bool:
         """Return whether a message is known to be before the member's `replay-until`."""
@@ -593,9 +591,12 @@ class Group(Reader, Consumer):
         if member not in self._given:
             self._given[member] = Outlet(member.recipient), []
         outlet, offsets = self._given[member]
-        size = outlet.size
+        inflight = member.recipient.inflight
+        size, next_id = outlet.size, inflight.next_id
         is_given = outlet.add(member, cursor, (record,)) == 1
         offsets.append(offset)
+        if member.ahead is not None and outlet.size > size:
+            member.ahead.note_given(0 if inflight.next_id == next_id else inflight.newest_id)
         if offset < cursor.behind_until:
             self.core.charge_catchup(member.recipient.name, outlet.size - size)
         return is_given
