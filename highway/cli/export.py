@@ -165,7 +165,7 @@ def export(
     if verbatim or decoder.time_field:
         described.append([verbatim, decoder.time_field])
     if description != Description(time_field=description.time_field):
-        described.append(description)
+        described.append(list(description.as_json().values()))
     return export_records(output, writer, described, view=view, decoder=decoder, **options)
 
 

@@ -35,23 +35,25 @@ def _to_single_value(written: Any) -> Any:
     return written
 
 
-_Number = Annotated[Any, PlainValidator(_to_limit), WithJsonSchema({"type": "number"})]
+Number = Annotated[Any, PlainValidator(_to_limit), WithJsonSchema({"type": "number"})]
 _Value = Annotated[Any, PlainValidator(_to_single_value), WithJsonSchema({"type": ["boolean", "number", "string"]})]
 
 
 class AlarmSection(Section):
     """When a value is wrong. Each change is a message on `$highway/alarms/<topic>`."""
 
-    above: _Number = None
+    above: Number = None
     """A higher value raises the alarm."""
-    below: _Number = None
+    below: Number = None
     """A lower value raises the alarm."""
     equals: _Value = None
     """This value raises the alarm."""
     for_ms: Annotated[int, duration("0s", "365d")] = Field(0, alias="for")
     """How long the value must be wrong before the alarm begins, and right before it ends, by the times of the readings."""
-    margin: _Number = None
+    margin: Number = None
     """How far the value must be back from `above` or `below` to end the alarm. Default: 2% of the limit."""
+    urgent: bool = False
+    """The messages of this alarm have `"urgent": true`, and so have those about the silence of its topic."""
 
     @model_validator(mode="after")
     def _check_limits(self) -> Self:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self, TypeAlias
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from highway.broker.descriptions import SENML, SENML_TIME, DescribedField, Description
-from highway.config.alarms import AlarmSection
+from highway.config.alarms import AlarmSection, Number
 from highway.config.problems import KeyPath
 from highway.config.sections import Section, matching
 from highway.config.yaml_loader import Document
@@ -54,6 +54,12 @@ def _check_format(text: str) -> str:
     raise ValueError(f'{text!r} is none of {forms}, nor a pattern for a whole date such as "%d.%m.%Y %H:%M:%S"')
 
 
+def _check_pair(written: object) -> object:
+    if not isinstance(written, list | tuple) or len(written) != 2:
+        raise ValueError("write the lowest and the highest valid value, such as [-55, 84]")
+    return written
+
+
 def _check_zone(name: str) -> str:
     zone_named(name)
     return name
@@ -67,15 +73,43 @@ class FieldSection(Section):
     type: ValueType = "float"
     """A value that doesn't convert is left empty, and counted."""
     unit: str | None = Field(None, min_length=1, max_length=32)
-    """Shown with the value, such as km/h. Nothing is converted."""
+    """Shown with the value, such as km/h. It converts nothing."""
+    scale: Number = None
+    """Each value is multiplied by this wherever it is read, such as 0.1 for a sensor that sends 215 for 21.5 °C.
+    `valid` and `alarm` are about the result."""
+    valid: Annotated[list[Number], BeforeValidator(_check_pair), Field(min_length=2, max_length=2)] | None = None
+    """The lowest and the highest value that the sensor can measure, such as [-55, 84]. Other values are its error codes,
+    and count as absent in charts, queries, exports, sinks and alarms."""
     alarm: AlarmSection | None = None
     """When the value is wrong, such as {above: -15, for: 10m}."""
 
     @model_validator(mode="after")
     def _check_alarm(self) -> Self:
         if self.alarm is not None:
-            self.alarm.check_type(self.type)
+            self.alarm.check_type(self.kind)
         return self
+
+    @model_validator(mode="after")
+    def _check_numbers(self) -> Self:
+        for key in ("scale", "valid"):
+            if getattr(self, key) is not None and self.type in ("boolean", "text"):
+                raise ValueError(f"`{key}` needs a number, but the type is {self.type}: remove one of the two keys")
+        if self.scale == 0:
+            raise ValueError("with this `scale` every value would be 0: write a factor such as 0.1")
+        if self.valid is not None and self.valid[0] > self.valid[1]:
+            raise ValueError("no value is `valid`: write the lowest one first")
+        return self
+
+    @property
+    def kind(self) -> str:
+        """The type after `scale`, which may give an integer a fraction."""
+        has_fraction = self.scale is not None and self.scale % 1 != 0
+        return "float" if self.type == "integer" and has_fraction else self.type
+
+    def described(self, name: str) -> DescribedField:
+        """Return the keys as the readers of payloads take them."""
+        valid = None if self.valid is None else (self.valid[0], self.valid[1])
+        return DescribedField(name, self.path or name, self.kind, self.unit, self.scale, valid)
 
 
 def _allow_names_alone(schema: dict[str, Any]) -> None:
@@ -103,6 +137,9 @@ class DescriptionKeys(Section):
     readings: PayloadField | None = None
     """Where a message with several readings has them: the name of the field with their list, `.` if the payload is the
     list, or `senml`."""
+    only_changes: bool = False
+    """The sensors report only changes, so a value holds until the next one. `for` of an alarm then also runs by the
+    clock, no field is `missing`, and charts have steps."""
 
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarms by the name of their field."""
@@ -110,11 +147,10 @@ class DescriptionKeys(Section):
 
     def description(self) -> Description:
         """Return the keys as the readers of payloads take them."""
-        sections = (self.fields or {}).items()
-        fields = tuple(DescribedField(name, field.path or name, field.type, field.unit) for name, field in sections)
+        fields = tuple(field.described(name) for name, field in (self.fields or {}).items())
         if self.readings == SENML:
-            return Description(fields, SENML_TIME, "s", None, SENML)
-        return Description(fields, self.time_field, self.time_format, self.time_zone, self.readings)
+            return Description(fields, SENML_TIME, "s", None, SENML, self.only_changes)
+        return Description(fields, self.time_field, self.time_format, self.time_zone, self.readings, self.only_changes)
 
 
 def check_description(document: Document, path: KeyPath, entry: DescriptionKeys) -> None:

@@ -63,7 +63,7 @@ def record_run(settings: Settings, source: Source) -> None:
         "file": None if path is None else str(path.absolute()),
         "max_bytes": settings.storage.max_bytes,
         "logs": {log.name: Kept(log.retention_ms, log.retention_bytes, log.cleanup) for log in settings.logs},
-        "descriptions": {log: description._asdict() for log, description in descriptions.items()},
+        "descriptions": {log: description.as_json() for log, description in descriptions.items()},
         "time_fields": {log: one.time_field for log, one in descriptions.items() if one.time_field},
     }
     write_if_changed(settings.data_dir / LAST_RUN, json.dumps(content).encode())

@@ -22,6 +22,7 @@ from highway.broker.extensions.bridge_properties import original_time_ms
 from highway.storage import Columns, Record
 
 from . import senml
+from .adjusting import adjusted
 from .times import to_time_ms, zone_named
 from .values import CONVERTERS, EXACT_IN_FLOAT, is_long_integer, is_missing, is_nan, to_level, to_number
 
@@ -166,6 +167,9 @@ def units_of(content: Any, description: Description) -> dict[str, str]:
     """Return the units by field: those of the description, else those in a SenML pack."""
     sent = senml.by_name(content) if isinstance(content, list) else {}
     units = {name: one.unit for name, one in sent.items() if one.unit and len(one.unit) <= _MAX_FIELD_CHARS}
+    for field in description.fields:
+        if field.scale is not None:
+            units.pop(field.path, None)  # it is the unit of the value that was sent
     described = {field.name: unit for field in description.fields if (unit := field.unit or units.get(field.path))}
     return units | {field.path: field.unit for field in description.fields if field.unit} | described
 
@@ -215,12 +219,15 @@ class FieldReader:
     def __init__(self, field: str, description: Description = UNDESCRIBED) -> None:
         (column,) = described_columns([Column(field, path_of(field))], description)
         self._path = described_path(column, description)
+        described = description.field(column.field)
+        self._adjusted_as = described if described is not None and described.is_adjusted else None
         self.convert = CONVERTERS[column.kind]
         self._is_typed = column.kind != "json"
 
     def find(self, content: Any) -> Any:
-        """Return the value as it was sent."""
-        return value_at(content, self._path)
+        """Return the value as it was sent, but after `scale` and `valid`."""
+        sent = value_at(content, self._path)
+        return sent if self._adjusted_as is None else adjusted(self._adjusted_as, [sent])[0]
 
     def sent_unit(self, content: Any) -> str | None:
         """Return the unit that a SenML pack gives the value."""
@@ -285,7 +292,8 @@ class Decoder:
             self.empty += sum(row.count(None) == len(row) for row in zip(*in_payload, strict=True))
         return Readings(self._times(messages, contents), list(map(self._convert, self.columns, found)))
 
-    def _convert(self, column: Column, found: Sequence[Any]) -> Sequence[Any]:
+    def _convert(self, column: Column, sent: Sequence[Any]) -> Sequence[Any]:
+        found = adjusted(self.description.field(column.field), sent)
         kinds = set(map(type, found))
         if (column.kind == "float" and kinds <= {int, float}) or (column.kind == "json" and kinds == {float}):
             with suppress(OverflowError):

@@ -53,6 +53,7 @@ class Rule(NamedTuple):
     place: int  # of the entry; the first one that matches decides
     log: str
     silent_after_ms: int | None
+    urgent: bool = False  # one of its alarms is
 
 
 _NO_RULE = Rule(0, "", None)
@@ -153,7 +154,8 @@ class DeviceWatch:
             if any(entry.silent_after for entry in entries):
                 by_filter: TopicMap[Rule] = TopicMap()
                 for place, entry in reversed(list(enumerate(entries))):
-                    by_filter.set(entry.topic.encode(), Rule(place, entry.log, entry.silent_after))
+                    urgent = any(alarm.urgent for alarm in entry.alarms().values())
+                    by_filter.set(entry.topic.encode(), Rule(place, entry.log, entry.silent_after, urgent))
                 self._rules = TopicCache(2 * MAX_TOPICS, partial(_find_rule, by_filter))
         return self._rules
 
@@ -214,7 +216,7 @@ class DeviceWatch:
             silent.update({entry.log: 0 for entry in self._settings().file.topics if entry.silent_after})
             async for step in self.in_steps():
                 for name, device in step:
-                    _, log, limit_ms = rules[name]
+                    _, log, limit_ms, _ = rules[name]
                     if limit_ms is None:
                         continue
                     if now_ms - device.last_ms > limit_ms:
@@ -243,9 +245,11 @@ class DeviceWatch:
         judge = self._alarms.judge(now_ms)
 
         def change_of(name: bytes) -> Change | None:
-            device, (_, log, limit_ms) = self._devices.topics.get(name), self._rule_of(name)
+            device, (_, log, limit_ms, urgent) = self._devices.topics.get(name), self._rule_of(name)
             change = None if device is None or limit_ms is None else judge(device, limit_ms)
-            return None if change and change.state is State.SILENT and log in uncertain else change
+            if change is None or (change.state is State.SILENT and log in uncertain):
+                return None
+            return change._replace(urgent=True) if urgent else change
 
         await self._alarms.send(due.names, change_of, now_ms)
 

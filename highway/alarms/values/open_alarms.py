@@ -26,6 +26,7 @@ class OpenAlarm(NamedTuple):
     since: int  # Unix time in ms of the first wrong reading
     unit: str | None
     log: str  # of the topic entry
+    urgent: bool = False
 
 
 def open_key(topic_name: bytes, field: str) -> bytes:

@@ -7,6 +7,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 from highway.broker.descriptions import DescribedField, Description
+from highway.config.alarms import AlarmSection
 from highway.config.schema import TopicSection
 from highway.readings.values import CONVERTERS
 
@@ -33,10 +34,13 @@ class Limits(NamedTuple):
 class Rule:
     """The alarm of one field."""
 
-    def __init__(self, field: DescribedField, limits: Limits) -> None:
+    def __init__(self, field: DescribedField, limits: Limits, *, urgent: bool = False) -> None:
         self.field = field
         self.for_ms = limits.for_ms
-        self.id = zlib.crc32(json.dumps([field.path, field.kind, limits]).encode())
+        self.urgent = urgent
+        # The id is stored. It changes only with what a value speaks for, and only with keys that are set.
+        adjustments = [field.scale, field.valid] if field.is_adjusted else []
+        self.id = zlib.crc32(json.dumps([field.path, field.kind, limits, *adjustments]).encode())
         self._above, self._below = limits.above, limits.below
         self._equals = None if limits.equals is None else CONVERTERS[field.kind](limits.equals)
         by_state = {ABOVE: self._above, BELOW: self._below, EQUALS: self._equals}
@@ -131,11 +135,22 @@ class EntryRules(NamedTuple):
     def from_json(cls, members: dict[str, Any]) -> "EntryRules":
         """Return the rules that `rules_as_json` has described."""
         description, alarms = Description.from_json(members["description"]), members["alarms"]
-        rules = {one.name: Rule(one, Limits(**alarms[one.name])) for one in description.fields if one.name in alarms}
+        rules = {one.name: _rule_of(one, alarms[one.name]) for one in description.fields if one.name in alarms}
         return cls(description, rules, members["silent_after_ms"])
+
+
+def _rule_of(field: DescribedField, keys: dict[str, Any]) -> Rule:
+    limits = Limits(*(keys[name] for name in Limits._fields))
+    return Rule(field, limits, urgent=keys.get("urgent", False))
+
+
+def _alarm_as_json(alarm: AlarmSection) -> dict[str, Any]:
+    """Return the limits, and the other keys if they are set. So an unchanged entry of 0.4.0 stays in its epoch."""
+    defaults = AlarmSection.model_fields
+    return {key: value for key, value in alarm if key in Limits._fields or value != defaults[key].default}
 
 
 def rules_as_json(entry: TopicSection) -> dict[str, Any]:
     """Return what the check needs of an entry with alarms."""
-    alarms = {name: dict(alarm) for name, alarm in entry.alarms().items()}
-    return {"description": entry.description()._asdict(), "alarms": alarms, "silent_after_ms": entry.silent_after}
+    alarms = {name: _alarm_as_json(alarm) for name, alarm in entry.alarms().items()}
+    return {"description": entry.description().as_json(), "alarms": alarms, "silent_after_ms": entry.silent_after}

@@ -129,7 +129,8 @@ class Sensors:
                     if since_ms is not None:
                         limit = rule.limits.get(before if track.state == OK else track.state)
                         shown = value[:MAX_TEXT_CHARS] if isinstance(value, str) else value
-                        changes.append(OpenAlarm(name, track.state, shown, limit, since_ms, rule.field.unit, log))
+                        unit = rule.field.unit
+                        changes.append(OpenAlarm(name, track.state, shown, limit, since_ms, unit, log, rule.urgent))
                 if changes:
                     self._send(topic_name, changes, time_ms, time_ms, entry.silent_after_ms)
 
@@ -186,6 +187,8 @@ class Sensors:
             }
             if change.unit is not None:
                 members["unit"] = change.unit
+            if change.urgent:
+                members["urgent"] = True
             puts = [sensor, (open_key(topic_name, change.field), None if change.state == OK else to_json(change))]
             self._dispatcher.add_own(ALARMS + topic_name, json.dumps(members, ensure_ascii=False).encode(), puts)
             self._added.update(puts)

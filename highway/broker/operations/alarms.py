@@ -19,6 +19,7 @@ from highway.broker.publishing.dispatcher import Dispatcher
 
 _PREFIX = b"A/\0"
 _RAISED = struct.Struct(">qqq")  # the last message, `silent_after`, and the time up to which no other one had come
+_URGENT = b"!"  # follows these fields if the alarm was urgent
 
 
 class State(enum.StrEnum):
@@ -36,6 +37,11 @@ class Change(NamedTuple):
     state: State
     last_ms: int
     silent_after_ms: int
+    urgent: bool = False  # the entry of the topic has an urgent rule, or had one when the silence began
+
+
+def _was_urgent(stored: bytes) -> bool:
+    return stored[_RAISED.size :] == _URGENT
 
 
 class Alarms:
@@ -50,12 +56,12 @@ class Alarms:
         last_ms, stored = device.last_ms, self._meta.get(_PREFIX + device.topic_name)
         if stored is None:
             return Change(device.topic_name, State.SILENT, last_ms, limit_ms) if last_ms < silent_before_ms else None
-        raised_last_ms, raised_limit_ms, raised_ms = _RAISED.unpack(stored)
+        raised_last_ms, raised_limit_ms, raised_ms = _RAISED.unpack_from(stored)
         # A gateway may bring a message from before the alarm, and a reload a longer limit. A clock that is set back
         # brings no sensor back.
         is_in_time = now_ms - last_ms <= limit_ms and (last_ms, limit_ms) != (raised_last_ms, raised_limit_ms)
         is_back = is_in_time or (last_ms > raised_ms and last_ms >= silent_before_ms)
-        return Change(device.topic_name, State.OK, last_ms, limit_ms) if is_back else None
+        return Change(device.topic_name, State.OK, last_ms, limit_ms, _was_urgent(stored)) if is_back else None
 
     def raised(self) -> Iterator[bytes]:
         """Yield the topics whose last alarm said `silent`."""
@@ -64,15 +70,22 @@ class Alarms:
     def end_of(self, topic_name: bytes) -> Change | None:
         """Return the alarm for a sensor that is no longer watched; None unless it was silent."""
         stored = self._meta.get(_PREFIX + topic_name)
-        return None if stored is None else Change(topic_name, State.UNWATCHED, *_RAISED.unpack(stored)[:2])
+        if stored is None:
+            return None
+        last_ms, limit_ms, _ = _RAISED.unpack_from(stored)
+        return Change(topic_name, State.UNWATCHED, last_ms, limit_ms, _was_urgent(stored))
 
     def send(self, changes: Iterable[Change], now_ms: int) -> None:
         """Store an alarm for each change, of different topics. Raises StorageError; those left out stay due."""
         try:
-            for topic_name, state, last_ms, limit_ms in changes:
+            for topic_name, state, last_ms, limit_ms, urgent in changes:
                 fields = {"topic": topic_name.decode(), "state": state, "time_ms": now_ms, "last_ms": last_ms}
-                payload = json.dumps({**fields, "silent_after_ms": limit_ms}).encode()
-                raised = _RAISED.pack(last_ms, limit_ms, now_ms) if state is State.SILENT else None
-                self._dispatcher.add_own(ALARMS + topic_name, payload, [(_PREFIX + topic_name, raised)])
+                fields["silent_after_ms"] = limit_ms
+                raised = _RAISED.pack(last_ms, limit_ms, now_ms)
+                if urgent:
+                    fields["urgent"] = True
+                    raised += _URGENT
+                put = _PREFIX + topic_name, raised if state is State.SILENT else None
+                self._dispatcher.add_own(ALARMS + topic_name, json.dumps(fields).encode(), [put])
         finally:
             self._dispatcher.buffer.flush()

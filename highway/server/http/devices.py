@@ -145,8 +145,15 @@ async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
 
 def describe_open(alarm: OpenAlarm) -> models.OpenAlarm:
     """Return an open alarm as the API shows it."""
-    field, state, value, limit, since, unit, _ = alarm
-    return {"field": field, "state": state, "value": value, "limit": limit, "since": since, "unit": unit}
+    return {
+        "field": alarm.field,
+        "state": alarm.state,
+        "value": alarm.value,
+        "limit": alarm.limit,
+        "since": alarm.since,
+        "unit": alarm.unit,
+        "urgent": alarm.urgent,
+    }
 
 
 def _describe(

@@ -245,6 +245,7 @@ class OpenAlarm(TypedDict):
     limit: Any
     since: int
     unit: str | None
+    urgent: bool
 
 
 class Device(TypedDict):

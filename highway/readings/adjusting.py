@@ -1,0 +1,41 @@
+"""Apply `scale` and `valid` of a field. Every reader does so here, before it converts the values to their type."""
+
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any
+
+from highway.broker.descriptions import DescribedField
+
+from .values import to_number
+
+
+def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]:
+    """Return the values of a field as they were sent, but with each number scaled, and None for an invalid one.
+
+    A number in quotes counts as a number. Other values stay, so that a reader can count them as not converting.
+    """
+    if field is None or not field.is_adjusted:
+        return sent
+    if set(map(type, sent)) == {int}:
+        # A sensor has few different values. As keys, 1 and 1.0 and True would be the same, so only integers are looked up.
+        results = {value: _adjust(field, value) for value in set(sent)}
+        return list(map(results.__getitem__, sent))
+    return [_adjust(field, value) for value in sent]
+
+
+def _adjust(field: DescribedField, sent: Any) -> Any:
+    number = to_number(sent)
+    if number is None:
+        return sent
+    if field.scale is not None:
+        number = sent = _product(number, field.scale)
+    if field.valid is not None and not field.valid[0] <= number <= field.valid[1]:
+        return None
+    return sent
+
+
+def _product(number: float, scale: float) -> int | float:
+    """Multiply the numbers as they are written. In binary, 3 times 0.1 is 0.30000000000000004."""
+    if type(number) is int and type(scale) is int:
+        return number * scale
+    return float(Decimal(repr(number)) * Decimal(repr(scale))) or 0.0  # not -0.0
