@@ -19,7 +19,6 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
-from highway.broker.sessions.stored_format import describe
 from highway.callbacks import batch_at, result_of
 from highway.clock import SystemClock
 from highway.errors import StorageError, TargetNotEmptyError
@@ -32,17 +31,16 @@ from highway.server.engines import (
     name_of,
     open_storage,
 )
-from highway.storage import COMPARED, DISK, Durability, LogSettings, RecordBatch, Storage, skip_gaps
+from highway.storage import DISK, Durability, LogSettings, RecordBatch, Storage, skip_gaps
 from highway.storage.checking.directory_view import is_data_directory
 from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import read_only
 from highway.storage.disk.layout import Layout
-from highway.storage.log.broker_runs import TIME_KEYS
 from highway.storage.segment.format import FRAME_RECORDS
 from highway.storage.segment.records import MAX_DELTA_MS, encode_record
+from highway.stored_keys import RETAINED_MESSAGE, SESSION, Trait, describe, prefixes_with
 
 from .broker.cluster.node import parts_for
-from .broker.extensions.generations import GENERATIONS_KEY
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
@@ -58,8 +56,8 @@ if TYPE_CHECKING:
 _BATCH_BYTES = 512 * 1024  # NATS servers accept 1 MiB
 _JOURNAL_BYTES = 8 << 20  # each file of the journal is allocated whole, also for a small copy
 _PUT_BYTES = 256 * 1024
-_OF_ENGINE = (TIME_KEYS, COMPARED, MIGRATION)  # keys that an engine stores for itself
-_OF_NEW_BROKER = (b"e/", GENERATIONS_KEY)  # a broker without messages and sessions has these, too
+_OF_ENGINE = prefixes_with(Trait.OF_ENGINE)
+_OF_NEW_BROKER = prefixes_with(Trait.OF_NEW_BROKER)
 
 
 class MovedLog(NamedTuple):
@@ -338,7 +336,7 @@ async def _compare(old: Engine, new: Engine, show: Show) -> Moved:
     if different := [key for key in {*wanted, *found} if wanted.get(key) != found.get(key)]:
         raise StorageError(f"{describe(different[0])} differs after the migration, like {len(different)} keys", hint)
     kinds = [key[:2] for key in found]
-    return Moved(logs, kinds.count(b"s/"), kinds.count(b"r/"), damaged)
+    return Moved(logs, kinds.count(SESSION), kinds.count(RETAINED_MESSAGE), damaged)
 
 
 async def _contents(engine: Engine, log: Log, start: int, advance: Callable[[int], None]) -> tuple[int, int]:

@@ -54,6 +54,7 @@ RANKS = {
     "tls": 1,
     "errors": 0,
     "record_fields": 0,
+    "stored_keys": 0,
 }
 
 # The pure layers must not import these. `socket` and `asyncio` would make them depend on a running event loop.

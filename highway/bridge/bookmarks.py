@@ -13,6 +13,7 @@ from highway.broker.core import Core
 from highway.broker.extensions.bookmarks import VISIT, VISITED
 from highway.mqtt import Properties
 from highway.storage import Durability
+from highway.stored_keys import BRIDGE_FETCHED
 
 MAX_BROKERS = 8  # whose bookmarks are kept
 RECENT_VISITS = 3  # a broker may have accepted these, although its answer was lost
@@ -32,7 +33,7 @@ class Bookmarks:
 
     def __init__(self, core: Core, bridge: str) -> None:
         self._core = core
-        self._key = b"C/" + bridge.encode()
+        self._key = BRIDGE_FETCHED + bridge.encode()
         self._stored = _Stored(**json.loads(core.storage.meta.get(self._key) or b"{}"))
         self._visit = ""  # no broker has answered it yet. It is never loaded, because a copy must have its own
 

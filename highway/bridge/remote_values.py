@@ -19,6 +19,7 @@ from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import Track
 from highway.storage import Durability
+from highway.stored_keys import BRIDGE_SENT_VALUES
 
 _UNKNOWN = b"?"
 _EXPIRES = b"e"
@@ -42,7 +43,7 @@ class RemoteValues:
         self._positions = positions
         self._core = positions.broker.core
         self._rules = rules
-        self._key = b"R/" + name.encode()
+        self._key = BRIDGE_SENT_VALUES + name.encode()
         self.is_kept = self._core.storage.meta.get(self._key) is not None
         self._records: dict[str, dict[bytes, bytes]] = defaultdict(dict)  # by address and topic
         for key, record in self._core.storage.meta.items(self._key + b"\0"):

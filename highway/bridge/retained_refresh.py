@@ -16,6 +16,7 @@ from highway.broker.core import Core
 from highway.config.bridges import BridgeSection, rule_for
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability
+from highway.stored_keys import BRIDGE_OUTDATED
 
 from .inbound import Inbound
 from .local_client import client_prefix
@@ -26,7 +27,7 @@ class RetainedRefresh:
 
     def __init__(self, core: Core, bridge: str, section: BridgeSection) -> None:
         self._core = core
-        self._key = b"U/" + bridge.encode()
+        self._key = BRIDGE_OUTDATED + bridge.encode()
         self._publisher = client_prefix(bridge)
         self._rules = [rule for rule in section.rules() if rule.inbound and section.retain == "keep"]
         self._filters = {rule.topic_filter.decode() for rule in self._rules}

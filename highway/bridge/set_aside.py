@@ -24,6 +24,7 @@ from highway.forwarding.forwarder import Counters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.forwarding.positions import Positions
 from highway.log_lines import about
+from highway.stored_keys import BRIDGE_FETCHED
 
 from .connection import words
 from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
@@ -71,7 +72,7 @@ class SetAside:
         self._bridge = bridge
         self._positions = positions
         self._counters = counters
-        self._prefix = b"C/%b\0" % bridge.encode()
+        self._prefix = BRIDGE_FETCHED + bridge.encode() + b"\0"
         stored = sorted(self._core.storage.meta.items(self._prefix))
         self._keys = {_decode(value).command.identity: key for key, value in stored}  # by identity, the oldest first
         self._bytes = sum(len(value) for _, value in stored)

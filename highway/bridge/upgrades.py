@@ -13,6 +13,7 @@ from highway.broker.publishing.requests import NO_REQUESTS
 from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.sources import QueueSource
+from highway.stored_keys import OLD_BRIDGE_QUEUE
 
 from .queues import RetainedQueue, done_offsets
 from .remote_values import RemoteValues
@@ -34,7 +35,7 @@ class LeftOver:
         self._core = broker.core
         self._track = positions.add_queue(self.source, goes_first=True)
         self._keys: list[bytes] = []  # by offset in the queue
-        for key, value in sorted(broker.core.storage.meta.items(b"D/%b\0" % name.encode())):
+        for key, value in sorted(broker.core.storage.meta.items(OLD_BRIDGE_QUEUE + name.encode() + b"\0")):
             flags, commit_ms, topic_length, properties_length = _HEAD.unpack_from(value)
             topic_end = _HEAD.size + topic_length
             payload_at = topic_end + properties_length

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from highway.errors import StorageError
 from highway.storage import Durability, KeyValues
+from highway.stored_keys import OLD_PRODUCER, OLD_TOPIC_NOTE, PRODUCER
 
 from .core import Core, Puts
 from .logs.subscription import Subscription
@@ -109,7 +110,7 @@ def passed_on_topics(meta: KeyValues) -> tuple[list[tuple[bytes, str]], Puts]:
     """Return (topic, log) for the topics that a full entry has passed on, and the changes that delete these notes."""
     topics: list[tuple[bytes, str]] = []
     deletions: Puts = []
-    for key, _ in meta.items(b"F/"):
+    for key, _ in meta.items(OLD_TOPIC_NOTE):
         log, _, topic_name = key[2:].partition(b"\0")
         topics.append((topic_name, log.decode()))
         deletions.append((key, None))
@@ -124,10 +125,10 @@ def convert_producers(core: Core) -> list[tuple[bytes, bytes]]:
     """
     converted: list[tuple[bytes, bytes]] = []
     puts: Puts = []
-    for key, value in core.storage.meta.items(b"P/"):
+    for key, value in core.storage.meta.items(OLD_PRODUCER):
         highest = int.from_bytes(value[:8], "big")
         floor = max(0, highest - _EARLIER_WINDOW)
-        converted.append((b"i/" + key[2:], pack(">QBQ", highest, 1, floor) + value[8:]))
+        converted.append((PRODUCER + key[2:], pack(">QBQ", highest, 1, floor) + value[8:]))
         puts += [(key, None), converted[-1]]
     core.store(puts, Durability.FAST)
     return converted

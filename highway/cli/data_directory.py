@@ -24,6 +24,7 @@ from highway.storage.checking.stored_records import iterate_batches, iterate_rec
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.segment.records import Columns, Record
+from highway.stored_keys import describe
 
 
 def check_readable(directory: Path) -> None:
@@ -94,8 +95,6 @@ def _stale(finding: Finding) -> list[str]:
     """Return the sessions, retained messages and so on that may have changed in the damaged range."""
     if not finding.stale_keys:
         return []
-    from highway.broker.sessions.stored_format import describe  # noqa: PLC0415  only needed for such damage
-
     return sorted({describe(key) for key in finding.stale_keys})
 
 

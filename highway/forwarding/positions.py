@@ -29,6 +29,7 @@ from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of
 from highway.errors import StorageError
 from highway.storage import Durability, Record
+from highway.stored_keys import FORWARDING_POSITION, FORWARDING_REFUSALS
 
 from .offsets import OffsetSet
 from .readers import NO_END, RangeReader, Reader, Track
@@ -78,19 +79,19 @@ class Positions:
         self._is_closed = False
         self._lock = asyncio.Lock()
         self._seen: object = None  # changes with the set of logs
-        stored = storage.meta.get(b"b/" + self._name)
+        stored = storage.meta.get(FORWARDING_POSITION + self._name)
         if stored is None:
             self.memory = Memory(0 if from_earliest else storage.time.now_ms())
         else:
             self.memory = Memory(**{"upgraded_ms": storage.time.now_ms(), **json.loads(stored)})
-        self._stored_ranges = self._load(b"b")  # by log, until it is opened
-        self._stored_refusals = self._load(b"B")
+        self._stored_ranges = self._load(FORWARDING_POSITION)  # by log, until it is opened
+        self._stored_refusals = self._load(FORWARDING_REFUSALS)
         self.store_memory()
 
     def _load(self, kind: bytes) -> dict[str, list[tuple[bytes, bytes]]]:
         """Return the ends of the stored keys of one kind and their values, in order, by log."""
         found = defaultdict(list)
-        for key, value in sorted(self._storage.meta.items(b"%b/%b\0" % (kind, self._name))):
+        for key, value in sorted(self._storage.meta.items(b"%b%b\0" % (kind, self._name))):
             _, log, rest = key.split(b"\0", 2)
             found[log.decode()].append((rest, value))
         return found
@@ -181,7 +182,7 @@ class Positions:
             page = OffsetSet()
             page.load(0, value)
             self.memory.lost += 0 if key.startswith(b"l") else len(page)
-            puts.append((self._key(b"B", log, key), None))
+            puts.append((self._key(FORWARDING_REFUSALS, log, key), None))
         self._storage.put([*puts, *self._memory_puts()], Durability.FAST)
 
     def add_queue(self, queue: QueueSource, *, goes_first: bool = False) -> Track:
@@ -276,7 +277,7 @@ class Positions:
 
     def _memory_puts(self) -> Puts:
         self.memory.counts = self.counts()
-        key, value = b"b/" + self._name, json.dumps(asdict(self.memory)).encode()
+        key, value = FORWARDING_POSITION + self._name, json.dumps(asdict(self.memory)).encode()
         return [] if self._storage.meta.get(key) == value else [(key, value)]
 
     def store(self) -> None:
@@ -311,7 +312,7 @@ class Positions:
             if current == reader.stored:
                 continue
             reader.stored = current
-            key = self._key(b"b", track.source.name, pack(">Q", reader.start))
+            key = self._key(FORWARDING_POSITION, track.source.name, pack(">Q", reader.start))
             if position >= end:
                 track.ranges.remove(reader)
                 self.ready.pop(reader, None)
@@ -326,11 +327,11 @@ class Positions:
             return puts  # the usual case, once a second for each of thousands of logs
         for kind, offsets in _refused(track).items():
             for page, value in offsets.take_changes():
-                puts.append((self._key(b"B", track.source.name, kind + pack(">Q", page)), value))
+                puts.append((self._key(FORWARDING_REFUSALS, track.source.name, kind + pack(">Q", page)), value))
         return puts
 
     def _key(self, kind: bytes, log: str, rest: bytes) -> bytes:
-        return b"%b/%b\0%b\0%b" % (kind, self._name, log.encode(), rest)
+        return b"%b%b\0%b\0%b" % (kind, self._name, log.encode(), rest)
 
     def close(self) -> None:
         """Store the positions, and stop following the logs."""

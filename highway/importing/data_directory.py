@@ -31,6 +31,7 @@ from highway.log_lines import counted
 from highway.mqtt import PropertyId
 from highway.server.engines import close_storage, open_storage
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, Durability, Engine
+from highway.stored_keys import FORWARDING_POSITION, IN_FLIGHT, SESSION, UNRELEASED
 
 T = TypeVar("T")
 _Put: TypeAlias = tuple[bytes, bytes | None]
@@ -171,7 +172,7 @@ class _State:
         if any(not item.is_sent for item in in_flight.values()):
             self._note(f"{client_id!r} {AS_RESENT}")
         stored = {"owner": self._translation.owners[client_id], **self._expiry(session), "next_packet_id": 1}
-        yield b"s/" + client_id.encode(), as_json(stored)
+        yield SESSION + client_id.encode(), as_json(stored)
         for name, options in session.subscriptions.items():
             row = {"name": name.decode(), "filter": name.decode(), "source": "", "since": {}, "retained_owed": False}
             yield subscription_key(client_id, name), as_json(row | options._asdict())
@@ -184,9 +185,9 @@ class _State:
                 entry = b"%c%b%b\0%b" % (state, offset, OTHER_LOG.encode(), _ORDINARY)
             else:
                 entry = encode_entry((None, self._message(item.message, retain=item.retain), state))
-            yield packet_key(b"o", client_id, packet_id), entry
+            yield packet_key(IN_FLIGHT, client_id, packet_id), entry
         for item in session.received:
-            yield packet_key(b"q", client_id, item.packet_id), b""
+            yield packet_key(UNRELEASED, client_id, item.packet_id), b""
 
     def _expiry(self, session: StoredSession) -> dict[str, int | None]:
         """Return the lifetime of a session, such that it ends when it would have ended in mosquitto."""
@@ -238,6 +239,6 @@ class _State:
         matching = [offset for offset, message in enumerate(log) if selects(message.topic)]
         for start, position in ranges_of({self._offsets[item.message.number] for item in items}, matching).items():
             yield (
-                b"b/%b\0%b\0%b" % (bridge.encode(), OTHER_LOG.encode(), encode_offsets(start)),
+                FORWARDING_POSITION + b"%b\0%b\0%b" % (bridge.encode(), OTHER_LOG.encode(), encode_offsets(start)),
                 encode_offsets(position),
             )

@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 from zstandard import FRAME_HEADER, compress, decompress
 
+from highway.stored_keys import SESSION
+
 from .client_keys import ClientKeys
 from .errors import ConflictError, MissingStreamError, UnavailableError
 from .format import Put, Section, Stored, decode_arrivals, decode_entry, decode_puts, encode_puts, in_chunks
@@ -32,7 +34,7 @@ _FOREVER = 1 << 63
 
 def unfinished_key(client: bytes) -> bytes:
     """Return the key that a client has while its node stores it in several appends."""
-    return b"s/%b\0" % client
+    return SESSION + client + b"\0"
 
 
 class _End(NamedTuple):

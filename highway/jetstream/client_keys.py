@@ -7,16 +7,17 @@ node needs to know whether a group has members.
 from collections.abc import Collection, Iterable, Iterator
 
 from highway.mqtt.topics import SHARE_PREFIX
+from highway.stored_keys import SUBSCRIPTION, Trait, prefixes_with
 
 from .format import Put
 
-_KINDS = frozenset([b"s/", b"u/", b"p/", b"o/", b"q/", b"w/"])
+_KINDS = frozenset(prefixes_with(Trait.OF_CLIENT))
 
 
 def is_client_key(key: bytes) -> bool:
     """Return whether a key moves with its client."""
     kind = key[:2]
-    return kind in _KINDS and (kind != b"u/" or SHARE_PREFIX not in key)
+    return kind in _KINDS and (kind != SUBSCRIPTION or SHARE_PREFIX not in key)
 
 
 def client_of(key: bytes) -> bytes:

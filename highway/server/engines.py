@@ -16,6 +16,7 @@ from highway.errors import StorageError
 from highway.extras import install_command
 from highway.log_lines import hide_credentials
 from highway.storage import Engine, Storage
+from highway.stored_keys import MIGRATION_MARK
 
 from .cluster.shared_topics import SharedTopics
 from .upgrades import earlier_generation
@@ -23,7 +24,7 @@ from .upgrades import earlier_generation
 if TYPE_CHECKING:
     from highway.jetstream import JetStream
 
-MIGRATION = b"m/migration"  # key of the mark that `highway migrate` sets; see `highway.migration`
+MIGRATION = MIGRATION_MARK + b"migration"  # key of the mark that `highway migrate` sets; see `highway.migration`
 
 logger = logging.getLogger("highway.server")
 

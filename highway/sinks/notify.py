@@ -20,6 +20,7 @@ from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Backoff
 from highway.forwarding.readers import SCAN_RECORDS, Reader
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.stored_keys import FORWARDING_REFUSALS
 
 from .sentences import Sentence, Summary, sentence_of
 from .services import Service
@@ -103,7 +104,7 @@ class NotifySink(Sink):
         self.max_lag_s += section.notify.pause[1] / 1000
         self._recipients: list[_Recipient] = []
         self._uncounted = 0  # messages that were read, and that `acknowledged` doesn't include yet
-        self._marks_key = b"B/" + name.encode()
+        self._marks_key = FORWARDING_REFUSALS + name.encode()
         # By URL and log: the URL has got the messages below this offset.
         self._marks: dict[str, dict[str, int]] = json.loads(broker.core.storage.meta.get(self._marks_key) or "{}")
 

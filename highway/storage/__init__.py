@@ -35,4 +35,5 @@ from highway.storage.segment.records import (
     pick,
 )
 from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettings, StorageSettings, unconfigured
-from highway.storage.upgrades import COMPARED, content_of, following_put
+from highway.storage.upgrades import content_of, following_put
+from highway.stored_keys import COMPARED

@@ -1,11 +1,9 @@
 """What only earlier releases need: values that begin with a version, as 0.1.0 stored them in a cluster.
 
-`highway.jetstream.upgrades` reads them.
+Their keys begin with `COMPARED`. `highway.jetstream.upgrades` reads them.
 """
 
 from .interface import KeyValues
-
-COMPARED = b"c/"  # the prefix of these keys
 
 _VERSION_BYTES = 8
 

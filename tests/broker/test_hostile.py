@@ -17,7 +17,7 @@ from highway.broker.operations import administration
 from highway.broker.sessions.session import Session, SessionCursor, SessionReader
 from highway.broker.topic_tables import TopicMap
 from highway.storage import Durability
-from highway.storage.log.broker_runs import TIME_KEYS
+from highway.stored_keys import TIME_KEYS
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
 

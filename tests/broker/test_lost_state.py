@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
-from highway.broker.sessions.stored_format import describe
 from highway.storage import Durability, FileSystem
 from highway.storage.checkpoint.checkpoint import Checkpoint
 from highway.storage.journal.format import FRAME_HEADER_BYTES, PutEntry, decode_entries, split_position
 from highway.storage.journal.reader import scan_journal
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
@@ -82,14 +78,3 @@ def test_a_message_whose_packet_id_was_lost_is_resent(harness: BrokerHarness) ->
     damage_last_change(harness, b"o/s\0" + first.packet_id.to_bytes(2, "big"))
     harness.kill()
     assert [message.payload for message in harness.connect("s", clean=False).messages()] == [b"1", b"2"]
-
-
-def test_every_kind_of_key_has_a_description_for_operators() -> None:
-    assert describe(b"r/home/temp") == "retained message of home/temp"
-    assert describe(b"p/gw\0log\0#") == "position of gw in log log"
-    assert describe(b"u/gw\0home/#") == "subscription of gw to home/#"
-    assert describe(b"q/gw\0\0\7") == "QoS 2 packet id of gw"
-    modules = (ROOT / "highway/broker").rglob("*.py")
-    prefixes = {found for path in modules for found in re.findall(r'b"([A-Za-z]/)(?:"|%b)', path.read_text())}
-    assert len(prefixes) > 10
-    assert [prefix for prefix in sorted(prefixes) if describe(prefix.encode()) == "unknown key"] == []

@@ -14,6 +14,7 @@ from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, ROOT, wait_until
 from tests.harness.commands import highway
 from tests.harness.raw_client import PUBREC
+from tests.harness.stored_state import unknown_keys
 from tests.jetstream.server import NatsServer
 from tests.releases import details, partners
 from tests.releases.declared import declared, exported_names
@@ -125,6 +126,7 @@ def test_sessions_bans_devices_and_waiting_messages_of_a_release_open_whole(arch
         details.check(site)
     if not site.is_cluster:
         output_of("log", "verify", "--data-dir", site.broker.data)
+        assert unknown_keys(site.broker.data) == []
 
 
 @pytest.mark.parametrize("archive", PARTNERS, ids=name_of)
@@ -132,6 +134,7 @@ def test_bookmarks_commands_alarms_and_moved_topics_of_a_release_open_whole(arch
     with ExitStack() as stack:
         partners.check(tmp_path, open_archive(archive, tmp_path, stack))
     output_of("log", "verify", "--data-dir", tmp_path / "partner")
+    assert unknown_keys(tmp_path / "partner") == []
 
 
 @pytest.mark.parametrize("archive", PARTNERS, ids=name_of)

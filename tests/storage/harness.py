@@ -18,9 +18,8 @@ from pathlib import Path
 
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.storage import Durability, LogSettings, RecordBatch, Storage, StorageSettings
-from highway.storage.log.broker_runs import TIME_KEYS
 from highway.storage.settings import MIB
-from highway.storage.upgrades import COMPARED
+from highway.stored_keys import COMPARED, TIME_KEYS
 from tests.harness.clock import ManualClock
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem
 

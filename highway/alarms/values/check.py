@@ -33,6 +33,7 @@ from highway.log_lines import printable
 from highway.mqtt.topics import matches
 from highway.record_fields import PAYLOAD
 from highway.storage import Durability, Record
+from highway.stored_keys import VALUE_ALARMS
 
 from .epochs import Epoch, Epochs
 from .open_alarms import OpenAlarms
@@ -43,7 +44,7 @@ T = TypeVar("T")
 
 logger = logging.getLogger("highway.server")
 
-_POSITIONS = b"V/p\0"
+_POSITIONS = VALUE_ALARMS + b"p\0"
 # Looking at the logs in intervals adds no work to the way of a message.
 CHECK_S, _CHECK_S_PER_LOG = 0.1, 0.00003
 RETRY_S = 2.0  # after a fault, and at a node that isn't in charge

@@ -18,10 +18,11 @@ from typing import NamedTuple
 from highway.broker.core import Core
 from highway.broker.descriptions import entry_of
 from highway.config.schema import TopicSection
+from highway.stored_keys import VALUE_ALARMS
 
 from .rules import EntryRules, rules_as_json
 
-EPOCHS = b"V/e\0"
+EPOCHS = VALUE_ALARMS + b"e\0"
 
 
 class Epoch(NamedTuple):

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 from pydantic_core import from_json
 
 from highway.broker.core import Core
+from highway.stored_keys import VALUE_ALARMS
 
-OPEN = b"V/o\0"
+OPEN = VALUE_ALARMS + b"o\0"
 
 
 class OpenAlarm(NamedTuple):

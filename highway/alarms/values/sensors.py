@@ -27,11 +27,12 @@ from highway.readings.batched_readings import split
 from highway.readings.decoding import Column, Decoder, as_columns, described_columns
 from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.storage import Record
+from highway.stored_keys import VALUE_ALARMS
 
 from .open_alarms import OpenAlarm, OpenAlarms, open_key
 from .rules import OK, EntryRules, Track
 
-SENSORS = b"V/s\0"
+SENSORS = VALUE_ALARMS + b"s\0"
 _INDEX_BITS = 20  # a message has fewer readings, see `batched_readings`
 
 # (mark, topic name, time of the reading, commit time, the value for each rule). The mark is the offset of the message,

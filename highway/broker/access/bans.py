@@ -9,10 +9,10 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any
 
 from highway.storage import Engine
+from highway.stored_keys import BAN
 
 from .urgent_state import UrgentState
 
-BANS = b"x/"
 KINDS = ("user", "client", "address")
 _MAPPED_IPV4_BITS = 96
 
@@ -39,17 +39,17 @@ class Bans:
     """The stored bans. Names are results of `checked_name`."""
 
     def __init__(self, storage: Engine) -> None:
-        self._state = UrgentState(storage, BANS)
+        self._state = UrgentState(storage, BAN)
         # (IP version, prefix length) of banned networks. A login needs one look-up for each, however many bans there are.
         self._prefixes: set[tuple[int, int]] = set()
         self._has_had_any = False
-        for key, _ in storage.meta.items(BANS):
+        for key, _ in storage.meta.items(BAN):
             self.note_stored(key)
 
     def note_stored(self, key: bytes) -> None:
         """Take account of a ban that this or another node has stored."""
         self._has_had_any = True
-        kind, _, name = key.removeprefix(BANS).decode().partition("\0")
+        kind, _, name = key.removeprefix(BAN).decode().partition("\0")
         if kind == "address":
             network = ip_network(name)
             self._prefixes.add((network.version, network.prefixlen))
@@ -68,7 +68,7 @@ class Bans:
         """Store a ban. The caller closes the connections. Raises StorageError."""
         key, value = _key(kind, name), json.dumps({"reason": reason, "since_ms": since_ms})
         self._state.put({key: value.encode()})
-        self.note_stored(BANS + key.encode())
+        self.note_stored(BAN + key.encode())
 
     def remove(self, kind: str, name: str) -> None:
         """Lift a ban. Raises StorageError."""

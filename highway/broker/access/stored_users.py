@@ -24,10 +24,10 @@ from pydantic_core import from_json, to_json
 from highway.clock import Clock
 from highway.errors import StorageError
 from highway.storage import Durability, Engine
+from highway.stored_keys import STORED_USER, USED_SECRET
 
 from .urgent_state import UrgentState
 
-USERS, USED_SECRETS = b"Y/", b"y/"
 MAX_SECRETS = 8  # of one user; a program may go on rotating a device that never returns
 
 _Secret: TypeAlias = tuple[str, int | None]  # its hash, and the Unix time in ms at which it ends
@@ -49,8 +49,8 @@ class StoredUsers:
     def __init__(self, storage: Engine, clock: Clock) -> None:
         self._storage = storage
         self._clock = clock
-        self._users = UrgentState(storage, USERS)
-        self._used = UrgentState(storage, USED_SECRETS)
+        self._users = UrgentState(storage, STORED_USER)
+        self._used = UrgentState(storage, USED_SECRET)
         self._unsynced: set[str] = set()  # hashes in y/ that a crash could still undo
 
     def __contains__(self, name: str) -> bool:

@@ -16,6 +16,7 @@ from highway.broker.logs.router import Router
 from highway.broker.turns import let_others_run
 from highway.coroutines import answer_to, run, wait_for
 from highway.storage import ORDER
+from highway.stored_keys import MESSAGE_COPY
 
 from .feed import SharedFeed
 
@@ -39,7 +40,7 @@ class SharedAwaitedMessages(AwaitedMessages):
 
     def follow(self, key: bytes, value: bytes | None) -> None:
         """Apply the change of a key `k/` or `K/` by another node. Store it again if it lacks what this one has added."""
-        if key.startswith(b"k/"):
+        if key.startswith(MESSAGE_COPY):
             self._core.store(self._copies.merge(key, value))
         elif value is not None:
             self._core.store(self._router.harmless_gaps.merge(key, value))

@@ -24,9 +24,10 @@ from highway.broker.core import Core
 from highway.broker.sessions.stored_format import decode_offsets, encode_offsets, group_key
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import KeyValues, RevisedValues
+from highway.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, SETTLED, SUBSCRIPTION
 
-GROUPS = b"c/group\0"  # the key of claims continues with the log, NUL, and the source of the group
-_SETTLED = b"j/\0"  # a key of the state continues with the node, NUL, and the key of the claims
+GROUPS = COMPARED + b"group\0"  # the key of claims continues with the log, NUL, and the source of the group
+_SETTLED = SETTLED + b"\0"  # a key of the state continues with the node, NUL, and the key of the claims
 
 Ranges = list[list[int]]  # each is [start, end]
 
@@ -104,7 +105,7 @@ def decode_settled(value: bytes | None) -> set[int]:
 
 def stored_groups(meta: KeyValues) -> set[bytes]:
     """Return the groups that stored sessions belong to, at any node or on their way to another one."""
-    return {json.loads(value)["source"].encode() for key, value in meta.items(b"u/") if SHARE_PREFIX in key}
+    return {json.loads(value)["source"].encode() for key, value in meta.items(SUBSCRIPTION) if SHARE_PREFIX in key}
 
 
 def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]) -> None:
@@ -124,12 +125,12 @@ def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]
 
 def to_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     """Return the stored state of a single broker as several nodes store it."""
-    found = {key: value for key, value in state.items() if not key.startswith((b"g/", b"h/"))}
+    found = {key: value for key, value in state.items() if not key.startswith((GROUP_POSITION, GROUP_HISTORY))}
     for key, value in state.items():
-        if key.startswith(b"g/"):
+        if key.startswith(GROUP_POSITION):
             source, log = key[2:].rsplit(b"\0", 1)
             position, *returned = decode_offsets(value)
-            (history_until,) = decode_offsets(state.get(b"h" + key[1:]) or bytes(8))
+            (history_until,) = decode_offsets(state.get(GROUP_HISTORY + key[2:]) or bytes(8))
             found[GROUPS + log + b"\0" + source] = Claims(position, returned, history_until, {}).encode()
     return found
 
@@ -144,5 +145,5 @@ def from_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
             returned = claims.left_by(claims.claimed, key, state)
             found[group_key(source, log.decode())] = encode_offsets(claims.next, *returned)
             if claims.history_until:
-                found[group_key(source, log.decode(), b"h")] = encode_offsets(claims.history_until)
+                found[group_key(source, log.decode(), GROUP_HISTORY)] = encode_offsets(claims.history_until)
     return found

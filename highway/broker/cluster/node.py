@@ -7,8 +7,6 @@ from functools import partial
 from typing import NamedTuple, cast
 
 from highway.broker.access.authentication import Login
-from highway.broker.access.bans import BANS
-from highway.broker.access.stored_users import USERS
 from highway.broker.awaited_messages import AwaitedMessages
 from highway.broker.connections.admission import Admission
 from highway.broker.connections.all_sessions import Sessions
@@ -24,6 +22,16 @@ from highway.broker.publishing.retained import Retained
 from highway.coroutines import answer_to, run, wait_for
 from highway.errors import ProtocolError
 from highway.storage import Cluster, Engine, Log, Wish
+from highway.stored_keys import (
+    BAN,
+    DELAYED_RETAINED,
+    HARMLESS_GAP,
+    MESSAGE_COPY,
+    PRODUCER,
+    RETAINED_MESSAGE,
+    SESSION,
+    STORED_USER,
+)
 
 from .awaited_messages import SharedAwaitedMessages
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
@@ -225,21 +233,21 @@ class ClusterPeers(Peers):
         removed_users = set()
         for key, value in puts:
             kind = key[:2]
-            if kind == BANS:
+            if kind == BAN:
                 self._admission.bans.note_stored(key)
                 self._core.scheduler.call_soon(self._admission.disconnect_banned)
-            elif kind == b"i/":
+            elif kind == PRODUCER:
                 self._dispatcher.producers.restore([(key, value)])
-            elif kind in (b"r/", b"d/"):
+            elif kind in (RETAINED_MESSAGE, DELAYED_RETAINED):
                 cast("SharedRetained", self._dispatcher.retained).follow(key, value)
-            elif kind in (b"k/", b"K/"):
+            elif kind in (MESSAGE_COPY, HARMLESS_GAP):
                 self._awaited.follow(key, value)
             elif key.startswith(GROUPS):
                 group = self._sessions.groups.get(source_of(key))
                 feed = self._router.logs.feeds.get(log_of(key))
                 if group is not None and feed in group.cursors:
                     group.cursors[feed].wake()
-            elif kind == USERS and value is None:
+            elif kind == STORED_USER and value is None:
                 removed_users.add(key[2:].decode())
             for prefix, changed in self._followers.items():
                 if key.startswith(prefix):
@@ -253,7 +261,7 @@ class ClusterPeers(Peers):
     async def _continue_sessions(self, when: Callable[[Callable[[], None]], object]) -> None:
         """Continue the sessions and wills that this node has got from one that is gone, as soon as `when` calls back."""
         await wait_for(when)
-        stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(b"s/")]
+        stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(SESSION)]
         missing = [client_id for client_id in stored if client_id not in self._sessions]
         self._loading += 1
         await self._core.for_each(missing, self._handover.load_if_here)

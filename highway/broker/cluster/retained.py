@@ -15,6 +15,7 @@ from highway.broker.publishing.retained import Retained
 from highway.broker.sessions.stored_format import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
 from highway.coroutines import run, wait_for
 from highway.storage import PLACED
+from highway.stored_keys import RETAINED_MESSAGE
 
 _SETTLE_S = 1.0  # between two times at which due changes are stored
 
@@ -51,7 +52,7 @@ class SharedRetained(Retained):
 
     def follow(self, key: bytes, value: bytes | None) -> None:
         """Apply the change of a key `r/` or `d/` that the engine reports."""
-        if key.startswith(b"r/"):
+        if key.startswith(RETAINED_MESSAGE):
             if not self._stale:
                 # Most changes come with the messages of their log before that, and then have an offset.
                 self._core.scheduler.call_soon(self._refresh)

@@ -12,6 +12,7 @@ from highway.broker.connections.all_sessions import Sessions
 from highway.broker.core import Core
 from highway.errors import StorageError
 from highway.storage import Cluster, Wish
+from highway.stored_keys import WILL
 
 from .handover import Handover
 
@@ -64,7 +65,7 @@ class SessionShares:
         movable = (
             client_id
             for client_id, session in sessions.items()
-            if session.connection is None and meta.get(b"w/" + client_id.encode()) is None
+            if session.connection is None and meta.get(WILL + client_id.encode()) is None
         )
         some = list(islice(movable, min(_AT_ONCE, int(len(sessions) - mean), int(mean - least) + 1)))
         return bool(some and await self._cluster.call(node, "take", some, _TAKE_S))

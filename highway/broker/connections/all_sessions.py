@@ -26,6 +26,7 @@ from highway.broker.sessions.session import Session
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicCache
 from highway.coroutines import run
+from highway.stored_keys import UNRELEASED
 
 from .stored_sessions import load_sessions
 
@@ -132,7 +133,7 @@ class Sessions(dict[str, Session]):
     def forget_received(self, puts: Puts) -> None:
         """Forget the QoS 2 messages whose packet ids are in `puts`, because these changes were not stored."""
         for key, _ in puts:
-            session = self.get(key[2:-3].decode()) if key.startswith(b"q/") else None
+            session = self.get(key[2:-3].decode()) if key.startswith(UNRELEASED) else None
             if session is not None:
                 session.forget_received(int.from_bytes(key[-2:], "big"))
 

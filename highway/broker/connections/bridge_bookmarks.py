@@ -12,7 +12,6 @@ from highway.broker.extensions.bookmarks import (
     MAX_BOOKMARK_CHARS,
     MAX_VISIT_CHARS,
     REFUSED,
-    SECRET_KEY,
     VISIT,
     VISITED,
     Bookmark,
@@ -31,6 +30,7 @@ from highway.errors import OffsetNotFoundError, StorageError
 from highway.mqtt import Properties, ReasonCode, SubackPacket, SubscribePacket
 from highway.mqtt.topics import intersection, matches
 from highway.storage import RETENTION, Gap, Log, RecordBatch
+from highway.stored_keys import BOOKMARK_SECRET
 
 # A restore to a backup from before so many starts is only recognised by the time.
 NAMED_GENERATIONS = 4
@@ -56,10 +56,10 @@ def note_visit(session: Session, connect: Properties) -> None:
 
 
 def _secret(core: Core) -> bytes:
-    secret = core.storage.meta.get(SECRET_KEY)
+    secret = core.storage.meta.get(BOOKMARK_SECRET)
     if secret is None:
         secret = secrets.token_bytes(32)
-        core.store([(SECRET_KEY, secret)])
+        core.store([(BOOKMARK_SECRET, secret)])
     return secret
 
 

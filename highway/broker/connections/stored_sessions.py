@@ -22,6 +22,7 @@ from highway.broker.sessions.stored_format import decode_offsets, parse_row
 from highway.broker.upgrades import SessionUpgrade, is_stored_plain
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import Durability
+from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION, IN_FLIGHT, POSITION, SESSION, SUBSCRIPTION, UNRELEASED
 
 
 def load_sessions(groups: Groups) -> dict[str, Session]:
@@ -30,11 +31,14 @@ def load_sessions(groups: Groups) -> dict[str, Session]:
     Sessions that other nodes keep are left out. `enter_logs` adds positions in further logs.
     """
     storage = groups.core.storage
-    stored = {key[2:].decode(): value for key, value in storage.meta.items(b"s/") if storage.keeps(key)}
+    stored = {key[2:].decode(): value for key, value in storage.meta.items(SESSION) if storage.keeps(key)}
     sessions = _load(groups, stored)
     # After a crash, the positions of groups without members may still be stored.
     puts: Puts = [
-        (key, None) for kind in (b"g/", b"h/") for key, _ in storage.meta.items(kind) if _group(key) not in groups
+        (key, None)
+        for kind in (GROUP_POSITION, GROUP_HISTORY)
+        for key, _ in storage.meta.items(kind)
+        if _group(key) not in groups
     ]
     groups.core.store(puts, Durability.FAST)
     return sessions
@@ -43,7 +47,7 @@ def load_sessions(groups: Groups) -> dict[str, Session]:
 def load_foreign_session(groups: Groups, client_id: str) -> Session | None:
     """Return the session of a client that was connected to another node, or None if there is none."""
     name = client_id.encode()
-    value = groups.core.storage.meta.get(b"s/" + name)
+    value = groups.core.storage.meta.get(SESSION + name)
     return None if value is None else _load(groups, {client_id: value}, name + b"\0")[client_id]
 
 
@@ -71,7 +75,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
         if "notices" in row or "held" in row:
             rows_with_more.append((session, row))
 
-    for owner, row in _subscription_rows(meta.items(b"u/" + prefix), sessions):
+    for owner, row in _subscription_rows(meta.items(SUBSCRIPTION + prefix), sessions):
         _load_subscription(owner, row, groups, upgrade)
     _load_cursors(groups, sessions, prefix)
     if not prefix:
@@ -100,7 +104,7 @@ def _subscription_rows(
 
 
 def _load_cursors(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:
-    for key, value in groups.core.storage.meta.items(b"p/" + prefix):
+    for key, value in groups.core.storage.meta.items(POSITION + prefix):
         client_id, log, source = key[2:].split(b"\0", 2)
         session = sessions.get(client_id.decode())
         reader = session.subscriptions.reader_with(source) if session else None
@@ -161,13 +165,13 @@ def _load_options(reader: SessionReader, row: dict[str, Any]) -> None:
 
 def _load_groups(groups: Groups) -> None:
     meta = groups.core.storage.meta
-    for key, value in meta.items(b"g/"):
+    for key, value in meta.items(GROUP_POSITION):
         source, log = key[2:].rsplit(b"\0", 1)
         group, feed = groups.get(source), groups.router.logs.feeds.get(log.decode())
         if group is not None and feed is not None:
             offsets = decode_offsets(value)
             position, *returned = offsets
-            (history_until,) = decode_offsets(meta.get(b"h" + key[1:]) or bytes(8))
+            (history_until,) = decode_offsets(meta.get(GROUP_HISTORY + key[2:]) or bytes(8))
             cursor = group.place(feed, position, returned)
             cursor.note_stored(offsets)
             cursor.set_history_until(history_until)
@@ -177,7 +181,7 @@ def _load_packet_ids(groups: Groups, sessions: dict[str, Session], prefix: bytes
     meta = groups.core.storage.meta
     entries: dict[Session, list[tuple[int, Entry]]] = {}
     ended: dict[tuple[Session, bytes, str], SessionCursor] = {}  # of subscriptions that have ended
-    for key, value in meta.items(b"o/" + prefix):
+    for key, value in meta.items(IN_FLIGHT + prefix):
         client, packet_id = key[2:-3], int.from_bytes(key[-2:], "big")
         session = sessions.get(client.decode())
         entry = None if session is None else _load_entry(session, groups, value, ended)
@@ -186,7 +190,7 @@ def _load_packet_ids(groups: Groups, sessions: dict[str, Session], prefix: bytes
             cursor, _, _ = entry
             if isinstance(cursor, GroupCursor):
                 cursor.reader.add_holder(session, is_active=False)
-    for key, value in meta.items(b"q/" + prefix):
+    for key, value in meta.items(UNRELEASED + prefix):
         session = sessions.get(key[2:-3].decode())
         if session is not None:
             session.note_received(int.from_bytes(key[-2:], "big"), value)

@@ -29,7 +29,6 @@ VISITED = "bridge-visited"
 BOOKMARK = "bridge-bookmark"
 REFUSED = "bridge-bookmark-refused"
 
-SECRET_KEY = b"T/"
 MAX_VISIT_CHARS = 32
 MAX_BOOKMARK_CHARS = 60_000  # it is one user property; that is about 2,500 logs
 _SIGNATURE_CHARS = 32

@@ -20,8 +20,8 @@ from contextlib import suppress
 
 from highway.errors import StorageError
 from highway.storage import Engine
+from highway.stored_keys import GENERATIONS
 
-GENERATIONS_KEY = b"G/"
 # Older generations become part of the first one. Their messages would be stored again if they were sent again.
 MAX_GENERATIONS = 1000
 _NEVER_MS = 1 << 63
@@ -40,7 +40,7 @@ class Generations:
         self._unstored: bytes | None = None  # the list, until this generation has its first message
 
     def _stored(self) -> bytes | None:
-        return self._storage.meta.get(GENERATIONS_KEY)
+        return self._storage.meta.get(GENERATIONS)
 
     def name_at(self, commit_ms: int) -> str:
         """Return the generation of a message."""
@@ -68,7 +68,7 @@ class Generations:
         self._unstored = json.dumps(rows).encode()
         self._begins_ms = [begin_ms for begin_ms, _ in rows]
         self.names = [name for _, name in rows]
-        if storage.meta.get(GENERATIONS_KEY) is None:
+        if storage.meta.get(GENERATIONS) is None:
             with suppress(StorageError):  # a read-only disk takes no messages either
                 self.store()  # other brokers know this one by the first name
 
@@ -79,5 +79,5 @@ class Generations:
         because a broker that keeps crashing would leave a journal file each time.
         """
         if self._unstored is not None:
-            self._storage.put([(GENERATIONS_KEY, self._unstored)])
+            self._storage.put([(GENERATIONS, self._unstored)])
             self._unstored = None

@@ -15,10 +15,11 @@ from highway.broker.core import Core, Puts
 from highway.broker.settings import TopicEntry
 from highway.log_lines import about
 from highway.storage import Log
+from highway.stored_keys import ENTRIES
 
 logger = logging.getLogger("highway.broker")
 
-KEY = b"e/delays"
+KEY = ENTRIES + b"delays"
 _AS_LOG = -1  # in place of the delay of a span
 
 

@@ -27,6 +27,7 @@ from highway.broker.access.authorisation import is_all_reserved
 from highway.broker.core import Puts
 from highway.broker.topic_tables import TopicMap
 from highway.storage import KeyValues
+from highway.stored_keys import FORMER_LOG
 
 from .feed import Feed, FormerLog
 
@@ -38,7 +39,7 @@ class AllFormerLogs:
 
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
         self._known: TopicMap[dict[bytes, FormerLog]] = TopicMap()  # by stored key
-        for key, value in meta.items(b"f/"):
+        for key, value in meta.items(FORMER_LOG):
             log, rest = key[2:].split(b"\0", 1)
             feed = feeds.get(log.decode())
             if feed is not None:
@@ -55,7 +56,8 @@ class AllFormerLogs:
         """
         feed, topic_filter, end = former
         offset = end.to_bytes(_OFFSET_BYTES, "big")
-        key = b"f/%b\0%b%b" % (feed.log.name.encode(), bytes(_OFFSET_BYTES) if returns else offset, topic_filter)
+        prefix = FORMER_LOG + feed.log.name.encode()
+        key = b"%b\0%b%b" % (prefix, bytes(_OFFSET_BYTES) if returns else offset, topic_filter)
         if topic_filter not in self._known:
             self._known.set(topic_filter, {})
         self._known[topic_filter][key] = former

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 
 from highway.broker.core import Puts
 from highway.storage import KeyValues
+from highway.stored_keys import HARMLESS_GAP
 
 from .feed import Feed
 
-PREFIX = b"K/"
 MAX_FILTER_BYTES = 32 * 1024  # of the exceptions of one log
 
 
@@ -33,7 +33,7 @@ def _begin_at(log: str, known: _Range, start: int) -> Puts:
     known.start = max(known.start, start)
     known.exceptions = {name: offset for name, offset in known.exceptions.items() if offset > known.start}
     exceptions = {name.decode(): offset for name, offset in known.exceptions.items()}
-    return [(PREFIX + log.encode(), json.dumps([known.start, known.end, exceptions]).encode())]
+    return [(HARMLESS_GAP + log.encode(), json.dumps([known.start, known.end, exceptions]).encode())]
 
 
 class HarmlessGaps:
@@ -41,12 +41,12 @@ class HarmlessGaps:
 
     def __init__(self, meta: KeyValues) -> None:
         self._ranges: dict[str, _Range] = {}
-        for key, value in meta.items(PREFIX):
+        for key, value in meta.items(HARMLESS_GAP):
             self.merge(key, value)
 
     def merge(self, key: bytes, value: bytes) -> Puts:
         """Take a stored range, and keep the exceptions that it lacks."""
-        log, (start, end, exceptions) = key.removeprefix(PREFIX).decode(), json.loads(value)
+        log, (start, end, exceptions) = key.removeprefix(HARMLESS_GAP).decode(), json.loads(value)
         stored = _Range(start, end, {name.encode(): offset for name, offset in exceptions.items()})
         known = self._ranges.setdefault(log, _Range())
         known.end = max(known.end, end)

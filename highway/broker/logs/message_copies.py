@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from io import BytesIO
 
 from highway.storage import KeyValues, Record
+from highway.stored_keys import MESSAGE_COPY
 
 from .feed import Feed
 
-_PREFIX = b"k/"
 _OFFSET_BYTES = 8
 _HEAD = struct.Struct(">BQHHI")
 _COPY_BYTES = 200  # that a copy counts in addition to its content
@@ -72,12 +72,12 @@ class MessageCopies:
         self.size = 0  # in bytes
         self._logs: dict[Feed, _OfLog] = {}
         self._feeds = feeds
-        for key, value in meta.items(_PREFIX):
+        for key, value in meta.items(MESSAGE_COPY):
             self.merge(key, value)
 
     def merge(self, key: bytes, value: bytes | None) -> list[tuple[bytes, bytes | None]]:
         """Take a stored change; return what to store if the message is kept for further filters here."""
-        log, _, number = key[len(_PREFIX) :].partition(b"\0")
+        log, _, number = key[len(MESSAGE_COPY) :].partition(b"\0")
         feed, offset = self._feeds.get(log.decode()), int.from_bytes(number, "big")
         if feed is None:
             return []
@@ -142,4 +142,4 @@ class MessageCopies:
 
 
 def _key(feed: Feed, offset: int) -> bytes:
-    return b"%b%b\0%b" % (_PREFIX, feed.log.name.encode(), offset.to_bytes(_OFFSET_BYTES, "big"))
+    return b"%b%b\0%b" % (MESSAGE_COPY, feed.log.name.encode(), offset.to_bytes(_OFFSET_BYTES, "big"))

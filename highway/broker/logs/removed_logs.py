@@ -13,11 +13,11 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from highway.broker.core import Core, Puts
+from highway.stored_keys import REMOVED_LOG
 
 from .feed import Feed
 
 MAX_REMOVED = 10_000
-_PREFIX = b"N/"
 
 
 class Removed(NamedTuple):
@@ -39,10 +39,11 @@ class RemovedLogs:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        stored = dict(core.storage.meta.items(_PREFIX))
-        self.forgotten_ms = int.from_bytes(stored.pop(_PREFIX, b""), "big")
+        stored = dict(core.storage.meta.items(REMOVED_LOG))
+        self.forgotten_ms = int.from_bytes(stored.pop(REMOVED_LOG, b""), "big")
         self._removed = deque(
-            (int.from_bytes(key[len(_PREFIX) :], "big"), Removed(*json.loads(stored[key]))) for key in sorted(stored)
+            (int.from_bytes(key[len(REMOVED_LOG) :], "big"), Removed(*json.loads(stored[key])))
+            for key in sorted(stored)
         )
 
     def add(self, feeds: Iterable[Feed]) -> Puts:
@@ -57,7 +58,7 @@ class RemovedLogs:
         while len(self._removed) > MAX_REMOVED:
             number, removed = self._removed.popleft()
             self.forgotten_ms = removed.removed_ms
-            puts += [(_key(number), None), (_PREFIX, self.forgotten_ms.to_bytes(8, "big"))]
+            puts += [(_key(number), None), (REMOVED_LOG, self.forgotten_ms.to_bytes(8, "big"))]
         return list(dict(puts).items())
 
     @property
@@ -71,4 +72,4 @@ class RemovedLogs:
 
 
 def _key(number: int) -> bytes:
-    return _PREFIX + number.to_bytes(8, "big")
+    return REMOVED_LOG + number.to_bytes(8, "big")

@@ -26,11 +26,12 @@ from highway.broker.core import Puts
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
 from highway.storage import KeyValues
+from highway.stored_keys import ENTRIES
 
 from .feed import FormerLog
 from .filter_cache import FilterCache
 
-KEY = b"e/layouts"
+KEY = ENTRIES + b"layouts"
 # With more, the oldest ones become one, in which all logs are read from their start. That costs a session which has
 # slept through all of them only time, and perhaps a needless notice.
 MAX_EPOCHS = 32

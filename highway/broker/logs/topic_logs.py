@@ -26,6 +26,7 @@ from highway.errors import DiskFullError
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_levels
 from highway.storage import Durability, Log, skip_gaps
+from highway.stored_keys import ENTRIES, LOG_FLOOR, LOG_ORIGIN
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays
@@ -39,9 +40,9 @@ from .subscription import Subscription
 
 logger = logging.getLogger("highway.broker")
 
-LAST_ENTRIES = b"e/"  # the key of the topic entries of the last run
-_FLOOR = b"n/"  # the key of `Logs._floor`, u64
-_ORIGIN = b"a/"  # the prefix of the key of `Feed.origin`, u64, for the log of a single topic
+LAST_ENTRIES = ENTRIES  # the key of the topic entries of the last run
+_FLOOR = LOG_FLOOR  # the key of `Logs._floor`, u64
+_ORIGIN = LOG_ORIGIN  # the prefix of the key of `Feed.origin`, u64, for the log of a single topic
 _OFFSET_BYTES = 8
 _BUILT_IN = (*RESERVED, BRIDGE_STATES, DOLLAR_TOPICS)  # their levels decide about logs, like those of the entries
 

@@ -16,8 +16,9 @@ from highway.broker.access.authorisation import ALARMS
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.publishing.dispatcher import Dispatcher
+from highway.stored_keys import SILENCE_ALARM
 
-_PREFIX = b"A/\0"
+_PREFIX = SILENCE_ALARM + b"\0"
 _RAISED = struct.Struct(">qqq")  # the last message, `silent_after`, and the time up to which no other one had come
 _URGENT = b"!"  # follows these fields if the alarm was urgent
 

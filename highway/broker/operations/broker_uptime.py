@@ -13,8 +13,8 @@ from contextlib import suppress
 from highway.broker.core import Core
 from highway.errors import StorageError
 from highway.storage import Durability
+from highway.stored_keys import UPTIME
 
-_KEY = b"L/"
 _TICK_S = 1.0
 BREAK_S = 3.0  # a run ends if the process is paused for longer, or takes no messages
 MAX_RUNS = 100
@@ -51,7 +51,7 @@ class Uptime:
         clock = self._core.clock
         now_ms = clock.now_ms()
         began_ms = now_ms - round((clock.monotonic() - self._began_at) * 1000)
-        stored = json.loads(self._core.storage.meta.get(_KEY) or b"[]")
+        stored = json.loads(self._core.storage.meta.get(UPTIME) or b"[]")
         earlier = [(start_ms, min(end_ms, began_ms)) for start_ms, end_ms in stored]
         return [*(run for run in earlier if run[1] - run[0] >= _MIN_RUN_MS), (began_ms, now_ms)]
 
@@ -78,4 +78,4 @@ class Uptime:
             (first_start_ms, first_end_ms), (start_ms, end_ms) = runs[:2]
             runs[:2] = [(start_ms - (first_end_ms - first_start_ms), end_ms)]
         with suppress(StorageError):  # the storage has reported it
-            storage.put([(_KEY, json.dumps(runs).encode())], Durability.FAST, sync_ms=sync_ms)
+            storage.put([(UPTIME, json.dumps(runs).encode())], Durability.FAST, sync_ms=sync_ms)

@@ -38,6 +38,7 @@ from highway.broker.upgrades import convert_producers, widen_window
 from highway.errors import ProtocolError, UnknownSequenceError
 from highway.mqtt import ReasonCode, publish_properties
 from highway.storage import Durability
+from highway.stored_keys import PRODUCER
 
 # Producers that are remembered. After as many others have published, a producer is forgotten, and messages that it
 # resends are stored again. 100,000 producers take about 20 MB, or 100 MB if all of them have many gaps.
@@ -45,6 +46,7 @@ MAX_PRODUCERS = 100_000
 MAX_PRODUCER_BYTES = 256
 # Sequences below the highest one that are remembered individually. They take up to 256 bytes, and none without gaps.
 WINDOW = 2048
+_PRODUCER_KEY = PRODUCER + b"%b\0%b"  # with the log and the producer
 _IS_WHOLE_WINDOW = 0x80
 MAX_GAPS = 8  # remembered gaps below these sequences, 16 bytes each
 # The blocks of a bridge that may have unacknowledged messages. Its older ones matter only after a restore or a seek.
@@ -222,7 +224,7 @@ class Producers:
         """Load the stored sequences."""
         meta = self._meta = core.storage.meta
         self._last: OrderedDict[bytes, StoredSequences] = OrderedDict()
-        for key, value in [*convert_producers(core), *meta.items(b"i/")]:
+        for key, value in [*convert_producers(core), *meta.items(PRODUCER)]:
             self._last[key] = StoredSequences.decode(value)
         self._recent_blocks: dict[bytes, list[bytes]] = {}  # keys by family, the last used one last
         self._old_blocks: OrderedDict[bytes, None] = OrderedDict()
@@ -285,7 +287,7 @@ class Producers:
     def restore(self, puts: Puts) -> None:
         """Use the stored sequences of the producers in `puts`: other nodes changed them, or `puts` were not stored."""
         for key, _ in puts:
-            if key.startswith(b"i/"):
+            if key.startswith(PRODUCER):
                 stored = self._meta.get(key)
                 self._last[key] = _NOTHING if stored is None else StoredSequences.decode(stored)
                 if stored is not None:
@@ -293,4 +295,4 @@ class Producers:
 
 
 def _key(log: str, producer: str) -> bytes:
-    return b"i/%b\0%b" % (log.encode(), producer.encode())
+    return _PRODUCER_KEY % (log.encode(), producer.encode())

@@ -25,6 +25,7 @@ from highway.broker.turns import TimerHandle
 from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import PublishPacket, Will, publish_first_byte
+from highway.stored_keys import WILL
 
 from .denials import Denial, note_denied
 from .dispatcher import Dispatcher
@@ -56,7 +57,7 @@ class Wills:
         A client that reconnects within `limits.will_grace` cancels its will. The clients in `connected` are online.
         """
         grace_s = self._core.settings.will_grace_ms / 1000
-        for key, _ in self._core.storage.meta.items(b"w/"):
+        for key, _ in self._core.storage.meta.items(WILL):
             client_id = key[2:].decode()
             if client_id not in connected and client_id not in self._timers:
                 self.connection_lost(client_id, sessions.get(client_id), grace_s)
@@ -205,7 +206,7 @@ def _excess(will: Will) -> int:
 
 
 def _key(client_id: str) -> bytes:
-    return b"w/" + client_id.encode()
+    return WILL + client_id.encode()
 
 
 def encode_will(will: Will, user: str | None, listener: str = "", *, is_claimed: bool = False) -> bytes:

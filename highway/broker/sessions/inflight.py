@@ -23,6 +23,7 @@ from highway.broker.memory_budget import USUAL_BYTES
 from highway.broker.message import Message
 from highway.broker.small_mappings import NO_ITEMS
 from highway.storage import Durability
+from highway.stored_keys import IN_FLIGHT
 
 from .stored_format import packet_key
 
@@ -375,14 +376,14 @@ class Inflight:
     def put(self, packet_id: int) -> tuple[bytes, bytes]:
         self.stored = self.stored or {}
         self.stored[packet_id] = None
-        return packet_key(b"o", self._client_id, packet_id), encode_entry(self._unpack(packet_id))
+        return packet_key(IN_FLIGHT, self._client_id, packet_id), encode_entry(self._unpack(packet_id))
 
     def acknowledged_puts(self, packet_ids: Iterable[int]) -> Puts:
         """Return the changes that delete the stored messages that are acknowledged now."""
         done = self.stored.keys() & packet_ids
         for packet_id in done:
             del self.stored[packet_id]
-        return [(packet_key(b"o", self._client_id, packet_id), None) for packet_id in done]
+        return [(packet_key(IN_FLIGHT, self._client_id, packet_id), None) for packet_id in done]
 
 
 # Shared by the offline sessions without a message in flight; nothing may be added. It has no next packet id.

@@ -13,36 +13,20 @@
                                              offset below it that must be delivered again
     h/<share name and filter> NUL <log>      u64: messages below it were stored before the group began; members need the
                                              right to replay for them
-    j/ NUL <node> NUL <key of claims>        in a cluster, which has no g/ and h/: see `cluster.claims`
     q/<client id> NUL <packet id, 2 B>       a received QoS 2 message that is not released
-    w/<client id>                            the will of a connection: see `wills`
     d/<log> NUL <offset u64>                 a message with RETAIN in a delayed log, until subscribers may see it: topic
                                              length u16, topic, then like r/; no payload if it deletes the retained
                                              message
-    e/, f/<log> NUL <offset u64><filter>     topic entries, and former logs: see `topic_logs` and `former_logs`
-    e/layouts, e/delays                      see `routing_epochs` and `delays`
+    w/<client id>                            the will of a connection: see `wills`
+    f/<log> NUL <offset u64><filter>         former logs: see `former_logs`
     i/<log> NUL <producer>                   sequences of a producer that are stored: see `requests`
-    a/<log>                                  u64: the offset at which the log of a single topic began
     k/<log> NUL <offset u64>                 a message that sessions wait for, beyond retention: see `logs.message_copies`
-    K/<log>                                  deleted offsets in which subscriptions lost nothing: see `logs.harmless_gaps`
-    x/<kind> NUL <name>                      a ban (JSON): see `bans`
-    Y/<user>, y/<user>                       a user that was made over the API: see `stored_users`
-    n/                                       u64: end of the logs that were removed; new logs begin above it
-    N/                                       the last of these logs: see `logs.removed_logs`
-    b/, B/, D/                               bridges and sinks: see `highway.forwarding.positions` and `bridge.upgrades`
-    R/                                       retained topics of a bridge: see `highway.bridge.remote_values`
-    C/                                       what bridges fetch: see `highway.bridge.bookmarks` and `bridge.set_aside`
-    U/                                       retained values that a bridge fetches again: see `bridge.retained_refresh`
-    G/                                       see `generations`
-    T/                                       see `extensions.bookmarks`
-    A/, L/                                   silent sensors: see `operations.alarms` and `operations.broker_uptime`
-    V/                                       alarms on values: see `highway.alarms.values`
-    m/migration                              a copy of another broker's data: see `highway.migration`
     r/<topic>                                the retained message: QoS u8, properties length u16, commit time ms u64;
                                              with QoS bit 7, client id length u16 and client id of the publisher;
                                              properties, payload
 
-`upgrades` has the keys and fields that only earlier releases have stored.
+A cluster has no g/ and h/: see `cluster.claims`. `highway.stored_keys` lists all other keys, and `upgrades` has the keys
+and fields that only earlier releases have stored.
 
 Client ids, log names, filters and sources can't contain a NUL. Each subscription has its own key, so that the cost of a
 SUBSCRIBE does not depend on the number of existing subscriptions.
@@ -60,11 +44,24 @@ from pydantic_core import from_json, to_json
 from highway.broker.core import Puts
 from highway.broker.message import Message
 from highway.storage import KeyValues, LostState
+from highway.stored_keys import (
+    DELAYED_RETAINED,
+    GROUP_POSITION,
+    HARMLESS_GAP,
+    IN_FLIGHT,
+    POSITION,
+    RETAINED_MESSAGE,
+    SUBSCRIPTION,
+    UNRELEASED,
+    describe,
+)
 
 _OFFSET = struct.Struct(">Q")
 _RETAINED = struct.Struct(">BHQ")
 _LENGTH = struct.Struct(">H")
 _HAS_PUBLISHER = 0x80  # of the QoS byte of a retained message
+_POSITION_KEY = POSITION + b"%b\0%b\0%b"
+_DELAYED_KEY = DELAYED_RETAINED + b"%b\0%b"
 
 
 def as_json(value: dict[str, Any]) -> bytes:
@@ -81,22 +78,22 @@ def parse_row(value: bytes | None) -> dict[str, Any]:
 
 def subscription_key(client_id: str, name: bytes) -> bytes:
     """Return the key of a subscription."""
-    return b"u/%b\0%b" % (client_id.encode(), name)
+    return SUBSCRIPTION + b"%b\0%b" % (client_id.encode(), name)
 
 
 def position_key(client_id: str, log: str, source: bytes) -> bytes:
     """Return the key of a reader's position in a log."""
-    return b"p/%b\0%b\0%b" % (client_id.encode(), log.encode(), source)
+    return _POSITION_KEY % (client_id.encode(), log.encode(), source)
 
 
-def group_key(source: bytes, log: str, prefix: bytes = b"g") -> bytes:
-    """Return the key of a group's position in a log; with the prefix `h`, of the end of its history."""
-    return b"%b/%b\0%b" % (prefix, source, log.encode())
+def group_key(source: bytes, log: str, prefix: bytes = GROUP_POSITION) -> bytes:
+    """Return the key of a group's position in a log; with GROUP_HISTORY, of the end of its history."""
+    return b"%b%b\0%b" % (prefix, source, log.encode())
 
 
 def packet_key(prefix: bytes, client_id: str, packet_id: int) -> bytes:
-    """Return the key of a message in flight (prefix `o`), or of a received QoS 2 message (`q`)."""
-    return b"%b/%b\0%b" % (prefix, client_id.encode(), packet_id.to_bytes(2, "big"))
+    """Return the key of a message in flight (IN_FLIGHT), or of a received QoS 2 message (UNRELEASED)."""
+    return b"%b%b\0%b" % (prefix, client_id.encode(), packet_id.to_bytes(2, "big"))
 
 
 def encode_offsets(*offsets: int) -> bytes:
@@ -114,7 +111,7 @@ def retained_put(message: Message) -> tuple[bytes, bytes | None]:
 
     3.1.1 [MQTT-3.3.1-10], 5.0 [MQTT-3.3.1-6]
     """
-    return b"r/" + message.topic_name, _encode_retained(message) if message.payload else None
+    return RETAINED_MESSAGE + message.topic_name, _encode_retained(message) if message.payload else None
 
 
 def _encode_retained(message: Message) -> bytes:
@@ -136,18 +133,18 @@ def _decode_retained(topic_name: bytes, value: bytes) -> Message:
 
 def read_retained(meta: KeyValues, topic_name: bytes) -> Message:
     """Return the stored retained message of a topic; the payload is empty if there is none."""
-    value = meta.get(b"r/" + topic_name)
+    value = meta.get(RETAINED_MESSAGE + topic_name)
     return Message(topic_name, b"", 0, True, b"") if value is None else _decode_retained(topic_name, value)
 
 
 def load_retained(meta: KeyValues) -> Iterator[Message]:
     """Yield the stored retained messages."""
-    for key, value in meta.items(b"r/"):
+    for key, value in meta.items(RETAINED_MESSAGE):
         yield _decode_retained(key[2:], value)
 
 
 def _delayed_key(log: str, offset: int) -> bytes:
-    return b"d/%b\0%b" % (log.encode(), _OFFSET.pack(offset))
+    return _DELAYED_KEY % (log.encode(), _OFFSET.pack(offset))
 
 
 def delayed_put(message: Message, log: str, offset: int) -> tuple[bytes, bytes]:
@@ -163,7 +160,7 @@ def delayed_drop(log: str, offset: int) -> tuple[bytes, None]:
 
 def load_delayed(meta: KeyValues) -> Iterator[tuple[str, int, Message]]:
     """Yield (log, offset, message) for each message that `delayed_put` stored, by log and offset."""
-    for key, value in sorted(meta.items(b"d/")):
+    for key, value in sorted(meta.items(DELAYED_RETAINED)):
         yield decode_delayed(key, value)
 
 
@@ -184,50 +181,6 @@ def decode_delayed(key: bytes, value: bytes) -> tuple[str, int, Message]:
 #
 # Lost subscriptions or wills, for example, can't be restored. `warning` reports them.
 
-# By the first two bytes of the key. The other parts of the key, which are separated by NUL, replace the braces.
-_NAMES = {
-    b"s/": "session of {}",
-    b"u/": "subscription of {} to {}",
-    b"p/": "position of {} in log {}",
-    b"o/": "message in flight to {}",
-    b"g/": "position of {} in log {}",
-    b"q/": "QoS 2 packet id of {}",
-    b"w/": "will of {}",
-    b"d/": "delayed retained message of log {}",
-    b"r/": "retained message of {}",
-    b"i/": "sequences of a producer in log {}",
-    b"P/": "sequences of a producer in log {}",  # as an earlier version stored them
-    b"t/": "time of earlier runs",
-    b"e/": "topic entries of the last run",
-    b"f/": "note of older topics in log {}",
-    b"F/": "note that log {} stores topic {}",
-    b"h/": "history of {} in log {}",
-    b"a/": "first offset of log {}",
-    b"G/": "generation of the logs",
-    b"T/": "secret of bookmarks",
-    b"C/": "bookmarks or refused message of bridge {}",
-    b"U/": "outdated retained values of bridge {}",
-    b"x/": "ban of {} {}",
-    b"Y/": "stored user {}",
-    b"y/": "secret that user {} has used",
-    b"k/": "kept message of log {}",
-    b"K/": "note of harmless deletions in log {}",
-    b"n/": "end of the logs that were removed",
-    b"N/": "record of a removed log",
-    b"A/": "alarm of a silent sensor",
-    b"V/": "state of the alarms on values",
-    b"L/": "times at which sensors could be heard",
-    b"c/": "shared {} of log {}",
-    b"j/": "settled messages of a group",
-    b"m/": "mark of highway migrate",
-}
-
-
-def describe(key: bytes) -> str:
-    """Return a readable description of a key of the stored state."""
-    parts = key[2:].decode(errors="replace").split("\0")
-    return _NAMES.get(key[:2], "unknown key").format(*parts, "", "")
-
 
 def warning(lost: LostState, shown: int) -> str:
     """Return a sentence that names up to `shown` items that may be old, or "" if nothing is lost."""
@@ -244,15 +197,15 @@ def cautious_puts(meta: KeyValues, lost: LostState) -> Puts:
 
     As a result, some messages are sent or stored again.
     """
-    puts: Puts = [(key, None) for key in lost.keys if key.startswith(b"q/")]
-    puts += [(key, None) for key, _ in meta.items(b"K/")]  # the copies that they rely on may be lost
-    clients = {key[2:-3] for key in lost.keys if key.startswith(b"o/")}
+    puts: Puts = [(key, None) for key in lost.keys if key.startswith(UNRELEASED)]
+    puts += [(key, None) for key, _ in meta.items(HARMLESS_GAP)]  # the copies that they rely on may be lost
+    clients = {key[2:-3] for key in lost.keys if key.startswith(IN_FLIGHT)}
     for key, earlier in lost.earlier.items():
         now = meta.get(key)
         if earlier is None or now is None:
             continue
-        is_position = key.startswith(b"p/") and (lost.unknown or key[2:].split(b"\0")[0] in clients)
-        if is_position or (key.startswith(b"g/") and (lost.unknown or clients)):
+        is_position = key.startswith(POSITION) and (lost.unknown or key[2:].split(b"\0")[0] in clients)
+        if is_position or (key.startswith(GROUP_POSITION) and (lost.unknown or clients)):
             # Combine both positions into one from which everything is sent that either of them would send.
             (first, *again), (other, *more) = decode_offsets(earlier), decode_offsets(now)
             position = min(first, other)

@@ -41,6 +41,7 @@ from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.intact_frames import intact_ranges
 from highway.storage.segment.segment import SEGMENT_SUFFIX, Segment
 from highway.storage.settings import StorageSettings
+from highway.stored_keys import REPAIR
 
 from .findings import Finding, Verification
 from .verification import list_files, verify
@@ -91,7 +92,7 @@ def repair(
             return RepairResult(before, before, None)
         _prepare(layout, todo, filesystem)
     # Deleting this missing key counts as a change, so that a new snapshot is written.
-    new_snapshot = [(b"\0repair", None)] if any(found.kind == "snapshot" for found in todo) else []
+    new_snapshot = [(REPAIR, None)] if any(found.kind == "snapshot" for found in todo) else []
     with closing(open_quietly(layout, filesystem, rebuild=True)) as storage:
         storage.put([*restore(storage.meta, storage.report.lost_state), *new_snapshot])
         _fix(storage, todo, filesystem)

@@ -26,6 +26,7 @@ from crc32c import crc32c
 from highway.errors import CorruptionError
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import numbered, numbers_of, read_file, replace_file
+from highway.stored_keys import Trait, prefixes_with
 
 from .packed_values import PackedValues
 
@@ -35,7 +36,6 @@ _HEADER = struct.Struct(">8sIIQQ")
 _LENGTHS = struct.Struct(">II")
 _CRC_BYTES = 4
 _KIND_BYTES = 2
-_PACKED_KINDS = (b"s/", b"u/", b"p/")  # sessions, subscriptions and positions
 _KEPT_SNAPSHOTS = 2
 _PART_BYTES = 256 * 1024  # written at once; encoding a whole snapshot would take four times its size in memory
 COPY_SUFFIX = ".copy"
@@ -56,7 +56,7 @@ class Meta:
     def __init__(self, values: dict[bytes, bytes] | None = None) -> None:
         self._kinds: defaultdict[bytes, dict[bytes, bytes] | PackedValues] = defaultdict(dict)
         self.update((values or {}).items())
-        for start in _PACKED_KINDS:
+        for start in prefixes_with(Trait.PACKED):
             self._kinds[start] = PackedValues(self._kinds[start].items())
 
     def get(self, key: bytes) -> bytes | None:

@@ -31,6 +31,7 @@ from crc32c import crc32c
 
 from highway.errors import CorruptionError
 from highway.storage.segment.records import RecordBatch
+from highway.stored_keys import BLOCK_COPY
 
 _FILE_MAGIC = b"HWJRNL\r\n"  # a transfer that converts line ends breaks it
 _FILE_FORMAT = 1
@@ -85,8 +86,7 @@ _RESERVE_ENTRY = struct.Struct(">BIQ")  # kind, log id, ceiling
 _LOG_HEAD = struct.Struct(">BI16sH")  # kind, log id, uuid, name length
 _SKIP_ENTRY = struct.Struct(">BIQQ")  # kind, log id, from offset, to offset
 # The copy of a block is stored as the deletion of a key that never exists, so that earlier versions ignore it.
-_BLOCK_KEY = b"\0block"
-_BLOCK_HEAD = struct.Struct(">6sIQQ")  # _BLOCK_KEY, log id, base offset of the segment, position
+_BLOCK_HEAD = struct.Struct(">6sIQQ")  # BLOCK_COPY, log id, base offset of the segment, position
 
 
 class FileHeader(NamedTuple):
@@ -267,7 +267,7 @@ def encode_skip(log_id: int, from_offset: int, to_offset: int) -> bytes:
 
 def encode_block(block: BlockEntry) -> bytes:
     """Return the entry with the copy of a block."""
-    head = _BLOCK_HEAD.pack(_BLOCK_KEY, block.log_id, block.base_offset, block.position)
+    head = _BLOCK_HEAD.pack(BLOCK_COPY, block.log_id, block.base_offset, block.position)
     return encode_put(head + block.data, None)
 
 
@@ -304,7 +304,7 @@ def decode_entry(body: bytes, position: int, path: str) -> tuple[Entry, int]:
         _, key_length = _DELETE_HEAD.unpack_from(body, position)
         start = position + _DELETE_HEAD.size
         key = body[start : start + key_length]
-        if key.startswith(_BLOCK_KEY):
+        if key.startswith(BLOCK_COPY):
             _, log_id, base_offset, block_position = _BLOCK_HEAD.unpack_from(key)
             return BlockEntry(log_id, base_offset, block_position, key[_BLOCK_HEAD.size :]), start + key_length
         return PutEntry(key, None), start + key_length

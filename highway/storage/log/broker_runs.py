@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from highway.storage.segment.records import Record
+from highway.stored_keys import TIME_KEYS
 
 # Keys in Meta; FORMAT.md describes the values.
-TIME_KEYS = b"t/"  # the prefix
-RUNS_KEY = b"t/runs"
-TRUST_KEY = b"t/trust"
+RUNS_KEY = TIME_KEYS + b"runs"
+TRUST_KEY = TIME_KEYS + b"trust"
 
 FIRST_MS = 1_735_689_600_000  # 2025: a clock that shows an earlier time is wrong
 TOLERANCE_MS = 60_000  # clocks that differ by less agree

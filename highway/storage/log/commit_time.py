@@ -21,10 +21,11 @@ from collections.abc import Callable
 
 from highway.clock import Clock
 from highway.log_lines import rfc3339
+from highway.stored_keys import TIME_KEYS
 
 from .broker_runs import FAR_MS, FIRST_MS, NEVER_MS, TOLERANCE_MS, Boot, Calendar, Run
 
-LAST_KEY = b"t/last"  # key in Meta: a commit time that no time in the stored state is later than
+LAST_KEY = TIME_KEYS + b"last"  # key in Meta: a commit time that no time in the stored state is later than
 
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
 _STEP_MS = 100  # a smaller difference may come from the time between reading two clocks

@@ -10,6 +10,7 @@ from highway.storage.disk.filesystem import is_full, is_shortage
 from highway.storage.gaps import CORRUPTION, Gap, close_gaps
 from highway.storage.recovery.failed_syncs import SyncError
 from highway.storage.settings import LogSettings
+from highway.stored_keys import REFUSED_DAMAGE
 
 _RANGE = struct.Struct(">QQ")
 _RESTART = "check the disk, owner and mode of its files, then restart the broker"
@@ -25,7 +26,7 @@ def is_local(error: Exception) -> bool:
 
 def refusal_key(name: str) -> bytes:
     """Return the key for the damage that a log found with `on_corruption: refuse`. A repair accepts it, and deletes the key."""
-    return b"\0refused/" + name.encode()
+    return REFUSED_DAMAGE + name.encode()
 
 
 def refused_ranges(meta: Meta, name: str) -> list[tuple[int, int]]:

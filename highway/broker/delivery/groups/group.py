@@ -50,6 +50,7 @@ from highway.broker.small_mappings import with_item, without
 from highway.mqtt import V5
 from highway.mqtt.topics import matches
 from highway.storage import Durability, Gap, Record
+from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION
 
 from .cursor import TURN_RECORDS, GroupCursor
 from .offline_members import OfflineMembers, Reading
@@ -356,7 +357,7 @@ class Group(Reader, Consumer):
             if offsets != cursor.stored:
                 log = cursor.feed.log.name
                 if cursor.history_until and not cursor.stored:
-                    puts.append((group_key(self.source, log, b"h"), encode_offsets(cursor.history_until)))
+                    puts.append((group_key(self.source, log, GROUP_HISTORY), encode_offsets(cursor.history_until)))
                 cursor.note_stored(offsets)
                 puts.append((group_key(self.source, log), encode_offsets(*offsets)))
         return puts
@@ -417,7 +418,11 @@ class Group(Reader, Consumer):
         return self.puts() if len(self.active_holders) <= MANY_HOLDERS else []
 
     def drop_puts(self, feeds: Iterable[Feed]) -> Puts:
-        return [(group_key(self.source, feed.log.name, prefix), None) for feed in feeds for prefix in (b"g", b"h")]
+        return [
+            (group_key(self.source, feed.log.name, prefix), None)
+            for feed in feeds
+            for prefix in (GROUP_POSITION, GROUP_HISTORY)
+        ]
 
     # Members.
 
