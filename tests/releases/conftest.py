@@ -1,3 +1,3 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.releases.details", "tests.releases.partners")
+pytest.register_assert_rewrite("tests.releases.details", "tests.releases.operations", "tests.releases.partners")

@@ -16,7 +16,7 @@ from tests.harness.commands import highway
 from tests.harness.raw_client import PUBREC
 from tests.harness.stored_state import unknown_keys
 from tests.jetstream.server import NatsServer
-from tests.releases import details, partners
+from tests.releases import details, operations, partners
 from tests.releases.declared import declared, exported_names
 from tests.releases.record import RELEASES
 from tests.releases.served import served
@@ -147,6 +147,12 @@ def test_a_sink_continues_at_the_positions_that_a_release_wrote_to_postgresql(ar
 def test_the_dates_and_the_doubt_of_the_runs_of_a_release_stay(archive, tmp_path):
     unpack(archive, tmp_path)
     partners.check_runs(tmp_path)
+
+
+@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/operations/*.tar.xz")), ids=name_of)
+def test_rotations_alarms_on_values_and_notifications_of_a_release_go_on(archive, tmp_path):
+    with ExitStack() as stack:
+        operations.check(tmp_path, open_archive(archive, tmp_path, stack))
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)

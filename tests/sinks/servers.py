@@ -33,8 +33,8 @@ class _Handler(BaseHTTPRequestHandler):
 class WebServer(ThreadingHTTPServer):
     """`answer` returns the status and the headers for a request. `taken` has the requests that succeeded."""
 
-    def __init__(self, certificate=None):
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, certificate=None, port=0):
+        super().__init__(("127.0.0.1", port), _Handler)
         self.requests, self.taken = [], []
         self.answer = lambda _: (200, {})
         self.address = f"127.0.0.1:{self.server_port}"
