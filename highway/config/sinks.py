@@ -141,6 +141,8 @@ class NotifySection(Section):
     pause: Backoff = (10_000, 300_000)
     """Pause after a notification: the first and the longest. It doubles while messages keep coming. The messages of
     a pause become one summary."""
+    only: Literal["urgent"] | None = None
+    """With `urgent`, send only the alarms of rules with `urgent: true`, and urgent trouble of the broker."""
 
     def read_urls(self) -> dict[str, int]:
         """Return the URLs with the numbers of their lines. Raises SecretError, which quotes nothing of the file."""

@@ -8,25 +8,20 @@ Owner: the event loop.
 """
 
 import asyncio
-import hashlib
 import json
-import logging
 import time
 from collections.abc import Sequence
 
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.policy import Backoff
 from highway.forwarding.readers import SCAN_RECORDS, Reader
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.stored_keys import FORWARDING_REFUSALS
 
 from .sentences import Sentence, Summary, sentence_of
-from .services import Service
-from .sink import Sink, TargetError
-
-logger = logging.getLogger("highway.bridge")
+from .sink import Sink
+from .urls import FailingUrl, Url, Urls
 
 QUIET_S = 1.5  # without a new message, so that a burst is over; the broker looks for silent sensors once a second
 
@@ -77,19 +72,16 @@ class Pace:
 class _Recipient:
     """One URL."""
 
-    def __init__(self, line: int, url: str, section: SinkSection) -> None:
+    def __init__(self, url: Url, section: SinkSection) -> None:
         assert section.notify is not None
-        self.key = hashlib.sha256(url.encode()).hexdigest()[:8]  # of its marks, which must not show the URL
-        self.service = Service(line, url, section.timeout)
+        self.url = url
+        self.key = url.key
         self.pace = Pace(*section.notify.pause)
-        self.backoff = Backoff(*section.backoff)
-        self.retry_at = 0.0
-        self.error = ""  # of the last attempt
         self.unsent = _Unsent()
         self.later: _Unsent | None = None  # during an attempt: those of `unsent` that have come since it began
 
     def is_due(self) -> bool:
-        due_at = max(self.retry_at, self.pace.due_at(self.unsent.first_at, self.unsent.last_at))
+        due_at = max(self.url.retry_at, self.pace.due_at(self.unsent.first_at, self.unsent.last_at))
         return bool(self.unsent.ends) and self.later is None and time.monotonic() >= due_at
 
 
@@ -99,7 +91,7 @@ class NotifySink(Sink):
     def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str) -> None:
         assert section.notify is not None
         super().__init__(broker, name, section, client_id, section.notify.urls.file)
-        self._notify = section.notify
+        self._urls = Urls(name, section)
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
         self.max_lag_s += section.notify.pause[1] / 1000
         self._recipients: list[_Recipient] = []
@@ -108,9 +100,26 @@ class NotifySink(Sink):
         # By URL and log: the URL has got the messages below this offset.
         self._marks: dict[str, dict[str, int]] = json.loads(broker.core.storage.meta.get(self._marks_key) or "{}")
 
+    @property
+    def notifies_of_alarms(self) -> bool:
+        """Whether the topics of the sink name alarms, of this broker or of a gateway."""
+        return self._urls.notifies_of_alarms
+
+    @property
+    def failing_urls(self) -> list[FailingUrl]:
+        """The URLs that can't be loaded or whose last attempt has failed, and their file if it can't be read."""
+        return self._urls.failing
+
+    def tell(self, sentence: str, *, urgent: bool) -> None:
+        """Send a sentence from memory to all URLs, also while the sink is paused or can't read its logs."""
+        self._urls.tell(sentence, urgent=urgent)
+
     def refusal(self) -> str:
-        errors = (f"{one.service.name}: {one.error}" for one in self._recipients if one.error)
-        return "; ".join(errors) or super().refusal()
+        return "; ".join(failure.description for failure in self.failing_urls) or super().refusal()
+
+    async def close(self) -> None:
+        await super().close()
+        await self._urls.close()
 
     def _sought(self, logs: list[str]) -> None:
         super()._sought(logs)
@@ -120,13 +129,16 @@ class NotifySink(Sink):
         self._store_marks()
 
     async def _serve(self) -> None:
-        urls = await asyncio.to_thread(self._notify.read_urls)
-        self._recipients = [_Recipient(line, url, self.section) for url, line in urls.items()]
+        urls = self._urls.current
+        if not urls:  # their file hasn't been read yet
+            await self._sleep(self._tick_s / 10)
+            return
+        self._recipients = [_Recipient(url, self.section) for url in urls]
         self._marks = {one.key: self._marks.get(one.key, {}) for one in self._recipients}
         self._uncounted = 0
         attempts: set[asyncio.Task[None]] = set()
         try:
-            while self._is_wanted() and urls == await asyncio.to_thread(self._notify.read_urls):
+            while self._is_wanted() and urls is self._urls.current:
                 await self.positions.look_for_logs()
                 self.state, self.error = "connected", ""
                 await self._read()
@@ -166,21 +178,16 @@ class NotifySink(Sink):
         ends = dict(recipient.unsent.ends)
         later = recipient.later = _Unsent()
         try:
-            recipient.error = await recipient.service.send(recipient.unsent.summary.texts())
-        except TargetError as error:
-            recipient.error = str(error)
-            recipient.retry_at = time.monotonic() + recipient.backoff.pause_s()
-            later.release()
-        else:
-            recipient.backoff.reset()
+            is_sent = await recipient.url.send(recipient.unsent.summary.texts())
+        finally:
+            recipient.later = None
+        if is_sent:
             recipient.pace.note_sent(recipient.unsent.first_at, time.monotonic())
             recipient.unsent.release()
             recipient.unsent = later
             self._note_sent(recipient, ends)
-        finally:
-            recipient.later = None
-        if recipient.error:
-            logger.warning("sink %s: %s: %s", self.name, recipient.service.name, recipient.error)
+        else:
+            later.release()
 
     def _note_sent(self, recipient: _Recipient, ends: dict[Reader, int]) -> None:
         self._marks[recipient.key] |= {reader.track.source.name: end for reader, end in ends.items()}

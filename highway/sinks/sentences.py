@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter, defaultdict, deque
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -90,6 +91,13 @@ def _line(text: str, max_chars: int) -> str:
     """Return a text as one line, so that it can't imitate other lines of a summary."""
     line = printable(" ".join(text[:max_chars].split()))
     return line + "…" if len(text) > max_chars else line
+
+
+def about_the_broker(sentences: Sequence[str]) -> list[str]:
+    """Return the broker's own sentences as one text, in ever shorter forms. The newest sentences stay."""
+    lines = [_line(sentence, MAX_PAYLOAD_CHARS) for sentence in sentences]
+    shorter = ([*lines[left_out:], f"Not listed: {left_out:,} earlier."] for left_out in range(1, len(lines)))
+    return ["\n".join(form) for form in (lines, *shorter)]
 
 
 class Summary:

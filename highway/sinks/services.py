@@ -39,6 +39,10 @@ class Service:
         self._timeout_s = timeout_ms / 1000
         self._plugin: Any = None
 
+    async def load(self) -> None:
+        """Let Apprise check the URL, which sends nothing. Raises TargetError."""
+        self._plugin = await _in_own_thread(self._load)
+
     async def send(self, texts: Sequence[str]) -> str:
         """Send the first of the texts that fits, or the beginning of the last. Raises TargetError.
 

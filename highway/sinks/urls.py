@@ -1,0 +1,178 @@
+"""The URLs of a `notify` sink: follow their file, know which of them fail, and tell them of the broker's own trouble.
+
+Nothing here needs the storage or the cluster, so it works when those are the trouble.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import hashlib
+import logging
+import re
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from highway.config.secret_files import SecretError
+from highway.config.sinks import SinkSection
+from highway.forwarding.forwarder import TICK_S
+from highway.forwarding.policy import Backoff
+
+from .sentences import about_the_broker
+from .services import Service
+from .sink import TargetError
+
+logger = logging.getLogger("highway.bridge")
+
+MAX_TOLD = 100  # sentences that wait; the oldest one is dropped
+# In a topic filter for the alarms of this broker, or for those of a gateway below its prefix.
+_NAMES_ALARMS = re.compile(r"\$highway/(alarms/|\+/|#)")
+
+
+class FailingUrl(NamedTuple):
+    """A URL that doesn't work, or the file of all URLs. No field shows a secret."""
+
+    name: str  # such as "line 2 (mailto)"; it stays the same while the error changes
+    description: str  # the name and the error
+    since_ms: int  # Unix time of the first failure in a row
+
+
+class _Told(NamedTuple):
+    """A sentence of `Urls.tell`."""
+
+    number: int
+    text: str
+
+
+class Url:
+    """One URL, which gets one text at a time, and a pause after a failure."""
+
+    def __init__(self, sink_name: str, line: int, url: str, section: SinkSection) -> None:
+        self.key = hashlib.sha256(url.encode()).hexdigest()[:8]  # for stored keys, which must not show the URL
+        self.service = Service(line, url, section.timeout)
+        self.failure: FailingUrl | None = None  # of the last attempt
+        self.retry_at = 0.0
+        self._sink_name = sink_name
+        self._backoff = Backoff(*section.backoff)
+        self._sending = asyncio.Lock()
+
+    async def load(self) -> None:
+        """Find out whether Apprise can use the URL, without sending anything."""
+        async with self._sending:
+            try:
+                await self.service.load()
+            except TargetError as error:
+                self._note(str(error))
+
+    async def send(self, texts: Sequence[str]) -> bool:
+        """Make one attempt to send the longest of the texts that the service takes; return whether it has."""
+        async with self._sending:
+            try:
+                self._note(await self.service.send(texts))
+            except TargetError as error:
+                self._note(str(error))
+                self.retry_at = time.monotonic() + self._backoff.pause_s()
+                return False
+        self._backoff.reset()
+        self.retry_at = 0.0
+        return True
+
+    def _note(self, error: str) -> None:
+        name = self.service.name
+        self.failure = _failure_after(self.failure, name, f"{name}: {error}") if error else None
+        if error:
+            logger.warning("sink %s: %s: %s", self._sink_name, name, error)
+
+
+def _failure_after(earlier: FailingUrl | None, name: str, description: str) -> FailingUrl:
+    since_ms = time.time_ns() // 1_000_000 if earlier is None else earlier.since_ms
+    return FailingUrl(name, description, since_ms)
+
+
+class Urls:
+    """The URLs of one sink, from its creation until `close`. A node that doesn't run the sink may have them too."""
+
+    def __init__(self, name: str, section: SinkSection) -> None:
+        assert section.notify is not None
+        self.current: list[Url] = []  # replaced when the file changes
+        self.notifies_of_alarms = any(map(_NAMES_ALARMS.search, section.topics))
+        self._name = name
+        self._section = section
+        self._notify = section.notify
+        self._lines: dict[str, int] = {}  # of the file, by URL
+        self._file_failure: FailingUrl | None = None
+        self._told: deque[_Told] = deque(maxlen=MAX_TOLD)  # those that some URL hasn't got
+        self._told_count = 0
+        self._has_got: dict[str, int] = {}  # by the key of a URL: the number of the last sentence
+        self._tellers: dict[Url, asyncio.Task[None]] = {}
+        self._has_urgent = asyncio.Event()
+        self._task = asyncio.create_task(self._run(), name=f"sink {name}: URLs")
+
+    @property
+    def failing(self) -> list[FailingUrl]:
+        """The URLs that can't be loaded or whose last attempt has failed, and their file if it can't be read."""
+        failures = (self._file_failure, *(url.failure for url in self.current))
+        return [failure for failure in failures if failure is not None]
+
+    def tell(self, sentence: str, *, urgent: bool) -> None:
+        """Send a sentence to all URLs, and try until each has it. An urgent one doesn't wait for others to join it."""
+        if self._notify.only == "urgent" and not urgent:
+            return
+        self._told_count += 1
+        self._told.append(_Told(self._told_count, sentence))
+        if urgent:
+            self._has_urgent.set()
+
+    async def close(self) -> None:
+        """Stop. Sentences that still wait are lost."""
+        tasks = [self._task, *self._tellers.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    async def _run(self) -> None:
+        while True:
+            await self._follow_file()
+            self._start_tellers()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(TICK_S, self._notify.pause[0] / 1000)):
+                    await self._has_urgent.wait()
+            if self._has_urgent.is_set():
+                self._has_urgent.clear()
+                self._start_tellers()  # before the file is read, because its disk may hang
+
+    async def _follow_file(self) -> None:
+        try:
+            lines = await asyncio.to_thread(self._notify.read_urls)
+        except SecretError as error:
+            # The last URLs stay in use: an alarm matters more than the file.
+            if self._file_failure is None:
+                logger.warning("sink %s: %s", self._name, error)
+            self._file_failure = _failure_after(self._file_failure, "the file of URLs", str(error))
+            return
+        self._file_failure = None
+        if lines == self._lines:
+            return
+        unchanged = dict(zip(self._lines.items(), self.current, strict=True))
+        urls = [unchanged.get((url, line)) or Url(self._name, line, url, self._section) for url, line in lines.items()]
+        for url in urls:
+            if url not in self.current:
+                await url.load()
+        self._lines, self.current = lines, urls
+        self._has_got = {url.key: self._has_got.get(url.key, 0) for url in urls}
+
+    def _start_tellers(self) -> None:
+        """Begin an attempt at each URL that lacks sentences. One that hangs holds up no other."""
+        self._tellers = {url: task for url, task in self._tellers.items() if not task.done()}
+        while self._told and self._told[0].number <= min(self._has_got.values(), default=0):
+            self._told.popleft()
+        for url in self.current:
+            lacking = [told for told in self._told if told.number > self._has_got[url.key]]
+            if lacking and url not in self._tellers and time.monotonic() >= url.retry_at:
+                self._tellers[url] = asyncio.create_task(self._send(url, lacking), name=f"sink {self._name}: telling")
+
+    async def _send(self, url: Url, lacking: Sequence[_Told]) -> None:
+        if await url.send(about_the_broker([told.text for told in lacking])) and url.key in self._has_got:
+            self._has_got[url.key] = lacking[-1].number
