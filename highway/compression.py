@@ -20,10 +20,15 @@ _contexts = _Contexts()
 
 def compress(data: bytes, level: int = 1) -> bytes:
     """Return one zstd frame, whose header has the size of `data`."""
+    return compressor(level).compress(data)
+
+
+def compressor(level: int = 1) -> zstandard.ZstdCompressor:
+    """Return a compressor of this thread. Don't keep it, or pass it to another thread."""
     compressors = _contexts.compressors
     if level not in compressors:
         compressors[level] = zstandard.ZstdCompressor(level=level, write_content_size=True)
-    return compressors[level].compress(data)
+    return compressors[level]
 
 
 def decompressor() -> zstandard.ZstdDecompressor:

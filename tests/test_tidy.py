@@ -32,6 +32,7 @@ RANKS = {
     "bridge": 9,
     "sinks": 9,
     "alarms": 8,
+    "history": 8,
     "forwarding": 7,
     "config": 6,
     "exporting": 5,

@@ -468,6 +468,11 @@ def _check_logged(text: str) -> str:
     return text
 
 
+def _or_a_century(duration_ms: int | None) -> int:
+    """Return the longest duration for `unlimited`, where None means that the key is missing."""
+    return duration_ms or 36_500 * 86_400_000
+
+
 class TopicSection(DescriptionKeys, LogKeys):
     """An entry: a topic filter, and the log that stores the messages that match."""
 
@@ -477,6 +482,11 @@ class TopicSection(DescriptionKeys, LogKeys):
     log: str = Field(default_factory=str, pattern=NAME_PATTERN)
     """Name of the log, of a-z, 0-9, - and _. Default: made from the topic filter, such as highway-telemetry for
     highway/+/telemetry."""
+    history: Annotated[int, duration("1s", "36500d", unlimited=True), AfterValidator(_or_a_century)] | None = None
+    """How long the readings are kept for charts and queries, in a few bytes each, while `retention` keeps the messages.
+    Default: there is no history."""
+    history_bytes: Annotated[int, size("1MiB", "1024TiB")] | None = None
+    """If the history takes more disk space than this, its oldest readings are deleted. Default: 10GiB."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
     """A topic without a message for this long needs attention, and raises an alarm on $highway/alarms/<topic>."""
 

@@ -18,6 +18,7 @@ from highway.config.access import (
     warn_of_weak_rules,
     with_listeners,
 )
+from highway.config.history import history_settings
 from highway.config.other_log import (
     alarms_entry,
     dollar_entry,
@@ -41,8 +42,8 @@ _MAX_DIGESTED_BYTES = 64 * 1024 * 1024
 class Settings:
     """A valid configuration.
 
-    `logs` has the order of the topic entries, and `broker.entries` refers to them by name. `warnings` are about
-    settings that are valid but probably a mistake.
+    `logs` has the order of the topic entries, and `broker.entries` refers to them by name; the logs of their
+    histories follow. `warnings` are about settings that are valid but probably a mistake.
     """
 
     file: ConfigFile  # with the defaults in each topic entry, and with absolute paths
@@ -139,6 +140,7 @@ def to_settings(
         )
         for topic in topics
     ]
+    logs += [history_settings(topic) for topic in file.topics if topic.history is not None]
     return Settings(
         file=file,
         data_dir=Path(file.data_dir),

@@ -24,6 +24,7 @@ from highway.config.access import read_access
 from highway.config.bridges import check_bridges
 from highway.config.descriptions import check_description
 from highway.config.expiry import warn_of_expiry
+from highway.config.history import check_history
 from highway.config.likely_mistakes import warn_of_likely_mistakes
 from highway.config.listeners import check_listeners
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
@@ -102,6 +103,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     check_topic_entries(document)
     for number, entry in enumerate(model.topics):
         check_description(document, ("topics", number), entry)
+        check_history(document, ("topics", number), entry, model.defaults)
     auth = read_access(document, model.auth)
     check_bridges(document, model.bridges)
     entries = [

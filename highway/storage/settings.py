@@ -54,6 +54,7 @@ class LogSettings:
     retention_is_built_in: bool = (
         False  # the operator didn't choose `retention_ms`, so `before_retention` must be called
     )
+    segment_age_ms: int = DAY_MS  # a segment is sealed at this age, or sooner if the retention is short
 
 
 def unconfigured(name: str) -> LogSettings:

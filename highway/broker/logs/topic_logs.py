@@ -19,6 +19,7 @@ from itertools import chain, takewhile
 
 from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
 from highway.broker.core import Core, Puts
+from highway.broker.history_logs import is_history_log
 from highway.broker.settings import TopicEntry
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.broker.upgrades import passed_on_topics
@@ -104,7 +105,7 @@ class Logs:
             last = [TopicEntry(name.encode(), *rest) for name, *rest in json.loads(stored)]
             return [entry for entry in last if entry.per_topic or entry.log in storage.logs]
         known = {(entry.log, entry.per_topic) for entry in entries}
-        found = {(name.partition("/")[0], "/" in name) for name in storage.logs}
+        found = {(name.partition("/")[0], "/" in name) for name in storage.logs if not is_history_log(name)}
         return [*entries, *(TopicEntry(b"#", log, 0, per_topic) for log, per_topic in sorted(found - known))]
 
     def _adopt_epoch(self) -> None:
@@ -153,7 +154,7 @@ class Logs:
     def _configure(self, entries: Sequence[TopicEntry]) -> None:
         """Open new logs, and use `entries` from now on. Logs without an entry get no new messages, but can be read."""
         for log in self._core.storage.logs.values():
-            if log.name not in self.feeds:
+            if log.name not in self.feeds and not is_history_log(log.name):
                 self._open(log)
         self.entries = entries
         self._numbers = TopicMap()

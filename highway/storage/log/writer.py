@@ -21,7 +21,6 @@ from highway.storage.settings import LogSettings
 
 _logger = logging.getLogger(__name__)
 
-_MAX_ROLL_AGE_MS = 24 * 60 * 60 * 1000
 
 # A checkpoint names the active segment and its durable length, so a sealed segment may only be rewritten when neither
 # slot names it any more. A checkpoint that is being written during the roll may name it; the two after that don't.
@@ -44,13 +43,13 @@ class Written(NamedTuple):
 
 
 def roll_age_ms(settings: LogSettings) -> int:
-    """Return the age at which an active segment is sealed: an eighth of the retention, from a second to a day.
+    """Return the age at which an active segment is sealed: an eighth of the retention, from a second to `segment_age_ms`.
 
     Without this limit, the messages of a quiet log would never be deleted.
     """
     if settings.retention_ms is None:
-        return _MAX_ROLL_AGE_MS
-    return max(1000, min(_MAX_ROLL_AGE_MS, settings.retention_ms // 8))
+        return settings.segment_age_ms
+    return max(1000, min(settings.segment_age_ms, settings.retention_ms // 8))
 
 
 class LogWriter:

@@ -1,0 +1,1 @@
+"""Keep the readings of topic entries with `history` for longer than their messages."""

@@ -1,0 +1,47 @@
+"""The coverage of a history in a running broker."""
+
+from functools import partial
+
+from highway.broker.core import Core
+from highway.broker.history_logs import history_log_of
+from highway.callbacks import result_of
+from highway.errors import OffsetError
+from highway.readings.coverage import Coverage, Extent, coverage_of
+from highway.readings.marks import MARK_FILTERS, Mark, last_mark_in
+from highway.storage import Log, RecordBatch
+
+
+async def read_coverage(core: Core, log: Log) -> Coverage:
+    """Return where the readings of a log of messages are now. Raises StorageError if its history can't be read."""
+    history = core.storage.logs.get(history_log_of(log.name))
+    return Coverage() if history is None else coverage_after(await last_mark(history), core, log, history)
+
+
+def coverage_after(mark: Mark | None, core: Core, log: Log, history: Log) -> Coverage:
+    """Return the coverage for the last mark."""
+    description = core.settings.description_of(log.name)
+    return coverage_of(mark, _extent_of(log), _extent_of(history), description, core.storage.time.wall_ms)
+
+
+def _extent_of(log: Log) -> Extent:
+    return Extent(log.log_start_offset, log.gaps)
+
+
+async def last_mark(history: Log) -> Mark | None:
+    """Return the last mark of a history log, if it has one. Raises StorageError."""
+    before = history.high_watermark
+    while before > history.log_start_offset:
+        try:
+            batch = await _batch_before(history, before)
+        except OffsetError:
+            return None
+        if (mark := last_mark_in(batch, range(history.log_start_offset, before))) is not None:
+            return mark
+        before = batch.base_offset
+    return None
+
+
+async def _batch_before(history: Log, offset: int) -> RecordBatch:
+    if (batch := history.read_before(offset)) is not None:
+        return batch
+    return await result_of(partial(history.load_before, offset, topics=MARK_FILTERS))

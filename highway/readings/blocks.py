@@ -1,0 +1,194 @@
+"""Read a block of a history log: readings of one topic, as columns, in the order of their times.
+
+`highway/storage/FORMAT.md` has the bytes, and `block_encoding` writes them. A block has the values as they were sent, so
+it doesn't depend on the `fields` of the entry.
+"""
+
+import json
+import struct
+import sys
+from array import array
+from collections.abc import Collection, Iterable, Sequence
+from itertools import accumulate, compress, repeat, takewhile
+from operator import add, truediv
+from typing import Any, NamedTuple, TypeAlias
+
+import zstandard
+
+from highway.compression import decompressor
+from highway.errors import StorageError
+
+from .decoding import BARE_OR_VALUE, FieldPath, value_at
+
+Keys: TypeAlias = tuple[str | int, ...]  # lead to a value in a payload: keys of objects, and indexes of lists
+
+VERSION = 1
+HEAD = struct.Struct(">BHHqq")
+MAX_READINGS = 2048
+# The forms of a column.
+DECIMALS, JSON, BINARY = "d", "j", "b"
+TYPECODES = {1: "b", 2: "h", 4: "i", 8: "q"}  # of `array`, by the bytes of an integer
+# Stands for a payload that is neither JSON nor text. It has no value that a reader could use, so its bytes aren't kept.
+BINARY_CONTENT = b"\xff"
+
+
+class UnreadableBlockError(StorageError):
+    """A block or a mark of a history log is damaged, or of a later version."""
+
+
+class Head(NamedTuple):
+    """What a block tells without being decompressed."""
+
+    readings: int
+    undated: int  # readings without a valid time in the time field; they have the time of their arrival
+    first_ms: int
+    last_ms: int  # inclusive
+
+
+def head_of(payload: bytes) -> Head:
+    """Return the head of a block. Raises UnreadableBlockError."""
+    if len(payload) < HEAD.size or payload[0] != VERSION:
+        raise UnreadableBlockError("a block of history has an unknown format", "use the version that wrote it")
+    return Head(*HEAD.unpack_from(payload)[1:])
+
+
+class Decimals(NamedTuple):
+    """Numbers as they are stored. Each integer is the one before it, plus `step`, plus its difference."""
+
+    first: int
+    step: int
+    differences: "array[int]"  # one for each integer but the first
+    divisor: int  # a number is its integer divided by this; 1 if all were sent as integers
+
+    def integers(self) -> list[int]:
+        changes = map(add, self.differences, repeat(self.step)) if self.step else self.differences
+        return list(accumulate(changes, initial=self.first))
+
+    def numbers(self) -> Sequence[float]:
+        integers = self.integers()
+        return integers if self.divisor == 1 else list(map(truediv, integers, repeat(self.divisor)))
+
+
+class _Column(NamedTuple):
+    keys: Keys
+    presence: bytes  # 1 or 0 for each reading; empty if all have a value
+    data: bytes
+    form: Sequence[Any]  # DECIMALS, JSON or BINARY, and its parameters
+
+    def decimals(self) -> Decimals:
+        _, digits, width, first, step = self.form
+        differences = array(TYPECODES[width], self.data)
+        if sys.byteorder == "big":
+            differences.byteswap()
+        return Decimals(first, step, differences, 10**digits)
+
+    def values(self) -> Iterable[Any]:
+        """Return the values of the readings that have one."""
+        if self.form[0] == DECIMALS:
+            return self.decimals().numbers()
+        if self.form[0] == BINARY:
+            return repeat(BINARY_CONTENT)
+        values: list[Any] = json.loads(self.data)
+        return values
+
+    def may_hold(self, field: str) -> bool:
+        """Return whether the value of a field may depend on this column. The whole payload is the field ""."""
+        # In SenML, any item of a list may have the name that the field asks for.
+        names = list(takewhile(lambda key: isinstance(key, str), self.keys))
+        own = "".join(f"{name}." for name in names)
+        wanted = f"{field}." if field else ""
+        return own.startswith(wanted) or wanted.startswith(own)
+
+
+class Block:
+    """A stored block. Only the columns that are asked for are decoded."""
+
+    def __init__(self, payload: bytes) -> None:
+        """Raises UnreadableBlockError."""
+        self.head = head_of(payload)
+        try:
+            self._times, *self._columns = _columns_in(decompressor().decompress(payload[HEAD.size :]), self.head)
+        except (zstandard.ZstdError, ValueError, TypeError) as error:
+            raise UnreadableBlockError(f"a block of history is damaged: {error}", "restore a backup") from error
+        self.keys = tuple(column.keys for column in self._columns)
+
+    def times(self) -> list[int]:
+        """Return the Unix times in ms, ascending. Readings with the same time are in the order of their messages."""
+        return self.stored_times().integers()
+
+    def stored_times(self) -> Decimals:
+        return self._times.decimals()
+
+    def undated_among(self, rows: slice) -> int:
+        """Return how many of some readings had no valid time in the time field."""
+        if self._times.presence:
+            return self._times.presence[rows].count(0)
+        return len(range(self.head.readings)[rows]) if self.head.undated else 0
+
+    def decimals(self, path: FieldPath) -> Decimals | None:
+        """Return the values of a field if each reading has a decimal number there; else None, and `values` has them."""
+        columns = self._columns_of([path])
+        if len(columns) != 1:
+            return None
+        (column,) = columns
+        is_at_path = column.keys in ((), ("value",)) if path == BARE_OR_VALUE else column.keys == path
+        return column.decimals() if is_at_path and column.form[0] == DECIMALS and not column.presence else None
+
+    def values(self, path: FieldPath) -> Sequence[Any]:
+        """Return what `value_at` finds in each reading."""
+        if (decimals := self.decimals(path)) is not None:
+            return decimals.numbers()
+        return [value_at(content, path) for content in self.contents([path])]
+
+    def contents(self, paths: Collection[FieldPath] | None = None, most: int | None = None) -> list[Any]:
+        """Return the readings as `parse_payload` does, or the first `most`. With `paths`, other fields may be missing."""
+        holders: list[list[Any]] = [[None] for _ in range(self.head.readings)[:most]]
+        for column in self._columns if paths is None else self._columns_of(paths):
+            rows = compress(holders, column.presence) if column.presence else holders
+            _fill(list(rows), column.keys, column.values())
+        return [content for (content,) in holders]
+
+    def _columns_of(self, paths: Collection[FieldPath]) -> list[_Column]:
+        fields = ["value" if path == BARE_OR_VALUE else ".".join(path) for path in paths]
+        return [column for column in self._columns if any(map(column.may_hold, fields))]
+
+
+def _columns_in(body: bytes, head: Head) -> list[_Column]:
+    """Return the columns of a decompressed body; the first has the times."""
+    position = body.index(b"\n") + 1
+    columns = []
+    for keys, is_partial, size, *form in json.loads(body[:position]):
+        data_start = position + (head.readings if is_partial else 0)
+        columns.append(_Column(tuple(keys), body[position:data_start], body[data_start : data_start + size], form))
+        position = data_start + size
+    if position != len(body):
+        raise ValueError("its directory doesn't fit its length")
+    return columns
+
+
+def _fill(holders: list[list[Any]], keys: Keys, values: Iterable[Any]) -> None:
+    """Put a value into the reading of each holder, and create the objects and lists that lead to it."""
+    places: list[Any] = holders
+    place_key: str | int = 0
+    for key in keys:
+        places = [_container_at(place, place_key, key) for place in places]
+        place_key = key
+    if isinstance(place_key, int) and keys:
+        for place, value in zip(places, values, strict=False):
+            place.append(value)  # the columns of a list are in the order of its items
+    else:
+        for place, value in zip(places, values, strict=False):
+            place[place_key] = value
+
+
+def _container_at(place: Any, key: str | int, inner_key: str | int) -> Any:
+    """Return the object or list at a key, which is created if it is missing."""
+    if isinstance(key, str):
+        found = place.get(key)
+    else:
+        if len(place) == key:
+            place.append(None)
+        found = place[key]
+    if found is None:
+        found = place[key] = {} if isinstance(inner_key, str) else []
+    return found

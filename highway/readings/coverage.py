@@ -1,0 +1,103 @@
+"""Which readings of a log to take from the blocks of its history, and which from its messages.
+
+The rule: each reading comes from one of the two. It comes from a block, unless the log still has its whole span and the
+blocks of that span are out of date or damaged. The writer follows the same rule, and writes such spans again.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from highway.broker.descriptions import Description
+from highway.storage import CORRUPTION, Gap
+
+from .marks import MARK_TOPIC, Mark, Span, time_keys_of
+
+
+class Extent(NamedTuple):
+    """What a log still has."""
+
+    start: int
+    gaps: Sequence[Gap]
+
+    def damage(self) -> list[Gap]:
+        return [gap for gap in self.gaps if gap.reason == CORRUPTION and gap.to_offset > self.start]
+
+
+class Coverage(NamedTuple):
+    """Where the readings of one log are. By default, no block counts."""
+
+    blocks: range = range(0)  # the offsets to read in the history log
+    messages: range = range(0)  # the offsets of the messages whose readings are in these blocks
+    cancelled: tuple[range, ...] = ()
+    whole_spans: tuple[Span, ...] = ()  # the last spans of `messages`, of which the log has every message
+
+    def counts(self, offset: int, topic: bytes) -> bool:
+        """Return whether a record of the history log is a block that counts."""
+        return offset in self.blocks and topic != MARK_TOPIC and not any(offset in one for one in self.cancelled)
+
+    def uncovered(self, offsets: range) -> list[range]:
+        """Return the parts of some offsets whose messages a reader must read, besides the blocks."""
+        if not self.messages:
+            return [offsets] if offsets else []
+        before = range(offsets.start, min(offsets.stop, self.messages.start))
+        after = range(max(offsets.start, self.messages.stop), offsets.stop)
+        return [part for part in (before, after) if part]
+
+    def until(self, span: Span) -> "Coverage":
+        """Return the coverage without one of `whole_spans`, and without those after it."""
+        return self._replace(
+            blocks=range(self.blocks.start, span.first_block),
+            messages=range(self.messages.start, span.start),
+            whole_spans=tuple(one for one in self.whole_spans if one.start < span.start),
+        )
+
+    def preferring_messages(self) -> "Coverage":
+        """Return the coverage for a reader that needs more of a message than its reading.
+
+        The log may still have the last of the `messages` that remain, because retention doesn't delete whole spans.
+        """
+        return self.until(self.whole_spans[0]) if self.whole_spans else self
+
+
+def coverage_of(
+    mark: Mark | None, log: Extent, history: Extent, description: Description, wall_ms: Callable[[int], int]
+) -> Coverage:
+    """Return the coverage for the last mark of a history.
+
+    `description` is that of the entry. `wall_ms` returns the time of the wall clock for a commit time.
+    """
+    if mark is None:
+        return Coverage()
+    intact_from = max([log.start, *(gap.to_offset for gap in log.damage() if gap.from_offset < mark.end)])
+    whole_spans = tuple(span for span in mark.spans if span.start >= intact_from)
+    first_message, first_block = _first_kept(mark, log, history)
+    coverage = Coverage(
+        range(first_block, mark.offset + 1), range(first_message, mark.end), mark.cancelled, whole_spans
+    )
+    has_other_keys = mark.time_keys != time_keys_of(description)
+    damage = [gap for gap in history.damage() if not _is_cancelled(gap, mark)]
+    for span, (_, end_block) in zip(mark.spans, _ends(mark), strict=True):
+        is_redated = wall_ms(span.commit_ms) != span.commit_ms + span.shift_ms
+        is_damaged = any(gap.from_offset < end_block and span.first_block < gap.to_offset for gap in damage)
+        if span.start >= intact_from and (has_other_keys or is_redated or is_damaged):
+            return coverage.until(span)
+    return coverage
+
+
+def _ends(mark: Mark) -> list[tuple[int, int]]:
+    """Return where each span ends: in the log of messages, and in the history log."""
+    ends = [(span.start, span.first_block) for span in mark.spans[1:]]
+    return [*ends, (mark.end, mark.offset + 1)] if mark.spans else []
+
+
+def _first_kept(mark: Mark, log: Extent, history: Extent) -> tuple[int, int]:
+    """Return the first message and the first block that count. A history may end sooner than its messages."""
+    first = 0, history.start
+    for span, (end, end_block) in zip(mark.spans, _ends(mark), strict=True):
+        if span.first_block < history.start and end > log.start:
+            first = end, max(end_block, history.start)
+    return first
+
+
+def _is_cancelled(gap: Gap, mark: Mark) -> bool:
+    return any(blocks.start <= gap.from_offset and gap.to_offset <= blocks.stop for blocks in mark.cancelled)

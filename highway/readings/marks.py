@@ -1,0 +1,75 @@
+"""The marks of a history log. A mark follows the blocks of each span, and the last one alone says which blocks count.
+
+A span is a range of offsets in the log of messages. The blocks of a span count once its mark is stored, so a crash in the
+middle of a span leaves no reading twice. `coverage` draws the conclusions for readers and for the writer.
+"""
+
+import json
+from typing import NamedTuple, TypeAlias
+
+from highway.broker.descriptions import Description
+from highway.storage import RecordBatch
+
+from .blocks import UnreadableBlockError
+
+MARK_TOPIC = b"$highway/span"  # no client can publish to it
+MARK_FILTERS = frozenset([MARK_TOPIC])  # for the topic index
+_VERSION = 1
+
+TimeKeys: TypeAlias = tuple[str | None, ...]
+
+
+def time_keys_of(description: Description) -> TimeKeys:
+    """Return all that decides which readings a message has, and their times."""
+    # `time_field` may be a name from `fields`.
+    named = [field.path for field in description.fields if field.name == description.time_field]
+    time_path = named[0] if named else description.time_field
+    return time_path, description.time_format, description.time_zone, description.readings
+
+
+class Span(NamedTuple):
+    """Consecutive messages whose readings are in blocks. It ends where the next one starts."""
+
+    start: int  # offset of its first message
+    first_block: int  # offset in the history log
+    commit_ms: int  # of its last message
+    shift_ms: int  # from that commit time to its date; this changes if the clock turns out to have been wrong
+
+
+class Mark(NamedTuple):
+    """The state of a history after a span."""
+
+    end: int  # the messages from this offset on are in no block
+    time_keys: TimeKeys  # with which the last span was written
+    spans: tuple[Span, ...]  # those of which the log still had messages, oldest first
+    cancelled: tuple[range, ...]  # offsets of blocks that don't count
+    lost: int  # messages that were deleted before their readings were written
+    offset: int = 0  # of the mark itself; not part of its payload
+
+    def encode(self) -> bytes:
+        cancelled = [(blocks.start, blocks.stop) for blocks in self.cancelled]
+        members = [_VERSION, self.end, self.time_keys, self.spans, cancelled, self.lost]
+        return json.dumps(members, separators=(",", ":")).encode()
+
+    @classmethod
+    def decode(cls, payload: bytes, offset: int) -> "Mark":
+        """Raises UnreadableBlockError."""
+        try:
+            version, *members = json.loads(payload)
+            if version != _VERSION:
+                raise ValueError(f"it has version {version}")
+            end, time_keys, spans, cancelled, lost = members
+            ranges = tuple(range(*blocks) for blocks in cancelled)
+            return cls(end, tuple(time_keys), tuple(Span(*span) for span in spans), ranges, lost, offset)
+        except (ValueError, TypeError) as error:
+            what = f"the mark at offset {offset} of a history can't be read: {error}"
+            raise UnreadableBlockError(what, "use the version that wrote it") from error
+
+
+def last_mark_in(batch: RecordBatch, offsets: range) -> Mark | None:
+    """Return the last mark that a batch of a history log has within some offsets."""
+    marks = batch.of_topic(MARK_TOPIC)
+    for offset, payload in zip(reversed(marks.offsets), reversed(marks.payloads), strict=True):
+        if offset in offsets:
+            return Mark.decode(payload, offset)
+    return None
