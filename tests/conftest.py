@@ -13,6 +13,7 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
 from highway.cli import installed
+from highway.tasks import Tasks
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.fork_server import ForkServer
 
@@ -49,6 +50,22 @@ class FileScheduling(LoadFileScheduling):
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> FileScheduling:
     config.option.loadscopereorder = False  # the files with the fewest tests are the slowest, so start them first
     return FileScheduling(config, log)
+
+
+@pytest.fixture(autouse=True)
+def task_failures(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, BaseException]]]:
+    """A broker outlives an error in a background task, but a test must not. One that plants an error clears this list."""
+    failures: list[tuple[str, BaseException]] = []
+    report = Tasks.report
+
+    def note(tasks: Tasks, name: str, error: BaseException, **options: float) -> None:
+        failures.append((name, error))
+        report(tasks, name, error, **options)
+
+    monkeypatch.setattr(Tasks, "report", note)
+    yield failures
+    for name, error in failures:
+        raise AssertionError(f"the task {name!r} has failed") from error
 
 
 def pytest_collection_finish() -> None:

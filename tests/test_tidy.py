@@ -45,13 +45,14 @@ RANKS = {
     "matching": 1,
     "metrics": 1,
     "kernel_clock": 0,
-    "clock": 1,
+    "clock": 0.5,
     "coroutines": 1,
     "compression": 1,
     "extras": 1,
     "log_lines": 1,
     "process": 1,
     "speedups": 1,
+    "tasks": 1,
     "tls": 1,
     "errors": 0,
     "record_fields": 0,
@@ -303,6 +304,18 @@ MAKES_CONTEXT = re.compile(r"\b(SSLContext\(|create_default_context|_create_\w+_
 def test_only_one_module_makes_tls_contexts():
     makers = [name_of(path) for path in MODULES if MAKES_CONTEXT.search(path.read_text(encoding="utf-8"))]
     assert makers == ["highway/tls.py"]
+
+
+MAKES_TASK = re.compile(r"\b(create_task|ensure_future)\b")
+# The modules that wait for the result of each task that they make, with the number of such places.
+AWAITED_TASKS = {"callbacks.py": 2, "bridge/bridge.py": 1, "sinks/notify.py": 1}
+
+
+def test_background_tasks_are_started_by_the_helper_that_reports_their_failure():
+    found = {str(path.relative_to(PACKAGE)): len(MAKES_TASK.findall(path.read_text("utf-8"))) for path in MODULES}
+    assert found.pop("tasks.py") == 1
+    bare = [name for name, count in found.items() if count > AWAITED_TASKS.get(name, 0)]
+    assert not bare, "use `core.tasks.keep` or `core.tasks.start`; see highway/tasks.py"
 
 
 def test_functions_stay_short():

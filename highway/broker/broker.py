@@ -113,12 +113,18 @@ class Broker:
         run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
         change_entries(core, router, groups)
         self._timers: dict[str, TimerHandle] = {}  # the next one of each regular task
-        self._set_timer("expiry", EXPIRY_INTERVAL_S, self._expire)
-        self._set_timer("members", MEMBERS_RETURN_S, self.sessions.relieve_absent_members)
-        self._set_timer("sys", 0, self._publish_sys)
-        self._tell_time()
-        run(self._store_positions())
+        self._start_tasks()
         wills.start(self.sessions)
+
+    def _start_tasks(self) -> None:
+        core, timers = self.core, self._timers
+        every = partial(core.tasks.every, core.scheduler)
+        timers["expiry"] = every("expiry of sessions", EXPIRY_INTERVAL_S, self._expire)
+        self._set_timer("members", MEMBERS_RETURN_S, self.sessions.relieve_absent_members)
+        self._sys = timers["sys"] = every("$SYS topics", core.settings.sys_interval_s, self._publish_sys, first_in_s=0)
+        telling = timers["time"] = every("tell gateways the time", CHECK_INTERVAL_S, self.clients.gateway_clocks.tell)
+        telling.call_now()
+        run(core.tasks.retrying("store the positions", self._store_positions, self._sleep))
 
     @property
     def uptime_s(self) -> float:
@@ -137,6 +143,7 @@ class Broker:
         """
         before = self.core.settings
         self.core.use_settings(settings)
+        self._sys.interval_s = settings.sys_interval_s
         if before.entries != settings.entries:
             change_entries(self.core, self.router, self.sessions.groups)
         if (before.max_topic_bytes, before.max_topic_levels) != (settings.max_topic_bytes, settings.max_topic_levels):
@@ -194,18 +201,12 @@ class Broker:
         self._timers[name] = self.core.scheduler.call_later(seconds, callback)
 
     def _expire(self) -> None:
-        self._set_timer("expiry", EXPIRY_INTERVAL_S, self._expire)
         self.sessions.expire()
         self._awaited.tidy()
         run(remove_empty_logs(self.core, self.router, self.dispatcher.buffer))
 
-    def _tell_time(self) -> None:
-        self._set_timer("time", CHECK_INTERVAL_S, self._tell_time)
-        self.clients.gateway_clocks.tell()
-
     def _publish_sys(self) -> None:
         core = self.core
-        self._set_timer("sys", core.settings.sys_interval_s, self._publish_sys)
         counters, feeds = core.counters, self.logs.feeds.values()
         groups = self.sessions.groups.values()
         members = (member for group in groups for member in group.members.values())

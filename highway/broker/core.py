@@ -10,6 +10,7 @@ from highway.clock import Clock
 from highway.coroutines import wait_for
 from highway.errors import StorageError
 from highway.storage import Durability, Engine, Times
+from highway.tasks import Tasks
 
 from .access.token_bucket import TokenBuckets
 from .arrival_order import ArrivalOrder
@@ -62,6 +63,7 @@ class Core:
     syncs: SessionSyncs = field(init=False)
     order: ArrivalOrder = field(init=False)
     time: Times = field(init=False)  # the clock of the logs
+    tasks: Tasks = field(init=False)  # starts all background work
     retained: TopicMap[Message] = field(default_factory=TopicMap)
     _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # of bytes, by name of the reader
 
@@ -73,6 +75,7 @@ class Core:
         self.lookups = Lookups(self.scheduler, self.clock)
         self.syncs = SessionSyncs(self.storage, self.scheduler, self.store)
         self.time = self.storage.time
+        self.tasks = self.storage.tasks
         self.order = ArrivalOrder(self.time.now_ms)
 
     def use_settings(self, settings: BrokerSettings) -> None:

@@ -91,8 +91,13 @@ class Forwarder(ABC):
         self._restarting = asyncio.Lock()
         self._start()
 
+    @property
+    def title(self) -> str:
+        """Return its kind and its name, for messages."""
+        return f"{self.kind} {self.name}"
+
     def _start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run(), name=f"bridge {self.name}")
+        self._task = self._broker.core.tasks.keep(self.title, self._run)
 
     async def _stop(self) -> None:
         while not self._task.done():  # the other side may not answer, or an error may replace the cancellation
@@ -194,9 +199,9 @@ class Forwarder(ABC):
             self.error = str(error)
             traceback.clear_frames(error.__traceback__)  # they refer to the tasks, and a task to this error
             return True
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001  the answer of one address may cause it, so the next one gets its turn
             self.error = f"internal error: {error!r}"
-            logger.exception("%s %s: internal error", self.kind, self.name)
+            self._broker.core.tasks.report(self.title, error, again_in_s=self.section.backoff[-1] / 1000)
             return True
         finally:
             self.positions.rewind()

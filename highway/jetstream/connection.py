@@ -21,6 +21,7 @@ from nats.errors import Error as NatsError, NoRespondersError
 
 from highway.errors import StorageError
 from highway.log_lines import hide_credentials
+from highway.tasks import Tasks
 from highway.tls import client_context, explain
 
 from .access import Access, takes_anyone
@@ -100,10 +101,10 @@ class Connection:
         """The limit of the server for the headers and the data of a message together."""
         return self._client.max_payload
 
-    async def open(self) -> None:
+    async def open(self, tasks: Tasks) -> None:
         """Connect. Raises UnavailableError if no server answers, and another StorageError if all of them refuse."""
         await self._connect_to_any()
-        self._keeper = asyncio.create_task(self._keep(), name="connection to the NATS servers")
+        self._keeper = tasks.keep("connection to the NATS servers", self._keep)
 
     async def _connect_to_any(self) -> None:
         errors = []

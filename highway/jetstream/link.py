@@ -17,6 +17,9 @@ from typing import Any
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 
+from highway.clock import SystemClock
+from highway.tasks import Tasks
+
 from .access import NO_FILES, Access
 from .connection import Connection
 from .errors import NO_MESSAGE, STREAM_EXISTS, MissingStreamError, RefusedError, UnavailableError, error_of
@@ -65,10 +68,10 @@ class Link:
         self._changing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # likewise
 
     @classmethod
-    async def open(cls, servers: Sequence[str], access: Access = NO_FILES) -> Link:
+    async def open(cls, servers: Sequence[str], access: Access = NO_FILES, tasks: Tasks | None = None) -> Link:
         """Connect to one of the servers, and to another one whenever the connection is lost."""
         connection = Connection(servers, access)
-        await connection.open()
+        await connection.open(tasks or Tasks(SystemClock()))
         return cls(connection)
 
     @property

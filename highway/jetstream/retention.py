@@ -49,7 +49,7 @@ class Reaper:
 
     def start(self) -> None:
         self._cluster.handlers |= {"hold": self._hold, "retention": self._answer}
-        self._node.start(self._check_regularly())
+        self._node.keep("retention", self._check_regularly)
 
     async def _check_regularly(self) -> None:
         while True:

@@ -123,6 +123,10 @@ nats_server_up{server}: gauge, 0 or 1
     1 if a server in storage.monitors answers; absent with the embedded engine.
 nats_reconnects_total: counter, times
     How often the broker lost its connection to the NATS servers and made it again; absent with the embedded engine.
+failing_tasks: gauge, tasks
+    Background tasks that have failed with an internal error, and have not yet worked for a minute or more since.
+task_failures_total{task}: counter, times
+    Internal errors of a background task; absent until it has had one. An unreachable bridge or sink is not counted.
 reload_success: gauge, 0 or 1
     0 if the last reload failed; 1 if it succeeded or there was none.
 certificate_expiry_timestamp_seconds{listener}: gauge, seconds

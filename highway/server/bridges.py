@@ -29,6 +29,7 @@ class Bridges:
         """`data_name` is a short name for the stored data of the broker. An isolated broker starts none of them."""
         self.by_name: dict[str, Forwarder] = {}
         self._broker = broker
+        self._tasks = broker.core.tasks
         self._data_name = data_name
         self._is_isolated = is_isolated
         self._changing = asyncio.Lock()
@@ -61,7 +62,7 @@ class Bridges:
             if name not in self.by_name:
                 self.by_name[name] = self._new(name, section)
         if self.by_name and self._ticker is None:
-            self._ticker = asyncio.get_running_loop().create_task(self._tick(), name="bridges")
+            self._ticker = self._tasks.keep("watch the bridges and sinks", self._tick)
 
     def _new(self, name: str, section: BridgeSection | SinkSection) -> Forwarder:
         client_id = f"{name}-{self._data_name}"
@@ -94,7 +95,7 @@ class Bridges:
         if feed is None or not self.by_name:
             proceed()
             return
-        task = asyncio.get_running_loop().create_task(self._examine(feed, end), name=f"bridges: deletion in {log}")
+        task = self._tasks.start("examine unsent messages before their deletion", self._examine(feed, end))
         self._examinations.add(task)
         task.add_done_callback(self._examinations.discard)
         task.add_done_callback(lambda _: proceed())
@@ -108,10 +109,8 @@ class Bridges:
         while True:
             await asyncio.sleep(TICK_S)
             for bridge in list(self.by_name.values()):
-                try:
+                with self._tasks.reporting(bridge.title):
                     await bridge.tick()
-                except Exception:
-                    logger.exception("%s %s: internal error", bridge.kind, bridge.name)
 
     async def close(self) -> None:
         """Disconnect all bridges."""

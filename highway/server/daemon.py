@@ -98,11 +98,6 @@ def _announce_ready(commands: Iterable[str], log_handler: LogHandler) -> None:
     log_handler.announce("ready", plain=True)
 
 
-def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
-    loop.call_later(RELEASE_INTERVAL_S, _release_memory, loop)
-    release_free_memory()
-
-
 def _count_clients(broker: Broker) -> int:
     """Return the number of sessions plus that of connections."""
     counters = broker.core.counters
@@ -149,12 +144,13 @@ async def _serve(settings: Settings, source: Source, log_handler: LogHandler) ->
     try:
         async with serving(settings, source, storage_failed, log_handler, handle_signals) as (reloader, _):
             broker = reloader.broker
+            tasks = broker.core.tasks
             loop.add_signal_handler(signal.SIGHUP, reloader.schedule)
-            Collector(loop, partial(_count_clients, broker)).start()
+            Collector(loop, tasks, partial(_count_clients, broker)).start()
             _announce_ready(reloader.listeners.commands_to_try(reloader.settings), log_handler)
             systemd.notify("READY=1", f"STATUS={_status_line(broker)}", f"MAINPID={os.getpid()}")
-            systemd.feed_watchdog(loop, broker.core.storage.pulse, lambda: _status_line(broker))
-            loop.call_later(RELEASE_INTERVAL_S, _release_memory, loop)
+            systemd.feed_watchdog(loop, tasks, broker.core.storage.pulse, lambda: _status_line(broker))
+            tasks.every(loop, "release free memory", RELEASE_INTERVAL_S, release_free_memory)
             await stop.requested.wait()
             if stop.code != _JOIN_AGAIN:
                 log_handler.announce(f"stopping with code {stop.code}")

@@ -17,6 +17,7 @@ from highway.extras import install_command
 from highway.log_lines import hide_credentials
 from highway.storage import Engine, Storage
 from highway.stored_keys import MIGRATION_MARK
+from highway.tasks import Tasks
 
 from .cluster.shared_topics import SharedTopics
 from .upgrades import earlier_generation
@@ -30,7 +31,7 @@ logger = logging.getLogger("highway.server")
 
 
 async def open_engine(
-    settings: Settings, loop: AbstractEventLoop, clock: Clock, topics: SharedTopics | None = None
+    settings: Settings, loop: AbstractEventLoop, clock: Clock, tasks: Tasks, topics: SharedTopics | None = None
 ) -> tuple[Engine, str, str]:
     """Open the storage engine for a broker. Raises StorageError if that fails.
 
@@ -39,7 +40,7 @@ async def open_engine(
     """
     if settings.storage.engine == "jetstream":
         settings.data_dir.mkdir(parents=True, exist_ok=True)  # for the socket of the commands
-    storage = await open_storage(settings, loop, clock, topics)
+    storage = await open_storage(settings, loop, clock, topics, tasks)
     try:
         check_migration(storage)
         if topics is not None:
@@ -70,13 +71,23 @@ def _warn_of_large_packets(packet_bytes: int, append_bytes: int) -> None:
 
 
 async def open_storage(
-    settings: Settings, loop: AbstractEventLoop, clock: Clock, topics: SharedTopics | None = None
+    settings: Settings,
+    loop: AbstractEventLoop,
+    clock: Clock,
+    topics: SharedTopics | None = None,
+    tasks: Tasks | None = None,
 ) -> Engine:
     """Open the data directory, or connect to the NATS servers. Raises StorageError if that fails."""
     wanted = settings.storage
     if wanted.engine == "embedded":
         return Storage.open(
-            settings.data_dir, settings.logs, scheduler=loop, clock=clock, settings=wanted, call_soon=loop.call_soon
+            settings.data_dir,
+            settings.logs,
+            scheduler=loop,
+            clock=clock,
+            settings=wanted,
+            call_soon=loop.call_soon,
+            tasks=tasks,
         )
     engine = jetstream_engine()
     return await engine.open(
@@ -87,6 +98,7 @@ async def open_storage(
         monitors=wanted.monitors,
         access=engine.access_of(wanted),
         choose_logs=None if topics is None else topics.choose_logs,
+        tasks=tasks,
     )
 
 

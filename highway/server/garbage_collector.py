@@ -16,8 +16,10 @@ import gc
 import logging
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from highway.process import release_free_memory, resident_bytes
+from highway.tasks import Tasks
 
 logger = logging.getLogger("highway.server")
 
@@ -45,9 +47,9 @@ _NEVER = 2**31 - 1
 class Collector:
     """The schedule of collections for one run of a broker."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, count_clients: Callable[[], int]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, tasks: Tasks, count_clients: Callable[[], int]) -> None:
         """`count_clients` returns the number of sessions plus that of connections."""
-        self._loop = loop
+        self._every = partial(tasks.every, loop, "garbage collection")
         self._count_clients = count_clients
         self._most_clients = 0  # Python keeps the memory of a fleet that has shrunk, so garbage may as well use it
         self._objects_at_start = sys.getallocatedblocks()
@@ -60,15 +62,13 @@ class Collector:
         gc.freeze()  # most objects made so far live as long as the process
         gc.set_threshold(YOUNG_OBJECTS, 0, _NEVER)
         gc.enable()
-        self._collect_young()
-        self._collect_old_if_due()
+        self._every(YOUNG_INTERVAL_S, self._collect_young).call_now()
+        self._every(COUNT_INTERVAL_S, self._collect_old_if_due).call_now()
 
     def _collect_young(self) -> None:
-        self._loop.call_later(YOUNG_INTERVAL_S, self._collect_young)
         gc.collect(_MIDDLE_GENERATION)
 
     def _collect_old_if_due(self) -> None:
-        self._loop.call_later(COUNT_INTERVAL_S, self._collect_old_if_due)
         self._most_clients = max(self._most_clients, self._count_clients())
         explained = self._objects_at_start + SPARE_OBJECTS + self._most_clients * OBJECTS_PER_CLIENT
         explained_bytes = self._bytes_at_start + SPARE_BYTES + self._most_clients * BYTES_PER_CLIENT

@@ -19,6 +19,7 @@ from highway.errors import DiskFailedError, NodeExpelledError, StorageError
 from highway.log_lines import LogHandler
 from highway.metrics import Histogram
 from highway.storage import Engine
+from highway.tasks import Tasks
 
 from .access.authenticator import ConfiguredAuthenticator, load_authenticator
 from .bridges import Bridges
@@ -43,13 +44,13 @@ def _warn_of_unnamed_logs(storage: Engine, settings: Settings) -> None:
 
 
 async def _open_checked(
-    settings: Settings, source: Source, clock: SystemClock, topics: SharedTopics | None
+    settings: Settings, source: Source, clock: SystemClock, tasks: Tasks, topics: SharedTopics | None
 ) -> tuple[Engine, str, str]:
     """Do what `open_engine` does, and warn of what the settings delete."""
     if topics is not None:  # they decide whether a start may shorten the retention
-        return await open_engine(settings, asyncio.get_running_loop(), clock, topics)
+        return await open_engine(settings, asyncio.get_running_loop(), clock, tasks, topics)
     check = RetentionCheck(settings, source)
-    storage, name, generation = await open_engine(check.careful_settings, asyncio.get_running_loop(), clock)
+    storage, name, generation = await open_engine(check.careful_settings, asyncio.get_running_loop(), clock, tasks)
     try:
         await check.apply(storage)
     except BaseException:
@@ -119,10 +120,12 @@ async def serving(
     """
     loop, clock, plugin_seconds = asyncio.get_running_loop(), SystemClock(), Histogram()
     announce = logger.info if log_handler is None else log_handler.announce
-    authenticator = await asyncio.to_thread(load_authenticator, settings.auth, loop, plugin_seconds)
+    tasks = Tasks(clock)
+    tasks.watch_callbacks(loop)
+    authenticator = await asyncio.to_thread(load_authenticator, settings.auth, loop, tasks, plugin_seconds)
     topics = _shared_topics_for(settings, source, on_failure)
     try:
-        storage, name, generation = await _open_checked(settings, source, clock, topics)
+        storage, name, generation = await _open_checked(settings, source, clock, tasks, topics)
     except Exception:
         await asyncio.to_thread(authenticator.close)
         raise

@@ -18,12 +18,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from highway.broker import Broker
 from highway.callbacks import result_of
@@ -96,13 +96,13 @@ class Reloader:
 
     def start(self) -> None:
         """Start to watch the files. Call it when the listeners are open."""
-        self._run(self._watch_files(), "watch the configuration")
-        self._run(self._refresh_rights(), "refresh the rights of plugins")
+        tasks = self.broker.core.tasks
+        self._own(tasks.keep("watch the configuration", self._watch_files))
+        self._own(tasks.keep("refresh the rights of plugins", self._refresh_rights))
         if self.shared_topics is not None:
-            self._run(self._watch_cluster(), "watch the topics of the cluster")
+            self._own(tasks.keep("watch the topics of the cluster", self._watch_cluster))
 
-    def _run(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = asyncio.get_running_loop().create_task(work, name=name)
+    def _own(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -173,7 +173,8 @@ class Reloader:
         loop, old = asyncio.get_running_loop(), self.authenticator
         authenticator = old
         if settings.auth != old.settings:
-            authenticator = await asyncio.to_thread(load_authenticator, settings.auth, loop, self.plugin_seconds)
+            load = partial(load_authenticator, settings.auth, loop, self.broker.core.tasks, self.plugin_seconds)
+            authenticator = await asyncio.to_thread(load)
             authenticator = authenticator.with_users(old.stored_users)
         try:
             complete_listeners = await self.listeners.open(settings.file.listeners, anonymous=settings.auth.anonymous)
@@ -284,10 +285,8 @@ class Reloader:
                 for line in error.problems if isinstance(error, ConfigError) else [str(error)]:
                     logger.error("reload failed: %s", line)
                 logger.error("reload failed: the old configuration stays in force")
-            except Exception:
-                logger.exception("reload failed: internal error")
 
-        self._run(run(), "reload")
+        self._own(self.broker.core.tasks.start("reload", run()))
 
     async def _watch_files(self) -> None:
         """Store the last good copy, then reload when the files change, if `reload.watch` is set. Never returns.

@@ -9,6 +9,9 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Mapping
+from functools import partial
+
+from highway.tasks import Tasks
 
 logger = logging.getLogger("highway.server")
 
@@ -35,13 +38,15 @@ class SystemdNotifier:
             logger.warning("can't send %s to systemd: %s", assignments[0], error.strerror)
 
     def feed_watchdog(
-        self, loop: asyncio.AbstractEventLoop, pulse: Callable[[], int], status: Callable[[], str]
+        self, loop: asyncio.AbstractEventLoop, tasks: Tasks, pulse: Callable[[], int], status: Callable[[], str]
     ) -> None:
         """Feed the watchdog four times per time-out, as long as the event loop runs and `pulse` returns new numbers."""
         if not self._address or not self._watchdog_s:
             return
+        tasks.every(loop, "feed the watchdog", self._watchdog_s / 4, partial(self._feed, pulse, status)).call_now()
+
+    def _feed(self, pulse: Callable[[], int], status: Callable[[], str]) -> None:
         current = pulse()
         if current != self._last_pulse:
             self._last_pulse = current
             self.notify("WATCHDOG=1", f"STATUS={status()}")
-        loop.call_later(self._watchdog_s / 4, self.feed_watchdog, loop, pulse, status)

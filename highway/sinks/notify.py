@@ -91,7 +91,7 @@ class NotifySink(Sink):
     def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str) -> None:
         assert section.notify is not None
         super().__init__(broker, name, section, client_id, section.notify.urls.file)
-        self._urls = Urls(name, section)
+        self._urls = Urls(broker.core.tasks, name, section)
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
         self.max_lag_s += section.notify.pause[1] / 1000
         self._recipients: list[_Recipient] = []

@@ -19,6 +19,7 @@ from highway.config.secret_files import SecretError
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Backoff
+from highway.tasks import Tasks
 
 from .sentences import about_the_broker
 from .services import Service
@@ -94,7 +95,7 @@ def _failure_after(earlier: FailingUrl | None, name: str, description: str) -> F
 class Urls:
     """The URLs of one sink, from its creation until `close`. A node that doesn't run the sink may have them too."""
 
-    def __init__(self, name: str, section: SinkSection) -> None:
+    def __init__(self, tasks: Tasks, name: str, section: SinkSection) -> None:
         assert section.notify is not None
         self.current: list[Url] = []  # replaced when the file changes
         self.notifies_of_alarms = any(map(_NAMES_ALARMS.search, section.topics))
@@ -108,7 +109,8 @@ class Urls:
         self._has_got: dict[str, int] = {}  # by the key of a URL: the number of the last sentence
         self._tellers: dict[Url, asyncio.Task[None]] = {}
         self._has_urgent = asyncio.Event()
-        self._task = asyncio.create_task(self._run(), name=f"sink {name}: URLs")
+        self._tasks = tasks
+        self._task = tasks.keep(f"sink {name}: URLs", self._run)
 
     @property
     def failing(self) -> list[FailingUrl]:
@@ -171,7 +173,7 @@ class Urls:
         for url in self.current:
             lacking = [told for told in self._told if told.number > self._has_got[url.key]]
             if lacking and url not in self._tellers and time.monotonic() >= url.retry_at:
-                self._tellers[url] = asyncio.create_task(self._send(url, lacking), name=f"sink {self._name}: telling")
+                self._tellers[url] = self._tasks.start(f"sink {self._name}: telling", self._send(url, lacking))
 
     async def _send(self, url: Url, lacking: Sequence[_Told]) -> None:
         if await url.send(about_the_broker([told.text for told in lacking])) and url.key in self._has_got:

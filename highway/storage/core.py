@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+from highway.tasks import Tasks
+
 from .disk.filesystem import FileSystem
 from .disk.layout import Layout
 from .disk.pool import Pool, Scheduler
@@ -25,3 +27,4 @@ class Core(NamedTuple):
     committer: Committer
     settings: StorageSettings
     deletions: Deletions
+    tasks: Tasks

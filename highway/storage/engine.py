@@ -50,6 +50,7 @@ from highway.storage.recovery.recovery import Recovery, recover
 from highway.storage.recovery.report import RecoveryReport
 from highway.storage.recovery.run_mark import RunMark, read_last_run
 from highway.storage.settings import Durability, LogSettings, StorageSettings, find_settings, unconfigured
+from highway.tasks import Tasks
 
 _POOL_THREADS = 2
 _PUT_FLUSH_MS = 100  # a FAST put is written to the journal after this time at the latest
@@ -81,8 +82,10 @@ class Storage:
         configured: Sequence[LogSettings],
         *,
         threads: bool,
+        tasks: Tasks,
     ) -> None:
         self.settings = settings
+        self.tasks = tasks
         self.report: RecoveryReport = recovered.report
         self.meta: Meta = recovered.meta
         self.closed = False
@@ -108,6 +111,7 @@ class Storage:
             self._committer,
             settings,
             Deletions(self._committer),
+            tasks,
         )
         self._journal_files = JournalFiles(
             filesystem, layout.journal, settings.journal_file_bytes, clock, recovered.start.file_sequence
@@ -134,11 +138,14 @@ class Storage:
         self.maintainer = Maintainer(core, self.logs, self._checkpointer)
         self.scrubber = Scrubber(core, self.logs)
         self._space = SpaceGuard(core, self._journal_files, self._checkpointer, self._reaper)
+        self._listen_to_committer()
+
+    def _listen_to_committer(self) -> None:
         self._committer.on_fault = lambda error: self.on_fault(error)  # noqa: PLW0108  the server sets it later
         self._committer.on_committed = self._committed
         self._committer.on_drained = self._save_memory
         self._committer.on_full = self._space.hit
-        self._committer.on_failed = partial(create_poison, filesystem, layout.poison)
+        self._committer.on_failed = partial(create_poison, self._core.filesystem, self._core.layout.poison)
 
     @classmethod
     def open(
@@ -153,6 +160,7 @@ class Storage:
         rebuild: bool = False,
         threads: bool = True,
         call_soon: CallSoon | None = None,
+        tasks: Tasks | None = None,
     ) -> Storage:
         """Create or recover a data directory, and return its storage.
 
@@ -165,7 +173,7 @@ class Storage:
         `on_corruption: refuse`.
         """
         layout = Layout(directory)
-        settings = settings or StorageSettings()
+        settings, tasks = settings or StorageSettings(), tasks or Tasks(clock)
         read_only = is_read_only(filesystem, layout)
         watch = SyncWatch(filesystem, layout.poison)
         filesystem = watch.filesystem
@@ -183,7 +191,9 @@ class Storage:
                 recovered = recover(
                     filesystem, layout, logs, clock, rebuild=rebuild, apply=not read_only, last_run=last_run
                 )
-                storage = cls(filesystem, layout, recovered, scheduler, clock, settings, logs, threads=threads)
+                storage = cls(
+                    filesystem, layout, recovered, scheduler, clock, settings, logs, threads=threads, tasks=tasks
+                )
                 resources.callback(storage._stop_threads)
                 watch.report_to(partial(storage._mailbox.post, storage._sync_failed))
                 if mark is None:
@@ -254,7 +264,8 @@ class Storage:
             self._core.pool.submit(files.prepare)
         else:
             self._space.hit(full)  # refuse appends until a checkpoint is durable
-        self._core.scheduler.call_later(self.settings.reaper_interval_ms / 1000, self._reap)
+        interval_s = self.settings.reaper_interval_ms / 1000
+        self._reaping = self.tasks.every(self._core.scheduler, "retention", interval_s, self._reap)
         if any(log.tail.undurable_entry for log in self.logs.values()):
             self._checkpointer.note_commit()
 
@@ -514,15 +525,16 @@ class Storage:
         self._is_clock_doubted = bool(doubt)
 
     def _reap(self) -> None:
-        if not self.closed:
-            self._core.scheduler.call_later(self.settings.reaper_interval_ms / 1000, self._reap)
-            self._save_runs()
-            self._warn_of_clock()
-            for log in self.logs.values():
-                log.drainer.try_again()
-            self._reaper.run()
-            self.maintainer.begin_round()
-            self.scrubber.begin_round()
+        if self.closed:
+            self._reaping.cancel()
+            return
+        self._save_runs()
+        self._warn_of_clock()
+        for log in self.logs.values():
+            log.drainer.try_again()
+        self._reaper.run()
+        self.maintainer.begin_round()
+        self.scrubber.begin_round()
 
     def settle(self) -> None:
         """Do all outstanding work in this thread. Only with `threads=False`."""

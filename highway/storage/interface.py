@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from highway.clock import Clock
 from highway.errors import StorageError
 from highway.metrics import Histogram
+from highway.tasks import Tasks
 
 from .gaps import Gap
 from .log.deletions import BeforeRetention
@@ -379,6 +380,7 @@ class Engine(Protocol):
     # of them with the log and the offset. ORDER is told only where it is given, and the servers apply any other AGE.
     before_retention: BeforeRetention | None
     sync_seconds: Histogram  # duration of syncs
+    tasks: Tasks  # the background work of the engine, and of its broker
 
     @property
     def cluster(self) -> Cluster | None:

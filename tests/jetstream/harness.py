@@ -93,14 +93,14 @@ class JetStreamHarness(StorageHarness):
 
     def ignore_tasks(self):
         """Let `settle` not wait for the tasks that run now."""
-        self._own_tasks = set(self.storage.tasks)
+        self._own_tasks = set(self.storage.running)
 
     def settle(self):
         """Wait until all appends are stored, and all reads are answered."""
 
         async def settle():
             await self.storage.settle()
-            while self.storage.tasks - self._own_tasks:  # noqa: ASYNC110  a task has no event for its end
+            while self.storage.running - self._own_tasks:  # noqa: ASYNC110  a task has no event for its end
                 await asyncio.sleep(0.001)
 
         if self.storage.fault is None:

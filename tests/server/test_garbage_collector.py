@@ -14,6 +14,7 @@ from highway.server.garbage_collector import (
     YOUNG_INTERVAL_S,
     Collector,
 )
+from highway.tasks import Tasks
 from tests.harness.clock import ManualClock
 from tests.server.manual_loop import Loop
 
@@ -37,7 +38,7 @@ class Process:
         self.loop = Loop(ManualClock())
         monkeypatch.setattr(sys, "getallocatedblocks", lambda: self.objects)
         monkeypatch.setattr(garbage_collector, "resident_bytes", lambda: self.resident_bytes)
-        Collector(self.loop, lambda: self.clients).start()
+        Collector(self.loop, Tasks(ManualClock()), lambda: self.clients).start()
 
     def frees_old_cycles(self, objects, clients=0):
         cycle = Cycle()

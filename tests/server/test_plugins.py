@@ -17,9 +17,11 @@ from aiohttp import web
 
 from highway.broker.access.authentication import Login
 from highway.broker.access.authorisation import Question, Right
+from highway.clock import SystemClock
 from highway.config.access import AuthSettings, PluginSettings
 from highway.metrics import Histogram
 from highway.server.access.plugins import PluginHost
+from highway.tasks import Tasks
 from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.certificates import Authority
@@ -187,7 +189,7 @@ def test_closed_plugins_decide_nothing_and_raise_no_exception(tmp_path: Path) ->
 
     async def ask() -> bool | None:
         loop = asyncio.get_running_loop()
-        host = PluginHost(settings, loop, Histogram())
+        host = PluginHost(settings, loop, Tasks(SystemClock()), Histogram())
         await asyncio.to_thread(host.start)
         await asyncio.to_thread(host.close)
         answer: asyncio.Future[bool | None] = loop.create_future()
@@ -252,7 +254,9 @@ def test_failing_events_are_logged_and_refuse_no_login(
 
     async def log_in() -> bool | None:
         loop = asyncio.get_running_loop()
-        host = PluginHost(AuthSettings(plugins=(plugin,), plugin_timeout_ms=100), loop, Histogram())
+        host = PluginHost(
+            AuthSettings(plugins=(plugin,), plugin_timeout_ms=100), loop, Tasks(SystemClock()), Histogram()
+        )
         await asyncio.to_thread(host.start)
         login = Login("c", "u", b"sesame")
         client = host.new_client(login, "u")

@@ -117,11 +117,11 @@ def test_nothing_is_sent_without_a_watchdog_or_without_systemd(tmp_path: Path, l
     def never() -> int:
         raise AssertionError
 
-    SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")}).feed_watchdog(None, never, str)  # type: ignore[arg-type]
+    SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")}).feed_watchdog(None, None, never, str)  # type: ignore[arg-type]
     other = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "1000000", "WATCHDOG_PID": "1"}
-    SystemdNotifier(other).feed_watchdog(None, never, str)  # type: ignore[arg-type]
+    SystemdNotifier(other).feed_watchdog(None, None, never, str)  # type: ignore[arg-type]
     without_systemd = SystemdNotifier({"WATCHDOG_USEC": "1000000"})
-    without_systemd.feed_watchdog(None, never, str)  # type: ignore[arg-type]
+    without_systemd.feed_watchdog(None, None, never, str)  # type: ignore[arg-type]
     without_systemd.notify("READY=1")
     gone = SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "gone")})
     gone.notify("READY=1")  # says so in the log, and goes on

@@ -103,12 +103,17 @@ class DeviceWatch:
 
     def start(self) -> None:
         """Begin to load the stored devices, and to watch. A long list doesn't delay the start."""
-        self._loading = asyncio.create_task(self._load(), name="load the devices")
-        self._task = asyncio.create_task(self._run(), name="watch the devices")
+        self._start_loading()
+        self._task = self._core.tasks.keep("watch the devices", self._run)
+
+    def _start_loading(self) -> None:
+        self._loading = self._core.tasks.start("load the devices", self._load())
 
     async def loaded(self) -> None:
         """Wait until the list has the stored devices."""
         if self._loading is not None:
+            if self._loading.done() and self._loading.exception() is not None:
+                self._start_loading()
             await asyncio.shield(self._loading)
 
     async def _load(self) -> None:
@@ -127,7 +132,8 @@ class DeviceWatch:
             self._task.cancel()
             await asyncio.wait([self._task])
             self._store_runs(at_once=True)
-            await self.store()
+            with self._core.tasks.reporting("watch the devices"):  # the storage must still be closed
+                await self.store()
 
     @property
     def is_complete(self) -> bool:

@@ -97,7 +97,7 @@ class ValueAlarms:
         self._has_new_entries.set()
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name="check the values")
+        self._task = self._core.tasks.keep("check the values", self._run)
 
     async def close(self) -> None:
         """Stop checking, and store how far the check has come."""
@@ -157,9 +157,9 @@ class ValueAlarms:
                     has_more = await self._check_epochs(sensors)
                 self._fault = next(iter(self._unreadable.values()), "")
             except Exception as error:
-                if not isinstance(error, StorageError):
-                    logger.exception("the check of values has failed, and starts again")
                 self._sensors, self._fault = None, str(error)
+                if not isinstance(error, StorageError):
+                    raise
         return has_more
 
     async def _take_charge(self) -> Sensors | None:

@@ -195,10 +195,9 @@ class ClusterPeers(Peers):
 
     def watch(self, close_connections: Callable[[], None]) -> None:
         self._close_connections = close_connections
-        self._tick()
+        self._core.tasks.every(self._core.scheduler, "watch the lease", _TICK_S, self._tick).call_now()
 
     def _tick(self) -> None:
-        self._core.scheduler.call_later(_TICK_S, self._tick)
         self.before_reads()
         self._ticked_at = self._core.clock.monotonic()
         had_lease, self._had_lease = self._had_lease, self._cluster.has_lease

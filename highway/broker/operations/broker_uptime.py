@@ -28,14 +28,10 @@ class Uptime:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._began_at = self._heard_at = self._stored_at = core.clock.monotonic()
-        self._timer = core.scheduler.call_later(_TICK_S, self._tick)
+        self._timer = core.tasks.every(core.scheduler, "look for breaks", _TICK_S, self._look_for_break)
 
     def close(self) -> None:
         self._timer.cancel()
-
-    def _tick(self) -> None:
-        self._timer = self._core.scheduler.call_later(_TICK_S, self._tick)
-        self._look_for_break()
 
     def _look_for_break(self) -> None:
         storage, now = self._core.storage, self._core.clock.monotonic()

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +34,7 @@ from highway.config.access import AuthSettings
 from highway.errors import ProtocolError, StorageError
 from highway.metrics import Histogram
 from highway.mqtt import ReasonCode
+from highway.tasks import Tasks
 
 from .password_checks import PasswordChecker
 
@@ -46,7 +47,7 @@ FAILURE_DELAY_S = 1.0
 
 
 def load_authenticator(
-    settings: AuthSettings, loop: asyncio.AbstractEventLoop, seconds: Histogram
+    settings: AuthSettings, loop: asyncio.AbstractEventLoop, tasks: Tasks, seconds: Histogram
 ) -> ConfiguredAuthenticator:
     """Load the password file and the plugins; `seconds` records how long plugins take to decide.
 
@@ -56,12 +57,12 @@ def load_authenticator(
     if settings.plugins:
         from .plugins import PluginHost  # noqa: PLC0415  importing amqtt is slow, and most brokers have no plugins
 
-        plugins = PluginHost(settings, loop, seconds)
+        plugins = PluginHost(settings, loop, tasks, seconds)
         plugins.start()
     passwords = None
     if settings.password_files:
         passwords = PasswordChecker(settings.passwords, loop, settings.listener_passwords)
-    return ConfiguredAuthenticator(settings, loop, passwords, plugins)
+    return ConfiguredAuthenticator(settings, loop, tasks, passwords, plugins)
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,10 +71,10 @@ class ConfiguredAuthenticator:
 
     settings: AuthSettings
     loop: asyncio.AbstractEventLoop
+    tasks: Tasks
     passwords: PasswordChecker | None
     plugins: PluginHost | None
     stored_users: StoredUsers | None = None  # None until the storage is open
-    _logins: set[asyncio.Task[None]] = field(default_factory=set)  # in progress
 
     def with_users(self, stored_users: StoredUsers | None) -> ConfiguredAuthenticator:
         """Return the authenticator that also knows the stored users."""
@@ -123,9 +124,7 @@ class ConfiguredAuthenticator:
         if isinstance(found, (Identity, ProtocolError)):
             done(found)
             return
-        task = self.loop.create_task(self._answer(found, done), name="login")
-        self._logins.add(task)
-        task.add_done_callback(self._logins.discard)
+        self.tasks.start("login", self._answer(found, done))
 
     async def _answer(self, check: Awaitable[Answer], done: Callable[[Answer], None]) -> None:
         """Call `done` with the result of a check."""

@@ -44,6 +44,7 @@ from highway.broker.access.authorisation import Question, Right, TopicAuthoriser
 from highway.config.access import AuthSettings, PluginSettings, reveal_options
 from highway.errors import HighwayError
 from highway.metrics import Histogram
+from highway.tasks import Tasks
 
 
 class _NoBroker:
@@ -172,9 +173,12 @@ def _session_of(login: Login, user: str | None) -> Session:
 class PluginHost:
     """The plugins of one configuration. Call `start` first and `close` at the end, in a thread, because both block."""
 
-    def __init__(self, settings: AuthSettings, loop: asyncio.AbstractEventLoop, seconds: Histogram) -> None:
+    def __init__(
+        self, settings: AuthSettings, loop: asyncio.AbstractEventLoop, tasks: Tasks, seconds: Histogram
+    ) -> None:
         self._settings = settings
         self._loop = loop
+        self._tasks = tasks
         self._seconds = seconds  # how long decisions took
         self._plugin_loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="plugins", daemon=True)
@@ -184,7 +188,6 @@ class PluginHost:
         self.topic_plugins: list[BaseTopicPlugin] = []
         self._handlers: dict[BrokerEvents, list[Callable[..., Awaitable[None]]]] = {}
         self._unanswered: Counter[str] = Counter()  # by kind
-        self._questions: set[asyncio.Task[Any]] = set()
         self._logins: dict[bytes, float] = {}
         self._key = os.urandom(32)
 
@@ -332,9 +335,7 @@ class PluginHost:
 
     def _start(self, question: Coroutine[Any, Any, Any]) -> None:
         """Wait for the answer to a question in the background."""
-        task = self._loop.create_task(question, name="question to plugins")
-        self._questions.add(task)
-        task.add_done_callback(self._questions.discard)
+        self._tasks.start("question to plugins", question)
 
     async def _ask(
         self, what: str, make: Callable[[], Awaitable[bool | None]], *, without_answer: bool | None = None

@@ -32,7 +32,7 @@ class ClaimedBridges(Bridges):
         if sections:
             await self._claim()
             if self._claimer is None:
-                self._claimer = asyncio.create_task(self._keep_claiming(), name="bridges: claims")
+                self._claimer = self._tasks.keep("claim the bridges and sinks", self._keep_claiming)
         await self._start_and_stop()
 
     async def _claim(self) -> None:

@@ -22,6 +22,7 @@ _READ_ERROR_MS = 60_000  # readers retry every second, so without an error for a
 FAR_BEHIND = 10_000  # messages
 _MAX_NAMED = 3  # clients with the same problem; the others share one item
 _MAX_NAME_CHARS = 60
+_MAX_ERROR_CHARS = 200  # the log has all of it
 
 ERROR, WARNING = "error", "warning"
 # The reason of gaps that are lost messages. The other reasons are retention, and offsets that a crash or a restore left
@@ -37,7 +38,7 @@ def attention(
     `days_left` is the time until the disk is full, None if it isn't filling up. `far_behind` has the positions of
     subscribers that are far behind.
     """
-    items = [*_disk(broker, days_left), *_clock(broker), *_damage(broker), *_server(broker, reloader)]
+    items = [*_disk(broker, days_left), *_clock(broker), *_damage(broker), *_tasks(broker), *_server(broker, reloader)]
     items += [*_readers(broker), *_behind(far_behind)]
     return sorted(items, key=lambda item: item["level"] != ERROR)
 
@@ -84,6 +85,13 @@ def _damage(broker: Broker) -> Iterator[dict[str, Any]]:
                 lost = f"{count:,} messages are" if count > 1 else "1 message is"
                 text = f"Log {log.name}: {lost} damaged, offsets {gap.from_offset} to {gap.to_offset - 1}"
                 yield _item(ERROR, "damaged", text, log=log.name, when_ms=gap.when_ms)
+
+
+def _tasks(broker: Broker) -> Iterator[dict[str, Any]]:
+    for failure in broker.core.tasks.failing():
+        times = "" if failure.in_a_row == 1 else f" {failure.in_a_row:,} times"
+        error = printable(f"{failure.error_type}: {failure.error_text}"[:_MAX_ERROR_CHARS])
+        yield _item(ERROR, "task", f"The task '{failure.name}' has failed{times}: {error}", when_ms=failure.since_ms)
 
 
 def _server(broker: Broker, reloader: Reloader) -> Iterator[dict[str, Any]]:

@@ -130,8 +130,10 @@ def _storage(broker: Broker, free_bytes: int) -> dict[str, Any]:
 
 
 def _server(reloader: Reloader) -> dict[str, Any]:
-    bridges = reloader.bridges.by_name
+    bridges, tasks = reloader.bridges.by_name, reloader.broker.core.tasks
     return {
+        "failing_tasks": len(tasks.failing()),
+        "task_failures_total": tasks.totals(),
         "reload_success": int(reloader.failure is None),
         "certificate_expiry_timestamp_seconds": reloader.listeners.expiry_times(),
         "tls_file_expiry_timestamp_seconds": {

@@ -46,8 +46,8 @@ class NodeSampler(Sampler):
         self._counting: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        counting = self._others.keep_counting(HISTORY_INTERVAL * INTERVAL_S)
-        self._counting = self._loop.create_task(counting, name="counters of the nodes")
+        counting = partial(self._others.keep_counting, HISTORY_INTERVAL * INTERVAL_S)
+        self._counting = self._broker.core.tasks.keep("counters of the nodes", counting)
         self._cluster.handlers |= {"counters": self._own_counters, "overview": lambda _: self._compute_state()}
         self._cluster.handlers |= {name: partial(answer, self._broker) for name, answer in QUESTIONS.items()}
         super().start()

@@ -17,6 +17,7 @@ from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
 from highway.server.reloader import Reloader
 from highway.storage import LogTotals
+from highway.tasks import Regular
 
 from .attention import FAR_BEHIND, attention, silent_topics, wrong_values
 from .mean_rates import Meter
@@ -57,10 +58,11 @@ class Sampler:
         self._totals: dict[str, LogTotals] = {}
         self._state: dict[str, Any] = {}
         self._state_at = float("-inf")
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Regular | None = None
 
     def start(self) -> None:
-        self._take_sample()
+        self._timer = self._broker.core.tasks.every(self._loop, "take samples", INTERVAL_S, self._take_sample)
+        self._timer.call_now()
 
     def close(self) -> None:
         if self._timer is not None:
@@ -94,9 +96,9 @@ class Sampler:
         self._syncs.append(list(broker.core.storage.sync_seconds.counts))
         if self._sample_count % DISK_INTERVAL == 0:
             # In a thread, since a disk that hangs must not block the event loop.
-            self._loop.run_in_executor(None, self._measure_disk, list(broker.logs.feeds.values()))
+            measuring = self._loop.run_in_executor(None, self._measure_disk, list(broker.logs.feeds.values()))
+            broker.core.tasks.watch("measure the disk", measuring)
         self._sample_count += 1
-        self._timer = self._loop.call_later(INTERVAL_S, self._take_sample)
 
     def _metered(self, meters: dict[str, Meter], counts: dict[str, int]) -> dict[str, Meter]:
         """Return a meter for each of `counts`, which has seen it."""

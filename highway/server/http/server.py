@@ -14,6 +14,7 @@ import logging
 import socket
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -80,7 +81,7 @@ class HttpServer:
     def _on_first_connection(self) -> None:
         """Load the application. Until then, connections wait in the backlog of the socket."""
         self._loop.remove_reader(self._admin_socket)  # type: ignore[arg-type]
-        self._first_connection = self._loop.create_task(self._serve(None), name="http application")
+        self._first_connection = self._reloader.broker.core.tasks.keep("load the HTTP API", partial(self._serve, None))
 
     async def _serve(self, settings: HttpSection | None) -> None:
         """Load the application, and serve the unix socket, and TCP if there are `settings` for it."""

@@ -46,8 +46,11 @@ async def readyz(api: Api, request: web.Request) -> web.Response:
     lines = ["ready"]
     if request[AUTHORISED]:
         lines += [f"degraded: {item['text']}" for item in api.sampler.attention()]
-    elif stopped := sum(log.fault is not None for log in storage.logs.values()):
-        lines.append(f"degraded: stopped logs: {stopped}")  # the name of a log may contain a topic
+    else:  # the name of a log may contain a topic, and the error of a task anything
+        if stopped := sum(log.fault is not None for log in storage.logs.values()):
+            lines.append(f"degraded: stopped logs: {stopped}")
+        if failing := len(storage.tasks.failing()):
+            lines.append(f"degraded: failing tasks: {failing}")
     return web.Response(text="\n".join(lines) + "\n")
 
 

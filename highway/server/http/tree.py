@@ -154,7 +154,9 @@ class _Reader:
         self.requested_at = 0.0
         self._broker = broker
         self._read: dict[Feed, tuple[int, int]] = {}  # the range of offsets that was read
-        self.task = asyncio.create_task(self._run(), name="topic tree")
+        self.task = broker.core.tasks.start(
+            "topic tree", self._run()
+        )  # after a failure, the next request starts another
 
     async def _run(self) -> None:
         monotonic = self._broker.core.clock.monotonic

@@ -53,8 +53,9 @@ class Expiry:
         if retention_ms is None or retention_ms > _SHORT_MS or log.log_start_offset == log.log_end_offset:
             return
         if not self._is_expiring:
-            expired_ms = time.younger_than(retention_ms)
-            run(self._expire_before(log, expired_ms))
+            with self._core.tasks.reporting("expiry of messages"):
+                expired_ms = time.younger_than(retention_ms)
+                run(self._expire_before(log, expired_ms))
         left_ms = retention_ms - time.age_ms(log.last_ms)
         wait_ms = max(min(roll_age_ms(log.settings), left_ms), _MIN_WAIT_MS)
         self.timer = self._core.committer.scheduler.call_later(wait_ms / 1000, self.run, log)

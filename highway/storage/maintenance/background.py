@@ -1,6 +1,5 @@
 """Background work of the storage, done in small steps so that it takes little of the disk and the processor."""
 
-import logging
 from collections.abc import Callable, Generator
 from typing import TypeAlias
 
@@ -9,8 +8,6 @@ from highway.storage.core import Core
 # A task runs in the pool up to its next `yield`. It yields the number of bytes that it has read since the last one, or a
 # function that the loop thread calls before the task continues.
 Task: TypeAlias = Generator[int | Callable[[], None], None, None]
-
-_logger = logging.getLogger(__name__)
 
 
 class Background:
@@ -57,7 +54,7 @@ class Background:
     def _stepped(self, outcome: tuple[int | Callable[[], None] | None, float] | Exception) -> None:
         self.stepping = False
         if isinstance(outcome, Exception):
-            _logger.error("background work of the storage failed", exc_info=outcome)
+            self._core.tasks.report("maintenance of the storage", outcome)
             outcome = None, 0.0
         found, seconds = outcome
         size = found if isinstance(found, int) else 0

@@ -73,7 +73,10 @@ class SpaceGuard:
         self._committer.refuse(error)
         needed = "some inodes" if NO_INODES in error.detail else _mib(self._size + self._headroom)
         _logger.error("disk full: publishes are refused until %s are free: %s", needed, error)
-        run(self._wait_for_space())
+        run(self._core.tasks.retrying("wait for disk space", self._wait_for_space, self._sleep))
+
+    async def _sleep(self, seconds: float) -> None:
+        await wait_for(partial(self._core.scheduler.call_later, seconds))
 
     @property
     def _headroom(self) -> int:
@@ -89,7 +92,7 @@ class SpaceGuard:
             if probes % _PROBES_BETWEEN_TRIES == 0:
                 checkpointer.request(lambda _: None)
                 self._reaper.run()
-            await wait_for(partial(self._core.scheduler.call_later, _PROBE_S))
+            await self._sleep(_PROBE_S)
             if checkpointer.closed or not isinstance(committer.fault, DiskFullError):
                 return
             has_space = await self._try(partial(self._make, self._headroom), "create")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -193,8 +194,10 @@ class Inline:
     def __init__(self, harness: BrokerHarness) -> None:
         self.call_later = harness.scheduler.call_later
 
-    def run_in_executor(self, _: None, work: Callable[..., object], *args: object) -> None:
-        work(*args)
+    def run_in_executor(self, _: None, work: Callable[..., object], *args: object) -> Future[object]:
+        done: Future[object] = Future()
+        done.set_result(work(*args))
+        return done
 
 
 def look(sampler: Sampler, harness: BrokerHarness, bytes_each: list[int]) -> None:
