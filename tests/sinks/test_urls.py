@@ -6,8 +6,10 @@ from contextlib import aclosing
 
 import pytest
 
+from highway.clock import SystemClock
 from highway.config.sinks import SinkSection
 from highway.sinks.urls import MAX_TOLD, Urls
+from highway.tasks import Tasks
 from tests.harness.broker_process import wait_until
 from tests.sinks.conftest import secret_file
 from tests.sinks.mail_server import IGNORE_PGPY
@@ -23,7 +25,7 @@ class OpenUrls(Urls):
         section = SinkSection.model_validate(
             {"topics": list(topics), "backoff": "100ms", "notify": notify}, context=path.parent
         )
-        super().__init__("phone", section)
+        super().__init__(Tasks(SystemClock()), "phone", section)
 
     aclose = Urls.close
 
