@@ -4,7 +4,7 @@ The configuration layer fills them in. `highway.config.schema` explains each lim
 range.
 """
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 
 from highway.matching import DOLLAR_TOPICS
 
@@ -31,6 +31,16 @@ class TopicEntry:
     per_topic: bool = False  # each topic has a log of its own, `<log>/<topic>`
     max_logs: int = 10_000  # maximum number of such logs; further topics go to the next matching entry
     retention_is_built_in: bool = False  # the log is `other` with its one day, which the operator didn't choose
+
+    @property
+    def allows_plain(self) -> bool:
+        """Whether messages may be stored without a look at each. A key that isn't known to allow that forbids it."""
+        others = [key for key in fields(self) if key.name not in KEYS_OF_LOGS]
+        return all(getattr(self, key.name) == key.default for key in others)
+
+
+# The fields of an entry that are about its logs as a whole, and so need no look at a single message.
+KEYS_OF_LOGS = frozenset({"topic_filter", "log", "delay_ms", "per_topic", "max_logs", "retention_is_built_in"})
 
 
 @dataclass(frozen=True, slots=True)

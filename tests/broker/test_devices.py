@@ -65,7 +65,7 @@ def test_routing_and_the_list_share_one_record_that_outlasts_the_table_of_routes
     monkeypatch.setattr(routing, "MAX_ROUTE_BYTES", 0)
     unlisted = router.route(b"b")
     router.route(b"c")
-    assert (router.checked_route(b"a"), router.checked_route(unlisted.topic_name)) == (record, None)
+    assert (router.route_in_use(b"a"), router.route_in_use(unlisted.topic_name)) == (record, None)
 
 
 def wakes(count, size, pause_s):

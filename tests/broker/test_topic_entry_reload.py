@@ -62,10 +62,10 @@ def test_routes_and_rights_stay_cached_after_an_unrelated_change(
     assert rights is not None
     change(harness, max_connections=7)
     harness.storage.change_logs([LogSettings("a", SAFE, retention_ms=1000)])
-    assert harness.broker.router.checked_route(b"a/x") is route
+    assert harness.broker.router.route_in_use(b"a/x") is route
     assert harness.broker.clients["reader"].recipient.rights is rights
     change(harness, *NEW)
-    assert harness.broker.router.checked_route(b"a/x") is None
+    assert harness.broker.router.route_in_use(b"a/x") is None
 
 
 NEW = ((b"a/new/#", "new", SAFE), (b"a/#", "a", BALANCED), REST)

@@ -3,7 +3,7 @@
 A message comes in one of three ways:
 
     1. plain       its topic is known and it asks for nothing special (`mqtt/plain_messages.py`)
-    2. checked     any other PUBLISH. After the checks of its topic, that topic is known
+    2. checked     any other PUBLISH. After the checks of its topic, `Router.know_topic` may let it be known
     3. bundled     a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
 
 The other sections serve all three:
@@ -171,7 +171,7 @@ class Publisher:
 
         It is the only message of most sensors, and earlier ones have brought the topic through all other checks.
         """
-        route = self._router.checked_route(topic_name_in(data))
+        route = self._router.route_in_use(topic_name_in(data))
         rights = self._recipient.rights
         if route is not None and (rights is None or rights.verdict(_PUBLISH, route.topic_name)):
             self._know_topic(route)
@@ -243,7 +243,7 @@ class Publisher:
     def _know_topic(self, route: Route) -> None:
         """Remember that the client may publish on a topic, so that its next messages there are plain if they can be."""
         rights, session = self._recipient.rights, self._recipient.session
-        if self.acks_offsets or self._recipient.bridge or route.feed is None:
+        if self.acks_offsets or self._recipient.bridge:
             return
         if rights is not None and rights.has_authoriser:  # a plugin decides about each message
             return

@@ -15,6 +15,7 @@ from highway.broker.extensions.bridge_properties import BridgeKind, as_meant_by
 from highway.broker.extensions.replay_requests import NO_OPTIONS, options_of
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
+from highway.broker.logs.subscription import standard_options
 from highway.broker.sessions.notices import NOTICE_TOPICS
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import ANSWER, Recipient
@@ -137,10 +138,10 @@ def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, n
 def _is_repeated(recipient: Recipient, reader: SessionReader, request: Request, identifier: int) -> bool:
     name = request.topic_filter
     known = reader.subscriptions.get(name)
-    options = request.qos, request.no_local, request.retain_as_published, identifier
-    if known is None or options != (known.qos, known.no_local, known.retain_as_published, known.identifier):
+    asked = standard_options(request.qos, request.no_local, request.retain_as_published, identifier)
+    if known is None or known.options != asked:
         return False
-    if known.with_offset or reader.router.exceeded_by(name) or not recipient.may(reader.right, name, selects=True):
+    if reader.router.exceeded_by(name) or not recipient.may(reader.right, name, selects=True):
         return False
     return request.retain_handling in _NO_RETAINED_AGAIN or not may_have_retained(recipient.core, name, reader.cursors)
 

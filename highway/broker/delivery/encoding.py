@@ -139,7 +139,7 @@ def make_slice(online: OnlineReader, columns: Columns) -> Slice | None:
         return None
     if any(expires(split_publisher(flags, stored)[1]) for flags, stored in blocks):
         return None
-    if depends_on_publisher(all_options, columns.flags) or any(options.with_offset for options in all_options):
+    if not all(options.takes_shortcuts for options in all_options) or depends_on_publisher(all_options, columns.flags):
         return None
     wanted = [options for options in all_options if options.qos >= 0]
     denied: Sequence[tuple[int, bytes]] = ()

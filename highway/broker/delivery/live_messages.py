@@ -182,7 +182,7 @@ class _Delivery:
 
     def _encode(self, kind: _Kind, indexes: Sequence[int]) -> Slice | None:
         batch = self._batch
-        if self._may_expire or kind.options.with_offset or depends_on_publisher([kind.options], batch.flags):
+        if self._may_expire or not kind.options.takes_shortcuts or depends_on_publisher([kind.options], batch.flags):
             return None
         offsets = pick(range(batch.base_offset, batch.end_offset), indexes)
         # Once the parts for a kind cost half as much as the whole batch, the others are taken from the whole.

@@ -3,6 +3,9 @@
 Live messages, backlogs, logs, groups, retained messages, resends and replies differ only in where their records come
 from. Here it is decided whether a message is sent, skipped for good, or must wait: by rights, No Local, expiry, the rate
 of a replay, the receive window and the maximum packet size.
+
+Three methods examine each message: `_add_examined` those of a log, `add_message` those that no log holds, and `add_again`
+those that are resent. The others are shortcuts, which only `DeliveryOptions.takes_shortcuts` opens.
 """
 
 import logging
@@ -74,7 +77,7 @@ class Outlet:
             offset, flags, _, topic_name, properties, payload = record
             options = options_by_topic.get(topic_name) or online.compute_options(topic_name)
             packet = b""
-            if is_simple and options.qos >= 0 and not (properties or options.with_offset):
+            if is_simple and options.qos >= 0 and not properties and options.takes_shortcuts:
                 first_byte = first_bytes_for(options.qos, options.retain_as_published)[flags]
                 qos, packet_id = first_byte >> 1 & 3, 0
                 if qos and not (packet_id := inflight.free_id()):

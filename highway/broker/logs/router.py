@@ -15,7 +15,9 @@ from weakref import WeakKeyDictionary
 
 from highway.broker.access.authorisation import ALARMS, Right, Rights
 from highway.broker.core import Core
+from highway.broker.descriptions import entry_of
 from highway.broker.devices import Device
+from highway.broker.settings import TopicEntry
 from highway.mqtt.topics import matches
 from highway.record_fields import TOPIC
 
@@ -135,12 +137,13 @@ class Router:
         found = self._routes.get(topic_name)
         return found if found is not None else self._add_route(topic_name)
 
-    def checked_route(self, topic_name: bytes) -> Route | None:
-        """Return the route of any bytes if they are a topic that is in use, and its log takes messages; else None."""
-        route = self._routes.get(topic_name)
-        if route is None or route.feed is None or route.barred_by or route.feed.log.fault is not None:
-            return None
-        return route
+    def route_in_use(self, topic_name: bytes) -> Route | None:
+        """Return the route of any bytes if they are a topic that is in use; else None."""
+        return self._routes.get(topic_name)
+
+    def checking_entry(self, route: Route) -> TopicEntry | None:
+        """Return the topic entry of a route if it has a key that looks at each message; else None."""
+        return None if route.feed is None else self.logs.checking.get(entry_of(route.feed.log.name))
 
     def routes(self, topic_names: Sequence[bytes]) -> list[Route]:
         """Return the routes of valid topic names."""
@@ -222,7 +225,11 @@ class Router:
         return self._known_topics.setdefault(self if rights is None else rights, {})
 
     def know_topic(self, table: MutableMapping[bytes, Any], route: Route) -> None:
-        """Add a topic to a table."""
+        """Add a topic to a table if its messages may be plain. This alone decides that, apart from the client's rights."""
+        if route.feed is None or route.barred_by or route.feed.log.fault is not None:
+            return
+        if self.logs.checking and self.checking_entry(route) is not None:
+            return
         if route.topic_name not in table:
             if self._known_count >= MAX_KNOWN_TOPICS:
                 self._forget_known_topics()

@@ -6,7 +6,9 @@ A reader gets one copy of each message for all of its subscriptions that match t
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from functools import lru_cache
+from operator import attrgetter
 from typing import NamedTuple
 
 from highway.broker.extensions.plain_replays import plain_prefix
@@ -42,7 +44,7 @@ class Subscription:
     is_plain: bool = False  # a replay in the form of the first release: see `plain_replays`
 
     def __post_init__(self) -> None:
-        is_usual = not (self.identifier or self.no_local or self.retain_as_published or self.with_offset)
+        is_usual = _OPTIONS_OF(self) == _USUAL_OPTIONS
         self.options = _BY_QOS[self.qos] if is_usual else combine_options([self])
 
     def pause(self) -> None:
@@ -76,6 +78,12 @@ class Subscription:
         return prefix.split(b"/", 2)[2] if prefix.startswith(SHARE_PREFIX) else prefix
 
 
+# Every other field of a subscription is an option, so a new one needs no entry here.
+_NO_OPTIONS = {"name", "topic_filter", "qos", "begun_ms", "is_paused", "place", "options", "is_plain"}
+OPTION_FIELDS = {one.name: one.default for one in fields(Subscription) if one.name not in _NO_OPTIONS}
+_OPTIONS_OF, _USUAL_OPTIONS = attrgetter(*OPTION_FIELDS), tuple(OPTION_FIELDS.values())
+
+
 class DeliveryOptions(NamedTuple):
     """The combined options of all subscriptions of a reader that match a topic.
 
@@ -89,12 +97,31 @@ class DeliveryOptions(NamedTuple):
     retain_as_published: bool = False
     # The options without the No Local subscriptions; None if there are none. Use `own`.
     without_no_local: DeliveryOptions | None = None
-    with_offset: bool = False  # each message gets properties of its own, so readers share no packets
+    # The shortcuts know only the fields above. Add new ones below.
+    with_offset: bool = False  # each message gets properties of its own
+
+    @property
+    def takes_shortcuts(self) -> bool:
+        """Return whether messages may skip the checks of `Outlet`, and be encoded once for several readers.
+
+        That is so only while every field that the shortcuts don't know has its default.
+        """
+        return self[_SHORTCUT_FIELDS:] == _OTHERS_UNSET
 
     @property
     def own(self) -> DeliveryOptions:
         """Return the options for messages that the session's own client published. 5.0 [MQTT-3.8.3-3]"""
         return self.without_no_local or self
+
+
+_SHORTCUT_FIELDS = DeliveryOptions._fields.index("without_no_local") + 1
+_OTHERS_UNSET = DeliveryOptions(0)[_SHORTCUT_FIELDS:]
+
+
+@lru_cache(maxsize=256)
+def standard_options(qos: int, no_local: bool, retain_as_published: bool, identifier: int) -> DeliveryOptions:  # noqa: FBT001  keywords make the cache slow
+    """Return the options of a subscription that asks for nothing beyond MQTT's own."""
+    return Subscription(b"", b"", qos, no_local, retain_as_published, identifier).options
 
 
 def combine_options(subscriptions: Iterable[Subscription]) -> DeliveryOptions:

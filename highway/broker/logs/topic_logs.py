@@ -77,6 +77,7 @@ class Logs:
         self._feed_type = feed_type  # for logs without a delay
         self.feeds: dict[str, Feed] = {}
         self.entries: Sequence[TopicEntry] = ()
+        self.checking: dict[str, TopicEntry] = {}  # those that look at each message, by name of the entry's log
         self.begun = 0  # number of topic logs created since the start, plus the calls of `_note_change`
         self._changed = 0  # value of `begun` at the last such call
         self.counts: dict[str, Counts] = {}  # by name of the entry's log
@@ -157,6 +158,7 @@ class Logs:
             if log.name not in self.feeds and not is_history_log(log.name):
                 self._open(log)
         self.entries = entries
+        self.checking = {entry.log: entry for entry in entries if not entry.allows_plain}
         self._numbers = TopicMap()
         self._matching_entries = FilterCache(
             [*_BUILT_IN, *(entry.topic_filter for entry in entries)], self._search_entries

@@ -1,0 +1,218 @@
+"""Every way by which a message gets into the batch, and that the keys of its topic entry hold for each.
+
+See "Adding an entry key" in highway/broker/README.md.
+"""
+
+from dataclasses import dataclass, fields, replace
+from typing import Any, NamedTuple
+
+import pytest
+
+from highway.broker import TopicEntry
+from highway.broker.connections.publish import Publisher
+from highway.broker.publishing.append_buffer import AppendBuffer
+from highway.broker.publishing.dispatcher import Dispatcher
+from highway.broker.settings import KEYS_OF_LOGS
+from highway.mqtt import PublishPacket
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness
+from tests.broker.test_bundles import encode
+from tests.harness import packets, packets5
+
+TOPIC = "a/1"
+PLACE = "the rule belongs at the top of Dispatcher._add_checked"
+
+
+class Example(NamedTuple):
+    """A value of a key, the payloads that are published on one topic, and those of them that are stored."""
+
+    value: Any
+    published: list[bytes]
+    stored: list[bytes]
+
+
+# By field of TopicEntry.
+EXAMPLES: dict[str, Example] = {}
+
+
+class Site:
+    """A broker with one sensor that is connected. Its topic is as well known as the entry allows."""
+
+    def __init__(self, harness):
+        self.harness, self.sequence = harness, 0
+        self.connect()
+
+    def connect(self):
+        self.sensor = self.harness.connect("sensor")
+        self.gateway = self.harness.connect5("gateway", user_property=[("bridge", "2")])
+        self.sensor.send(packets.publish(TOPIC, b"first", qos=1, packet_id=1)).take()
+        in_a_bundle(self, [b"second"])
+
+    def newly_stored(self, way, payloads):
+        before = len(stored(self.harness))
+        way(self, payloads)
+        self.harness.settle()
+        return stored(self.harness)[before:]
+
+
+def stored(harness):
+    replay = harness.connect("replay").send(packets.subscribe(1, (f"$replay/earliest/{TOPIC}", 0)))
+    payloads = replay.payloads()
+    replay.drop()
+    return payloads
+
+
+def numbered(payloads, **options):
+    return [packets.publish(TOPIC, payload, packet_id=id_, **options) for id_, payload in enumerate(payloads, 1)]
+
+
+def acknowledged_ids(peer):
+    return [int.from_bytes(body[:2], "big") for first, body in peer.take() if first in (0x40, 0x50)]
+
+
+def send(peer, reads, count):
+    """Send some reads. Each message must be acknowledged, also one that isn't stored."""
+    for read in reads:
+        peer.send(read)
+    assert acknowledged_ids(peer) == list(range(1, count + 1))
+
+
+def alone_in_a_read(site, payloads):
+    send(site.sensor, numbered(payloads, qos=1), len(payloads))
+
+
+def first_of_a_connection(site, payloads):
+    for payload in payloads:
+        send(site.harness.connect("waking"), numbered([payload], qos=1), 1)
+
+
+def in_a_burst(site, payloads):
+    send(site.sensor, [b"".join(numbered(payloads, qos=1))], len(payloads))
+
+
+def in_a_burst_with_qos_0(site, payloads):
+    site.sensor.send(b"".join(packets.publish(TOPIC, payload) for payload in payloads))
+
+
+def behind_another_packet(site, payloads):
+    send(site.sensor, [packets.PINGREQ + b"".join(numbered(payloads, qos=2))], len(payloads))
+
+
+def with_dup(site, payloads):
+    send(site.sensor, numbered(payloads, qos=1, dup=True), len(payloads))
+
+
+def from_a_bridge(site, payloads):
+    reads = [packets5.publish(TOPIC, payload, qos=1, packet_id=id_) for id_, payload in enumerate(payloads, 1)]
+    send(site.gateway, reads, len(payloads))
+
+
+def in_a_bundle(site, payloads):
+    first = site.sequence + 1
+    site.sequence += len(payloads)
+    bundle = encode([(sequence, 1, TOPIC.encode(), b"", one) for sequence, one in enumerate(payloads, first)])
+    identity = [("producer", "gateway"), ("sequence", str(first))]
+    send(site.gateway, [packets5.publish("$bridge", bundle, qos=1, packet_id=1, user_property=identity)], 1)
+
+
+def as_wills(site, payloads):
+    for payload in payloads:
+        site.harness.connect5("dying", will=(TOPIC, payload, 1, False)).drop()
+
+
+def over_http(site, payloads):
+    for payload in payloads:
+        site.harness.broker.dispatcher.publish(PublishPacket(TOPIC.encode(), 0x32, payload), [])
+
+
+# Each way, with the method that adds its messages to the batch if the entry has no key that looks at them.
+WAYS = {
+    alone_in_a_read: (Publisher, "_take_single"),
+    first_of_a_connection: (Publisher, "_take_single"),
+    in_a_burst: (Publisher, "_take_columns"),
+    in_a_burst_with_qos_0: (Publisher, "_take_columns"),
+    behind_another_packet: (Publisher, "_take_columns"),
+    with_dup: (Dispatcher, "_add_checked"),
+    from_a_bridge: (Dispatcher, "_add_checked"),
+    in_a_bundle: (AppendBuffer, "add_bundle"),
+    as_wills: (Dispatcher, "_add_checked"),
+    over_http: (Dispatcher, "_add_checked"),
+}
+every_way = pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+
+
+@pytest.fixture
+def harness(tmp_path):
+    return BrokerHarness(tmp_path, ((b"a/#", "a", Durability.BALANCED),))
+
+
+@every_way
+def test_each_way_adds_its_messages_where_the_table_says(harness, monkeypatch, way):
+    site, (owner, name), added = Site(harness), WAYS[way], []
+    method, buffer = getattr(owner, name), harness.broker.dispatcher.buffer
+
+    def watched(*arguments):
+        before = len(buffer.batch.payloads)
+        result = method(*arguments)
+        added.extend(buffer.batch.payloads[before:])
+        return result
+
+    monkeypatch.setattr(owner, name, watched)
+    assert site.newly_stored(way, [b"1", b"2", b"3"]) == added == [b"1", b"2", b"3"]
+
+
+def check(harness, entry, example, way, since):
+    """Give the entry its key in a running broker, or before a restart, and publish the example."""
+    site = Site(harness)
+    harness.settings = replace(harness.settings, entries=(entry,))
+    if since == "a reload":
+        harness.broker.reconfigure(harness.settings)
+        site.sensor.send(packets.publish(TOPIC, b"third"))
+    else:
+        harness.restart()
+        site.connect()
+    assert site.newly_stored(way, example.published) == example.stored, PLACE
+
+
+@dataclass(frozen=True, slots=True)
+class EntryOfTomorrow(TopicEntry):
+    skips: bytes = b""
+
+
+@every_way
+@pytest.mark.parametrize("since", ["a reload", "a restart"])
+def test_a_key_that_the_shortcuts_do_not_know_sends_every_message_the_checked_way(harness, monkeypatch, way, since):
+    add_checked = Dispatcher._add_checked
+
+    def with_the_rule(self, route, flags, properties, payload, *rest):
+        entry = self._router.checking_entry(route)
+        is_skipped = entry is not None and payload == entry.skips
+        return not is_skipped and add_checked(self, route, flags, properties, payload, *rest)
+
+    monkeypatch.setattr(Dispatcher, "_add_checked", with_the_rule)
+    example = Example(b"x", [b"1", b"x", b"x", b"2", b"x"], [b"1", b"2"])
+    check(harness, EntryOfTomorrow(b"a/#", "a", skips=example.value), example, way, since)
+
+
+def test_every_key_that_looks_at_messages_has_an_example_that_holds_for_every_way(tmp_path):
+    keys = {field.name for field in fields(TopicEntry)} - KEYS_OF_LOGS
+    assert keys == EXAMPLES.keys(), "add an example of the new key to EXAMPLES"
+    for key, example in EXAMPLES.items():
+        for way in WAYS:
+            for since in "a reload", "a restart":
+                harness = BrokerHarness(tmp_path / f"{key} {way.__name__} {since}", ((b"a/#", "a", Durability.FAST),))
+                check(harness, TopicEntry(b"a/#", "a", **{key: example.value}), example, way, since)
+
+
+def test_a_bundle_that_takes_the_checked_way_is_stored_once_and_shown_only_after_its_sync(harness):
+    harness.broker.reconfigure(replace(harness.settings, entries=(EntryOfTomorrow(b"a/#", "a", skips=b"x"),)))
+    site, reader = Site(harness), harness.connect("reader").send(packets.subscribe(1, (TOPIC, 0)))
+    identity = [("producer", "other"), ("sequence", "1")]
+    bundle = encode([(sequence, 1, TOPIC.encode(), b"", b"%d" % sequence) for sequence in (1, 2)])
+    packet = packets5.publish("$bridge", bundle, qos=1, packet_id=1, user_property=identity)
+    site.gateway.feed(packet)
+    assert (reader.payloads(), acknowledged_ids(site.gateway)) == ([], [])
+    harness.settle()
+    assert (reader.numbers(), acknowledged_ids(site.gateway)) == ([1, 2], [1])
+    send(site.gateway, [packet], 1)
+    assert stored(harness) == [b"first", b"second", b"1", b"2"]
