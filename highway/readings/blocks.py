@@ -111,6 +111,7 @@ class Block:
         except (zstandard.ZstdError, ValueError, TypeError) as error:
             raise UnreadableBlockError(f"a block of history is damaged: {error}", "restore a backup") from error
         self.keys = tuple(column.keys for column in self._columns)
+        self.forms = tuple(column.form[0] for column in self._columns)
 
     def times(self) -> list[int]:
         """Return the Unix times in ms, ascending. Readings with the same time are in the order of their messages."""

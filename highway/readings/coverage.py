@@ -30,10 +30,18 @@ class Coverage(NamedTuple):
     messages: range = range(0)  # the offsets of the messages whose readings are in these blocks
     cancelled: tuple[range, ...] = ()
     whole_spans: tuple[Span, ...] = ()  # the last spans of `messages`, of which the log has every message
+    cut_span: Span | None = None  # the first of the spans before them of which it has some
 
     def counts(self, offset: int, topic: bytes) -> bool:
         """Return whether a record of the history log is a block that counts."""
         return offset in self.blocks and topic != MARK_TOPIC and not any(offset in one for one in self.cancelled)
+
+    def damaged_among(self, offsets: range, history: Extent) -> int:
+        """Return how many of some offsets of the history log are known to be damaged, and would count."""
+        damaged = (
+            range(max(gap.from_offset, offsets.start), min(gap.to_offset, offsets.stop)) for gap in history.damage()
+        )
+        return sum(self.counts(offset, b"") for part in damaged for offset in part)
 
     def uncovered(self, offsets: range) -> list[range]:
         """Return the parts of some offsets whose messages a reader must read, besides the blocks."""
@@ -50,6 +58,13 @@ class Coverage(NamedTuple):
             messages=range(self.messages.start, span.start),
             whole_spans=tuple(one for one in self.whole_spans if one.start < span.start),
         )
+
+    def below(self, offset: int) -> "Coverage":
+        """Return the coverage for a reader that must not see the messages from an offset on, which the log still has."""
+        if offset >= self.messages.stop:
+            return self
+        spans = [span for span in (self.cut_span, *self.whole_spans) if span is not None and span.start <= offset]
+        return self.until(spans[-1]) if spans else Coverage()
 
     def preferring_messages(self) -> "Coverage":
         """Return the coverage for a reader that needs more of a message than its reading.
@@ -71,12 +86,14 @@ def coverage_of(
     intact_from = max([log.start, *(gap.to_offset for gap in log.damage() if gap.from_offset < mark.end)])
     whole_spans = tuple(span for span in mark.spans if span.start >= intact_from)
     first_message, first_block = _first_kept(mark, log, history)
-    coverage = Coverage(
-        range(first_block, mark.offset + 1), range(first_message, mark.end), mark.cancelled, whole_spans
-    )
+    ends = _ends(mark)
+    held = (span for span, (end, _) in zip(mark.spans, ends, strict=True) if end > max(log.start, first_message))
+    cut_span = next((span for span in held if span.start < intact_from), None)
+    blocks, messages = range(first_block, mark.offset + 1), range(first_message, mark.end)
+    coverage = Coverage(blocks, messages, mark.cancelled, whole_spans, cut_span)
     has_other_keys = mark.time_keys != time_keys_of(description)
     damage = [gap for gap in history.damage() if not _is_cancelled(gap, mark)]
-    for span, (_, end_block) in zip(mark.spans, _ends(mark), strict=True):
+    for span, (_, end_block) in zip(mark.spans, ends, strict=True):
         is_redated = wall_ms(span.commit_ms) != span.commit_ms + span.shift_ms
         is_damaged = any(gap.from_offset < end_block and span.first_block < gap.to_offset for gap in damage)
         if span.start >= intact_from and (has_other_keys or is_redated or is_damaged):

@@ -286,11 +286,15 @@ class Decoder:
         """Return the readings of messages whose commit times are those of the wall clock, after `split`."""
         contents = parse_payloads(messages.payloads) if self.columns or self.has_time_in_payload else []
         paths = [described_path(column, self.description) for column in self.columns]
-        found = [messages.times if path == (COMMIT_TIME,) else _values_at(contents, path) for path in paths]
-        in_payload = [values for values in found if values is not messages.times]
+        found = [messages.times if path == (COMMIT_TIME,) else values_at(contents, path) for path in paths]
+        return Readings(self.times_of(messages, contents), self.convert(found, messages.times))
+
+    def convert(self, found: Sequence[Sequence[Any]], commit_times: Sequence[int | None]) -> list[Sequence[Any]]:
+        """Return the values of each column for those that were sent. A column of COMMIT_TIME is `commit_times` itself."""
+        in_payload = [values for values in found if values is not commit_times]
         if all(None in values for values in in_payload):
             self.empty += sum(row.count(None) == len(row) for row in zip(*in_payload, strict=True))
-        return Readings(self._times(messages, contents), list(map(self._convert, self.columns, found)))
+        return list(map(self._convert, self.columns, found))
 
     def _convert(self, column: Column, sent: Sequence[Any]) -> Sequence[Any]:
         found = adjusted(self.description.field(column.field), sent)
@@ -311,19 +315,25 @@ class Decoder:
             self.unconverted[column.name] += failed
         return values
 
-    def _times(self, messages: Columns, contents: list[Any]) -> Sequence[int]:
+    def times_of(self, messages: Columns, contents: list[Any]) -> Sequence[int]:
         """Return the time in the chosen field, else the time at the gateway, else the commit time."""
-        if self.time_field == COMMIT_TIME:
-            return messages.times
-        times, description = arrival_times(messages), self.description
-        if self.time_field is not None:
-            found = _values_at(contents, described_path(Column("time", path_of(self.time_field)), description))
-            form, zone = description.time_format, zone_named(description.time_zone)
-            chosen = list(map(to_time_ms, found, repeat(form), repeat(zone), times))
-            if failed := chosen.count(None):
-                self.unconverted["time"] += failed
-            times = _preferring(chosen, times)
+        times, undated = self.dates(messages, contents)
+        if undated:
+            self.unconverted["time"] += len(undated)
         return times
+
+    def dates(self, messages: Columns, contents: list[Any]) -> tuple[Sequence[int], list[int]]:
+        """Return `times_of`, and the indexes of the readings without a valid time in the time field. Count nothing."""
+        if self.time_field == COMMIT_TIME:
+            return messages.times, []
+        times, description = arrival_times(messages), self.description
+        if self.time_field is None:
+            return times, []
+        found = values_at(contents, described_path(Column("time", path_of(self.time_field)), description))
+        form, zone = description.time_format, zone_named(description.time_zone)
+        chosen = list(map(to_time_ms, found, repeat(form), repeat(zone), times))
+        undated = [row for row, time_ms in enumerate(chosen) if time_ms is None] if None in chosen else []
+        return _preferring(chosen, times), undated
 
     def take_faults(self, names: Collection[str] | None = None) -> tuple[int, str]:
         """Return the number of faults since the last call, and a sentence about them; with `names`, of those columns."""
@@ -351,7 +361,7 @@ def _count_failed(found: Sequence[Any], values: Sequence[Any]) -> int:
     return sum(value is None and not is_missing(sent) for sent, value in zip(found, values, strict=True))
 
 
-def _values_at(contents: list[Any], path: FieldPath) -> list[Any]:
+def values_at(contents: list[Any], path: FieldPath) -> list[Any]:
     """Return the value of a field in each payload. Mostly all of them are objects with these keys."""
     try:
         values = contents

@@ -36,7 +36,9 @@ class Recent:
         self.readings = 0
         self._horizon_ms = horizon_ms
         self._needs_field = needs_field
-        self._described = next(iter(charted_fields(description)), None)
+        self._charted = charted_fields(description)
+        self._described = next(iter(self._charted), None)
+        self._sent: set[str] = set()  # those of `_charted` that a deciding payload has
         self._stored_ms = 0  # of the message that was added last
         self._deciding = 0
         self._places: defaultdict[str, list[int]] = defaultdict(list)  # of a field in each deciding payload
@@ -56,7 +58,15 @@ class Recent:
         has_last_values = self.readings - self.future >= _RECENT_READINGS and not self._may_find_newer
         if has_last_values or self.readings >= _MAX_READINGS:
             return bool(self._described or self._ranks) or not self._needs_field
-        return self._horizon_ms is None and (self._described is not None or self._deciding >= _DECIDING_READINGS)
+        return self._horizon_ms is None and self._is_decided
+
+    @property
+    def _is_decided(self) -> bool:
+        return self._described in self._sent or self._deciding >= _DECIDING_READINGS
+
+    @property
+    def has_numbers(self) -> bool:
+        return self._deciding > 0
 
     @property
     def has_described_values(self) -> bool:
@@ -68,7 +78,7 @@ class Recent:
         """Add the parsed payload of the reading that arrived before the others, with its own time and its commit time."""
         self._stored_ms = stored_ms
         self.readings += 1
-        if self._described is None and self._deciding < _DECIDING_READINGS:
+        if not self._is_decided:
             self._note_places(content, time_ms)
         if self._horizon_ms is None:
             return
@@ -78,6 +88,11 @@ class Recent:
             self._note_values(content, time_ms)
 
     def _note_places(self, content: Any, time_ms: int) -> None:
+        readers = ((name, FieldReader(name, self.description)) for name in self._charted)
+        if first := next((name for name, reader in readers if reader.level(reader.find(content)) is not None), None):
+            self._sent.add(first)
+            self._deciding += 1
+            return
         fields = list(listed_fields(content, self.description))
         ranks = {field: rank for field, value in fields if (rank := rank_of(field, value, time_ms)) is not None}
         if not ranks:
@@ -105,9 +120,9 @@ class Recent:
 
     @property
     def default_field(self) -> str | None:
-        """The first described number, else the number that usually comes first in the payloads."""
-        if self._described is not None or not self._ranks:
-            return self._described
+        """The first described number that the topic sends, else the number that usually comes first in the payloads."""
+        if self._sent or not self._ranks:
+            return next((name for name in self._charted if name in self._sent), self._described)
         most = max(len(self._places[field]) for field in self._ranks)
         usual = [field for field in self._ranks if len(self._places[field]) * _USUAL_SHARE >= most]
         return min(usual, key=lambda field: (self._ranks[field], median_low(self._places[field]), field))

@@ -4,7 +4,7 @@ The index of a log has commit times. A reading can arrive any time after it was 
 the log. Outside of the period, it decodes only messages that may have another time than their commit time.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import compress
 from typing import NamedTuple
@@ -47,6 +47,20 @@ class Period(NamedTuple):
             start.value if start.kind is FromKind.TIME else 0, end.value if end.kind is FromKind.TIME else NO_END
         )
 
+    def rows_of(self, times: Sequence[int]) -> Sequence[int]:
+        """Return the indexes of those times that are within the period, of at least one time."""
+        from_ms, until_ms = self
+        first_ms, last_ms = min(times), max(times)
+        if from_ms <= first_ms and last_ms < until_ms:
+            return range(len(times))
+        if not self.overlaps(first_ms, last_ms):
+            return ()
+        return [row for row, time_ms in enumerate(times) if from_ms <= time_ms < until_ms]
+
+    def overlaps(self, first_ms: int, last_ms: int) -> bool:
+        """Return whether the period has a time from the first to the last, both included."""
+        return first_ms < self.until_ms and last_ms >= self.from_ms
+
 
 def searched(start: From, end: From, time_field: str | None, lead_ms: int = MAX_LEAD_MS) -> tuple[From, From]:
     """Return the part of a log that can have the readings between two positions."""
@@ -55,6 +69,12 @@ def searched(start: From, end: From, time_field: str | None, lead_ms: int = MAX_
     if start.kind is FromKind.TIME:
         start = From(FromKind.TIME, max(0, start.value - lead_ms))
     return start, From(FromKind.LATEST) if end.kind is FromKind.TIME else end
+
+
+def may_use_history(start: From, end: From, description: Description, time_field: str | None) -> bool:
+    """Return whether blocks can answer a request. They have no offsets, and only the times of the entry's `description`."""
+    is_by_time = start.kind in (FromKind.EARLIEST, FromKind.TIME) and end.kind in (FromKind.TIME, FromKind.LATEST)
+    return is_by_time and time_field in (None, description.time_field)
 
 
 class Selection:
@@ -98,19 +118,22 @@ class Selection:
         messages = batch.columns()
         return _where(messages, list(map(self._matches.__getitem__, messages.topics)))
 
-    def in_period(self, messages: Columns) -> Iterator[Columns]:
-        """Yield the readings of at least one message that are within the offsets and the period, as `split` does."""
+    def readings_of(self, messages: Columns) -> Iterator[Columns]:
+        """Yield the readings of at least one message that are within the offsets, as `split` does."""
         first_ms, last_ms = messages.times[0], messages.times[-1]
         if (self._wall_ms(first_ms), self._wall_ms(last_ms)) != (first_ms, last_ms):
             messages = messages._replace(times=list(map(self._wall_ms, messages.times)))
         if messages.offsets[0] not in self.offsets or messages.offsets[-1] not in self.offsets:
             messages = _where(messages, [offset in self.offsets for offset in messages.offsets])
-        from_ms, until_ms = self._period
-        for readings in split(messages, self._decoder.description):
+        return split(messages, self._decoder.description)
+
+    def in_period(self, messages: Columns) -> Iterator[Columns]:
+        """Yield those of `readings_of` that are within the period."""
+        for readings in self.readings_of(messages):
             if self._period == Period():
                 yield readings
-            elif any(wanted := [from_ms <= time_ms < until_ms for time_ms in self._decoder.decode(readings).times]):
-                yield _where(readings, wanted)
+            elif rows := self._period.rows_of(self._decoder.decode(readings).times):
+                yield readings if len(rows) == len(readings.offsets) else readings.select(rows)
 
 
 def _is_reading(topic_name: bytes) -> bool:

@@ -1,117 +1,72 @@
-"""Reduce the readings of a topic to the points of a chart: few points, however many messages there were."""
+"""The values of one field of one topic, from its runs of readings. `reducers` makes the points."""
 
-import sys
+import math
+from bisect import bisect_right
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field as dataclass_field
-from datetime import UTC, tzinfo
-from operator import itemgetter
-from typing import Any, TypeAlias
+from itertools import chain, compress
+from typing import Any
 
 from highway.broker.descriptions import SENML, UNDESCRIBED, Description
 from highway.clock import END_OF_TIME_MS
 
-from .decoding import MAX_FIELDS, FieldReader, charted_fields, listed_fields, main_field, units_of
-from .times import step_start_ms
+from .adjusting import adjusted
+from .blocks import Block
+from .decoding import (
+    MAX_FIELDS,
+    Column,
+    FieldReader,
+    charted_fields,
+    described_path,
+    listed_fields,
+    main_field,
+    path_of,
+    units_of,
+)
+from .reducers import Increase, Point, Reducer
+from .runs import Run
 from .values import is_missing, to_level
 
-Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
-
-AGGREGATES = ("mean", "min", "max", "last", "count", "sum")
-_FIELDS_INTERVAL = 64  # the fields of the first so many messages are offered, and then those of one in so many
+_FIELDS_INTERVAL = 64  # the fields of the first so many readings are offered, and then those of one in so many
+_MAX_SHAPES = 32
 
 
-class Thinned:
-    """The lowest and the highest point of each interval. Intervals grow, so that there are never more than `most`."""
+class _Field:
+    """Reads the numbers of one field in runs, as `FieldReader` does in single payloads."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._interval_ms = 1
-        self._found: dict[int, tuple[Point, Point]] = {}
+    def __init__(self, name: str, description: Description) -> None:
+        self.reader = FieldReader(name, description)
+        self._path = described_path(Column(name, path_of(name)), description)
+        self._described = description.field(name)
+        self._kind = "json" if self._described is None else self._described.kind
 
-    def __len__(self) -> int:
-        return len(self._found)
+    def read(self, run: Run) -> tuple[Sequence[Any], Sequence[Any] | None]:
+        """Return the number of each reading, or None for it; and the values that were found, unless all are numbers."""
+        is_adjusted = self._described is not None and self._described.is_adjusted
+        decimals = None if is_adjusted else run.source.decimals(self._path)
+        if decimals is not None and self._keeps({int if decimals.divisor == 1 else float}):
+            return decimals.numbers()[run.rows], None
+        found = adjusted(self._described, run.values(self._path))
+        kinds = set(map(type, found))
+        with suppress(OverflowError):
+            if kinds <= {int, float} and math.isfinite(math.hypot(*found)):
+                if self._keeps(kinds):
+                    return found, None
+                if self._kind == "float":
+                    return list(map(float, found)), None
+        return list(map(self.reader.level, found)), found
 
-    def add(self, value: float, time_ms: int) -> None:
-        """Add a point. The order doesn't matter."""
-        self._put((value, time_ms), (value, time_ms))
-        while len(self._found) > self._most:
-            self._interval_ms *= 2
-            found, self._found = self._found, {}
-            for low, high in found.values():
-                self._put(low, high)
-
-    def _put(self, low: Point, high: Point) -> None:
-        interval = low[1] // self._interval_ms
-        before = self._found.get(interval, (low, high))
-        self._found[interval] = min(before[0], low), max(before[1], high)
-
-    def points(self) -> list[Point]:
-        return sorted({point for pair in self._found.values() for point in pair}, key=lambda point: point[::-1])
-
-
-class Unthinned:
-    """Every point, for a download."""
-
-    def __init__(self) -> None:
-        self._found: list[Point] = []
-
-    def __len__(self) -> int:
-        return len(self._found)
-
-    def add(self, value: float, time_ms: int) -> None:
-        """Add a point. The order only matters among points with the same time."""
-        self._found.append((value, time_ms))
-
-    def points(self) -> list[Point]:
-        return sorted(self._found, key=itemgetter(1))
-
-
-class Stepped:
-    """One of AGGREGATES for each step that has readings. Steps begin at multiples of their length in a time zone.
-
-    Without a step, there is one point for all readings, at the time of the newest.
-    """
-
-    def __init__(self, step_ms: int | None, aggregate: str, zone: tzinfo = UTC) -> None:
-        self._zone = zone
-        self._step_ms = step_ms
-        self._aggregate = aggregate
-        self._found: dict[int, tuple[float, int, int]] = {}  # start -> result, count, time of the newest reading
-
-    def __len__(self) -> int:
-        return len(self._found)
-
-    def add(self, value: float, time_ms: int) -> None:
-        """Add a point. The order only matters for `last`, among points with the same time. Raises OverflowError."""
-        start_ms = step_start_ms(time_ms, self._step_ms, self._zone) if self._step_ms else 0
-        result, count, newest_ms = self._found.get(start_ms, (value, 0, time_ms))
-        count += 1
-        match self._aggregate:
-            case "mean":
-                result += value / count - result / count  # a sum could overflow
-            case "min":
-                result = min(result, value)
-            case "max":
-                result = max(result, value)
-            case "last":
-                result = value if time_ms >= newest_ms else result
-            case "count":
-                result = count
-            case "sum":
-                result = result + value if count > 1 else value
-                if abs(result) > sys.float_info.max:
-                    raise OverflowError
-        self._found[start_ms] = result, count, max(newest_ms, time_ms)
-
-    def points(self) -> list[Point]:
-        steps = sorted(self._found.items())
-        return [(result, start_ms if self._step_ms else newest_ms) for start_ms, (result, _, newest_ms) in steps]
+    def _keeps(self, kinds: set[type]) -> bool:
+        """Return whether the type of the field leaves finite numbers of these kinds as they are."""
+        return self._kind == "json" or (self._kind == "float" and kinds == {float})
 
 
 @dataclass
 class Series:
-    """The values of one field of one topic. Without `field`, the first message that has a number decides."""
+    """The values of one field of one topic. Without `field`, the first reading that has a number decides."""
 
-    reduced: Thinned | Unthinned | Stepped
+    reduced: Reducer
     field: str | None
     counts_messages: bool = False  # every message that isn't empty is a point
     horizon_ms: int = END_OF_TIME_MS  # a later reading isn't the last one
@@ -121,46 +76,91 @@ class Series:
     last: Point | None = None
     fields: tuple[str, ...] = ()  # that a user could choose instead
     units: dict[str, str] = dataclass_field(default_factory=dict)  # by field
-    _description: Description = UNDESCRIBED  # of the last message
-    _reader: FieldReader | None = None
+    _description: Description = UNDESCRIBED  # of the last run
+    _field: _Field | None = None
+    _sampled: int = 0  # number of readings with this description from which those for `fields` were chosen
+    _shapes: frozenset[int] = frozenset()  # hashes of the keys and forms of the blocks among them
     _sent_unit: str | None = None  # in SenML, of the first number that has one
 
-    def add(self, content: Any, time_ms: int, description: Description = UNDESCRIBED) -> None:
-        """Add the parsed payload of a reading."""
-        is_other_log = description is not self._description
-        if is_other_log:
-            self._description, self._reader = description, None
-        value, is_there = self._find(content, time_ms)
-        if is_other_log or self.messages < _FIELDS_INTERVAL or not self.messages % _FIELDS_INTERVAL:
-            self._offer_fields(content)
-        self.messages += 1
-        if value is not None:
-            self.reduced.add(value, time_ms)
-            if time_ms <= self.horizon_ms and (self.last is None or time_ms >= self.last[1]):
-                self.last = value, time_ms
-        elif is_there:
-            self.unconverted += 1
-        else:
-            self.missing += 1
+    @property
+    def has_numbers(self) -> bool:
+        return self.messages > self.missing + self.unconverted
 
-    def _find(self, content: Any, time_ms: int) -> tuple[float | None, bool]:
-        """Return the number in a payload, and whether its field has any value."""
+    def add(self, run: Run, description: Description = UNDESCRIBED) -> None:
+        """Add a run of at least one reading. Raises OverflowError."""
+        times, numbers, unconverted = self._numbers_in(run, description)
+        for content in self._sample(run):
+            self._offer_fields(content)
+        self.messages += len(run.times)
+        self.unconverted += unconverted
+        self.missing += len(run.times) - len(numbers) - unconverted
+        if not numbers:
+            return
+        self.reduced.add(times, numbers)
+        newest = bisect_right(times, self.horizon_ms) - 1
+        if newest >= 0 and (self.last is None or times[newest] >= self.last[1]):
+            self.last = numbers[newest], times[newest]
+
+    def add_earlier(self, run: Run, description: Description) -> None:
+        """Add readings from before the range. They only tell where a counter stood."""
+        assert isinstance(self.reduced, Increase)
+        times, numbers, _ = self._numbers_in(run, description)
+        if numbers:
+            self.reduced.begin_at(numbers[-1], times[-1])
+
+    def _numbers_in(self, run: Run, description: Description) -> tuple[Sequence[int], Sequence[float], int]:
+        """Return the times and the numbers of the readings that have one, and how many have another value."""
+        if description is not self._description:
+            self._description, self._field, self._sampled, self._shapes = description, None, 0, frozenset()
         if self.counts_messages:
-            return (None, False) if content is None else (1, True)
-        if self._reader is None:
-            self.field = self.field or main_field(content, time_ms, self._description)
+            times = list(compress(run.times, [content is not None for content in run.values(())]))
+            return times, [1] * len(times), 0
+        if self._field is None:
+            self.field = self.field or self._first_field_in(run)
             if self.field is None:
-                return None, False
-            self._reader = FieldReader(self.field, self._description)
-        found = self._reader.find(content)
-        value = self._reader.level(found)
-        if value is not None and self._description.readings == SENML and (unit := self._reader.sent_unit(content)):
-            if self._sent_unit is None:
+                return (), (), 0
+            self._field = _Field(self.field, description)
+        numbers, found = self._field.read(run)
+        if description.readings == SENML:
+            found, numbers = found or numbers, self._with_first_unit(numbers, run, self._field.reader)
+        if found is None:
+            return run.times, numbers, 0
+        has_number = [number is not None for number in numbers]
+        unconverted = sum(not is_missing(value) for value, has in zip(found, has_number, strict=True) if not has)
+        return list(compress(run.times, has_number)), list(compress(numbers, has_number)), unconverted
+
+    def _first_field_in(self, run: Run) -> str | None:
+        if described := charted_fields(self._description):
+            return described[0]
+        readings = zip(run.contents(), run.times, strict=True)
+        fields = (main_field(content, time_ms, self._description) for content, time_ms in readings)
+        return next(filter(None, fields), None)
+
+    def _with_first_unit(self, numbers: Sequence[Any], run: Run, reader: FieldReader) -> list[Any]:
+        """Return the numbers of SenML packs, with None for those that have another unit than the first one."""
+        kept = []
+        for number, content in zip(numbers, run.contents(), strict=True):
+            unit = None if number is None else reader.sent_unit(content)
+            if unit and self._sent_unit is None:
                 self._offer_fields(content)
                 self._sent_unit = unit
-            elif unit != self._sent_unit:
-                return None, True
-        return value, value is not None or not is_missing(found)
+            kept.append(None if unit and unit != self._sent_unit else number)
+        return kept
+
+    def _sample(self, run: Run) -> list[Any]:
+        """Return the payloads of a run in which to look for other fields."""
+        if isinstance(run.source, Block):
+            # To put payloads together takes longer than all else, so only the first block of each shape is looked at.
+            shape = hash((run.source.keys, run.source.forms))
+            if shape in self._shapes or len(self._shapes) >= _MAX_SHAPES:
+                return []
+            self._shapes, self._sampled = self._shapes | {shape}, 0
+        seen, self._sampled = self._sampled, self._sampled + len(run.times)
+        first_rows = range(min(_FIELDS_INTERVAL - seen, len(run.times)))
+        later_rows = range(-seen % _FIELDS_INTERVAL, len(run.times), _FIELDS_INTERVAL)
+        rows = dict.fromkeys(chain(first_rows, later_rows))
+        contents = run.contents() if rows else []
+        return [contents[row] for row in rows]
 
     def _offer_fields(self, content: Any) -> None:
         numbers = [name for name, value in listed_fields(content, self._description) if to_level(value) is not None]

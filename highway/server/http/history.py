@@ -6,30 +6,31 @@ clients after each millisecond.
 
 import json
 import re
-from collections.abc import AsyncIterator
-from contextlib import aclosing
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager
+from itertools import islice
 from typing import Any
 
 from aiohttp import web
 
-from highway.broker.descriptions import Description
-from highway.broker.extensions.replay_requests import parse_from
+from highway.broker.descriptions import Description, entry_of
+from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
-from highway.callbacks import scan
 from highway.config.units import parse_duration
 from highway.mqtt.topics import has_wildcard
-from highway.readings.decoding import FIELD_PATTERN, Decoder, as_columns, parse_payload
-from highway.readings.selection import MAX_LEAD_MS, NO_END, Period, Selection, searched
-from highway.readings.series import AGGREGATES, Series, Stepped, Thinned, Unthinned
+from highway.readings.decoding import FIELD_PATTERN, charted_fields
+from highway.readings.reducers import AGGREGATES, INCREASE, Increase, Reducer, Stepped, Steps, Thinned, Unthinned
+from highway.readings.runs import Run
+from highway.readings.selection import NO_END, Period
+from highway.readings.series import Series
 from highway.readings.times import CLOCK_TOLERANCE_MS, zone_named
-from highway.record_fields import OFFSET, PAYLOAD
-from highway.storage import Record
 
 from .api import Api, topic_filter_in
 from .last_values import RecentSearch, limited
 from .openapi import COUNT, FROM, json_of, list_of, operation, query
 from .problems import Problem
 from .records import parse_number
+from .run_search import RunSearch
 from .turns import Turns, in_turns
 
 MAX_POINTS = 10_000  # of a series without a step
@@ -37,11 +38,12 @@ MAX_SERIES = 10_000
 MAX_INTERVALS = 250_000  # of all series together, about 200 bytes each
 MAX_TOPIC_BYTES = 32 * 1024 * 1024  # each point of an answer may repeat its topic
 MAX_QUERY_S = 60.0
-# How far the clock of a gateway may be ahead. With a day, the chart of an hour would read 25 times as much.
-_GATEWAY_LEAD_MS = 3_600_000
-_STEP_RECORDS = 250  # decoded, or encoded as points, at once
-_STEP_BYTES = 128 * 1024
+_LOOK_BACK_MS = 86_400_000  # for the reading of a counter before the range
+_ENCODED_POINTS = 250  # at once
 _ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower filter; or `highway query`"
+_ASK_FOR_FEWER_READINGS = "use a shorter range or a narrower filter; or `highway query`"
+# Neither a step nor the number of points changes how much is read.
+_READ_LESS = f"give the topic entry `history`, with which a year is quick; or {_ASK_FOR_FEWER_READINGS}"
 
 _PARAMETERS = (
     query("topic", "Topic name, or a filter with wildcards: each topic is a series of its own", required=True),
@@ -58,7 +60,11 @@ _PARAMETERS = (
     ),
     query("step", "One point for each such time, such as `15m`"),
     query("time_zone", "Zone in which steps begin at midnight, such as `Europe/Berlin`; default UTC"),
-    query("aggregate", "Value of a step, or of the whole range; default `mean`", {"enum": list(AGGREGATES)}),
+    query(
+        "aggregate",
+        "Value of a step, or of the whole range; `increase` is the growth of a counter; default `mean`",
+        {"enum": list(AGGREGATES)},
+    ),
     query("time_field", "Field with the time of a reading, or `$commit_ms`; default: that of the topic entry"),
 )
 
@@ -88,90 +94,77 @@ class _Query:
         self._counts_messages = self._aggregate == "count" and self._field is None
         self._horizon_ms = now_ms + CLOCK_TOLERANCE_MS
         self._default_fields: dict[bytes, str | None] = {}
-        self._turns = Turns()
         self._start_over()
 
     def _start_over(self) -> None:
         self.series: dict[bytes, Series] = {}
         self.future = 0  # readings that are dated in the future
         self.undated = 0  # messages without a valid time in the time field
+        self.damaged = 0  # blocks
         self._intervals = 0
         self._topic_bytes = 0
 
     async def run(self) -> None:
         """Read the logs. Raises Problem at a limit, and if the client has disconnected."""
-        async with limited(self._api, MAX_QUERY_S, _ASK_FOR_LESS):
-            logs = self._api.broker.logs
-            feeds = sorted(logs.holding([self.topic_filter]), key=lambda feed: feed.log.log_start_offset)
-            await self._read_logs(feeds)
-            if self._field is None and not self._counts_messages and await self._has_wrong_fields(feeds):
-                self._start_over()
-                await self._read_logs(feeds)
+        async with limited(self._api, MAX_QUERY_S, _READ_LESS):
+            search = await self._read()
+            if self._field is None and not self._counts_messages and await self._has_wrong_fields(search):
+                await self._read()
 
-    async def _has_wrong_fields(self, feeds: list[Feed]) -> bool:
+    async def _read(self) -> RunSearch:
+        """Make the series anew, and return the search that has found their readings."""
+        start = self._start
+        if self._aggregate == INCREASE and start.kind is FromKind.TIME:
+            start = From(FromKind.TIME, max(0, start.value - max(_LOOK_BACK_MS, self._step_ms or 0)))
+        while True:
+            self._start_over()
+            search = RunSearch(self._api, self._request, self.topic_filter, start, self._end, self._time_field)
+            async with aclosing(search.runs()) as runs:
+                async for topic, run, description in runs:
+                    self._add(topic, run, description)
+            if not search.is_outdated:
+                self.damaged = search.damaged
+                self.series = {topic: found for topic, found in self.series.items() if found.messages}
+                return search
+
+    async def _has_wrong_fields(self, search: RunSearch) -> bool:
         """Find the default field of each topic, and return whether a series has taken another one.
 
         Only reading the range tells its topics. So a series begins with the field of its first message, which mostly is
         the same.
         """
         guessed = {topic: found.field for topic, found in self.series.items() if found.field is not None}
-        recent = await RecentSearch(self._api, self._request, with_numbers=guessed).run(feeds, self.series)
+        recent = await RecentSearch(self._api, self._request, with_numbers=guessed).run(search.feeds, self.series)
+        lacking = [topic for topic in self.series if topic not in recent or not recent[topic].has_numbers]
+        recent |= await search.newest_in_blocks(lacking)
         async for topic, readings in in_turns(recent.items()):
-            self._default_fields[topic] = self.series[topic].field = readings.default_field
+            found = self.series[topic]
+            # The first field of an entry stays the default while the range has it, also if its probe has failed since.
+            if not found.has_numbers or [found.field] != charted_fields(readings.description)[:1]:
+                found.field = readings.default_field
+            self._default_fields[topic] = found.field
         return any(self.series[topic].field != field for topic, field in guessed.items())
 
-    async def _read_logs(self, feeds: list[Feed]) -> None:
-        api, core = self._api, self._api.broker.core
-        descriptions = [core.settings.description_of(feed.log.name).timed_by(self._time_field) for feed in feeds]
-        lead_ms = MAX_LEAD_MS if any(one.time_field for one in descriptions) else _GATEWAY_LEAD_MS
-        start, end = searched(self._start, self._end, self._time_field, lead_ms)
-        starts = await api.starts(self._request, feeds, start, self.topic_filter)
-        ends = await api.starts(self._request, feeds, end, self.topic_filter)
-        for feed, description in zip(feeds, descriptions, strict=True):
-            offsets = range(max(starts[feed], feed.log.log_start_offset), ends[feed])
-            selection = Selection(self.topic_filter, offsets, self.period, description, core.storage.time.wall_ms)
-            decoder = Decoder(description=description)
-            async for records in self._steps(feed, selection):
-                for readings in selection.in_period(as_columns(records)):
-                    times = decoder.decode(readings).times
-                    for topic, payload, time_ms in zip(readings.topics, readings.payloads, times, strict=True):
-                        self._add(topic, payload, time_ms, description)
-                        await self._turns.give_way()
-            self.undated += decoder.unconverted["time"]
-
-    async def _steps(self, feed: Feed, selection: Selection) -> AsyncIterator[list[Record]]:
-        """Yield the records on the wanted topics in steps, because a batch may have just one of them."""
-        step: list[Record] = []
-        size = next_offset = 0
-        async with aclosing(scan(feed.log, selection.offsets, selection.topic_filters)) as batches:
-            async for batch in batches:
-                await self._turns.give_way()
-                if self._request.transport is None:
-                    raise ConnectionError
-                for record in selection.on_topics(batch).records():
-                    if record[OFFSET] >= next_offset:
-                        step.append(record)
-                        size += len(record[PAYLOAD])
-                    if len(step) >= _STEP_RECORDS or size >= _STEP_BYTES:
-                        yield step
-                        step, size = [], 0
-                next_offset = batch.end_offset
-        if step:
-            yield step
-
-    def _add(self, topic: bytes, payload: bytes, time_ms: int, description: Description) -> None:
-        if time_ms > self._horizon_ms:
-            self.future += 1
-            if self.period.until_ms == NO_END:  # who asks for a forecast names its end
-                return
+    def _add(self, topic: bytes, run: Run, description: Description) -> None:
+        from_ms, until_ms = self.period
+        if run.times[0] < from_ms:
+            (self.series.get(topic) or self._begin_series(topic)).add_earlier(run.within(0, from_ms), description)
+            run = run.within(from_ms, NO_END)
+        self.undated += run.undated
+        present = run.within(0, self._horizon_ms + 1)
+        self.future += len(run.times) - len(present.times)
+        if until_ms == NO_END:  # who asks for a forecast names its end
+            run = present
+        if not run.times:
+            return
         found = self.series.get(topic) or self._begin_series(topic)
         before = len(found.reduced)
-        try:
-            found.add(parse_payload(payload), time_ms, description)
-        except OverflowError:
-            raise Problem(422, "too much", f"a sum of {topic.decode()} is beyond 1e308; ask for `max`") from None
+        with _finite_sums(topic):
+            found.add(run, description)
         added = len(found.reduced) - before
         self._intervals += added
+        if self._aggregate == INCREASE and self._intervals > MAX_INTERVALS:
+            raise Problem(422, "too much", f"there are too many readings for `increase`; {_ASK_FOR_FEWER_READINGS}")
         self._topic_bytes += added * (len(topic) + len(found.field or ""))
         if self._intervals > MAX_INTERVALS or self._topic_bytes > MAX_TOPIC_BYTES:
             raise Problem(422, "too much", f"the answer would have too many points; {_ASK_FOR_LESS}")
@@ -184,10 +177,20 @@ class _Query:
         self._topic_bytes += len(topic)
         return self.series[topic]
 
-    def _new_points(self) -> Thinned | Unthinned | Stepped:
+    def _new_points(self) -> Reducer:
+        if self._aggregate == INCREASE:
+            return Increase(Steps(self._step_ms, self._zone))
         if self._aggregate:
-            return Stepped(self._step_ms, self._aggregate, self._zone)
+            return Stepped(Steps(self._step_ms, self._zone), self._aggregate)
         return Unthinned() if self._most is None else Thinned(max(1, self._most // 2))
+
+
+@contextmanager
+def _finite_sums(topic: bytes) -> Iterator[None]:
+    try:
+        yield
+    except OverflowError:
+        raise Problem(422, "too much", f"a sum of {topic.decode()} is beyond 1e308; ask for `max`") from None
 
 
 def _field_in(request: web.Request, name: str) -> str | None:
@@ -207,15 +210,27 @@ def _parse_step(text: str) -> int:
     return step_ms
 
 
-async def _encoded_points(found: Series, members: dict[str, Any]) -> list[str]:
+async def _encoded_points(topic: bytes, found: Series, members: dict[str, Any], turns: Turns) -> list[str]:
     """Return the points of a series as parts of a JSON list. Encoding all of them at once would delay MQTT clients."""
-    points, parts = found.reduced.points(), []
-    async for start in in_turns(range(0, len(points), _STEP_RECORDS)):
-        step = [
-            {"time": time_ms, "value": value, **members} for value, time_ms in points[start : start + _STEP_RECORDS]
-        ]
-        parts.append(json.dumps(step)[1:-1])
+    points, parts = iter(found.reduced.points()), []
+    with _finite_sums(topic):
+        while some := list(islice(points, _ENCODED_POINTS)):
+            parts.append(json.dumps([{"time": time_ms, "value": value, **members} for value, time_ms in some])[1:-1])
+            await turns.give_way()
     return parts
+
+
+def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
+    """Return what the present entry of a topic says about the chart of a field."""
+    place = api.broker.logs.find(topic)
+    log = None if place is None else entry_of(place.log.name if isinstance(place, Feed) else place.name)
+    entry = next((entry for entry in api.reloader.settings.file.topics if entry.log == log), None)
+    if entry is None:
+        return {"only_changes": False, "limits": {}}
+    described = api.broker.core.description_of(entry.log).field(field or "")
+    alarm = None if described is None else entry.alarms().get(described.name)
+    limits = {} if alarm is None else {"above": alarm.above, "below": alarm.below}
+    return {"only_changes": entry.only_changes, "limits": {key: one for key, one in limits.items() if one is not None}}
 
 
 def _with_list(members: dict[str, Any], name: str, parts: list[str]) -> str:
@@ -228,16 +243,17 @@ async def history(api: Api, request: web.Request) -> web.Response:
     """Return the numbers of topics over time: one for each step, or the lowest and the highest of each interval."""
     asked = _Query(api, request)
     await asked.run()
-    parts = []
+    parts, turns = [], Turns()
     for topic in sorted(asked.series):
         found = asked.series[topic]
         names: dict[str, str | None] = {"topic": topic.decode()} if has_wildcard(asked.topic_filter) else {}
         names["field"] = found.field
         if found.field in found.units:
             names["unit"] = found.units[found.field]
-        parts += await _encoded_points(found, names)
+        parts += await _encoded_points(topic, found, names, turns)
     unconverted = asked.undated + sum(found.unconverted for found in asked.series.values())
-    return web.json_response(text=f"[{', '.join(parts)}]", headers={"Highway-Unconverted": str(unconverted)})
+    headers = {"Highway-Unconverted": str(unconverted), "Highway-Damaged": str(asked.damaged)}
+    return web.json_response(text=f"[{', '.join(parts)}]", headers=headers)
 
 
 @operation("get", "/api/v1/series", json_of("History"), *_PARAMETERS)
@@ -245,7 +261,7 @@ async def series(api: Api, request: web.Request) -> web.Response:
     """Return the same points as `history` by topic, with the fields of each topic and the messages without a number."""
     asked = _Query(api, request)
     await asked.run()
-    parts = []
+    parts, turns = [], Turns()
     async for topic in in_turns(sorted(asked.series)):
         found = asked.series[topic]
         members = {
@@ -258,9 +274,11 @@ async def series(api: Api, request: web.Request) -> web.Response:
             "missing": found.missing,
             "unconverted": found.unconverted,
             "last": None if found.last is None else str(found.last[0]),
+            **_how_to_draw(api, topic, found.field),
         }
-        parts.append(_with_list(members, "points", await _encoded_points(found, {})))
+        parts.append(_with_list(members, "points", await _encoded_points(topic, found, {}, turns)))
     from_ms, until_ms = asked.period
     until_ms = api.broker.core.clock.now_ms() if until_ms == NO_END else until_ms
-    whole = {"from_ms": from_ms or None, "until_ms": until_ms, "undated": asked.undated, "future": asked.future}
+    counts = {"undated": asked.undated, "future": asked.future, "damaged": asked.damaged}
+    whole = {"from_ms": from_ms or None, "until_ms": until_ms, **counts}
     return web.json_response(text=_with_list(whole, "series", parts))

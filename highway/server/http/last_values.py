@@ -17,7 +17,7 @@ from highway.readings.last_values import LastValue, Recent
 from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.readings.values import to_text
 from highway.record_fields import OFFSET, TOPIC
-from highway.storage import Record, RecordBatch
+from highway.storage import Log, Record, RecordBatch
 
 from . import models
 from .api import Api, topic_filter_in
@@ -73,7 +73,7 @@ class RecentSearch:
         description = self._core.settings.description_of(feed.log.name)
         decoder = Decoder(description=description)
         found: dict[bytes, tuple[tuple[int, int], Recent]] = {}
-        async for record in self._backwards(feed, wanted):
+        async for record in self._backwards(feed.log, feed.visible_end, wanted):
             offset, _, commit_ms, topic, _, _ = record
             if topic not in found:
                 recent = Recent(description, horizon_ms=self._horizon_ms, needs_field=topic in self._with_numbers)
@@ -89,9 +89,9 @@ class RecentSearch:
                 wanted.discard(topic)
         return found
 
-    async def _backwards(self, feed: Feed, wanted: set[bytes]) -> AsyncIterator[Record]:
+    async def _backwards(self, log: Log, before: int, wanted: set[bytes]) -> AsyncIterator[Record]:
         """Yield the messages of some topics, the newest first. The caller removes those that it no longer wants."""
-        log, before, batches = feed.log, feed.visible_end, 0
+        batches = 0
         names = frozenset(wanted)
         while wanted and before > log.log_start_offset:
             await self._turns.give_way()

@@ -138,7 +138,10 @@ class Point(TypedDict):
 
 
 class Series(TypedDict):
-    """One field of one topic. `last` is its newest value, as text because JavaScript rounds long integers."""
+    """One field of one topic. `last` is its newest value, as text because JavaScript rounds long integers.
+
+    With `only_changes`, a value holds until the next one. `limits` has `above` and `below` of the field's alarm, if set.
+    """
 
     topic: str
     field: str | None
@@ -149,16 +152,22 @@ class Series(TypedDict):
     missing: int
     unconverted: int
     last: str | None
+    only_changes: bool
+    limits: dict[str, float]
     points: list[Point]
 
 
 class History(TypedDict):
-    """The series of a range. `undated` counts the messages without a valid time, `future` those dated ahead."""
+    """The series of a range. `undated` counts the messages without a valid time, `future` those dated ahead.
+
+    `damaged` counts the blocks of history that can't be read, and may have had readings of the range.
+    """
 
     from_ms: int | None
     until_ms: int
     undated: int
     future: int
+    damaged: int
     series: list[Series]
 
 

@@ -17,8 +17,10 @@ import pytest
 from highway import Broker
 from highway.readings import last_values
 from highway.readings.decoding import parse_payload
-from highway.readings.series import Series, Thinned
-from highway.server.http import history as handlers
+from highway.readings.reducers import Thinned
+from highway.readings.runs import Parsed, Run
+from highway.readings.series import Series
+from highway.server.http import history as handlers, run_search
 from highway.storage import RecordBatch
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request
@@ -42,7 +44,7 @@ from tests.harness.timing import PATIENCE_S
 )
 def test_the_number_of_a_payload(payload: str, field: str, number: float | None) -> None:
     series = Series(Thinned(1), field or None)
-    series.add(parse_payload(payload.encode()), 5)
+    series.add(Run([5], Parsed([parse_payload(payload.encode())])))
     assert series.reduced.points() == ([] if number is None else [(number, 5)])
 
 
@@ -52,7 +54,7 @@ def test_thinned_points_keep_the_extremes_and_the_time_span() -> None:
     points[777] = (9.0, 777_000)
     thinned = Thinned(100)
     for value, time_ms in chosen.sample(points, len(points)):
-        thinned.add(value, time_ms)
+        thinned.add([time_ms], [value])
     found = thinned.points()
     assert 50 <= len(found) <= 200
     assert set(found) <= set(points)
@@ -93,6 +95,9 @@ def test_a_query_above_a_limit_is_refused_with_advice(monkeypatch, limit):
         answer = request(broker.data_dir / "admin.sock", "/api/v1/history?topic=%23")
     assert answer.status == 422
     assert "narrower filter" in answer.json()["detail"]
+    if limit == "MAX_QUERY_S":  # a step saves no time
+        assert "`history`" in answer.json()["detail"]
+        assert "step" not in answer.json()["detail"]
 
 
 def test_a_query_lets_clients_publish_and_ends_when_its_own_client_disconnects(monkeypatch):
@@ -106,7 +111,7 @@ def test_a_query_lets_clients_publish_and_ends_when_its_own_client_disconnects(m
         finally:
             ended.set()
 
-    monkeypatch.setattr(handlers, "scan", endless_scan)
+    monkeypatch.setattr(run_search, "scan", endless_scan)
     with Broker({"http": {"port": 0}}) as broker:
         with socket.create_connection(("127.0.0.1", int(broker.http_url.rpartition(":")[2]))) as asking:
             asking.sendall(b"GET /api/v1/history?topic=a HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -248,3 +253,79 @@ def test_a_sum_that_json_can_not_hold_is_refused(sensors):
     publish, ask = sensors
     publish("huge", 1e308, 1e308)
     assert "beyond 1e308" in ask("history", topic="huge", aggregate="sum")["detail"]
+
+
+def test_increase_is_the_growth_of_a_counter_and_the_same_in_every_range(sensors):
+    publish, ask = sensors
+    first_ms, hour_ms = 1_735_689_600_000, 3_600_000
+    counted = {0: 24330.1, 12: 24335.2, 23: 24342.3, 30: 24343.3, 36: 24350.3, 40: 2.0, 47: 3.5, 60: 4.0}
+    for hours in ([0, 12, 23, 30, 47, 60], [36, 40]):  # the reset is in a backlog
+        publish("counter", *({"ts": first_ms + hour * hour_ms, "kwh": counted[hour]} for hour in hours))
+
+    def growth(**query):
+        return [point["value"] for point in ask("history", topic="counter", aggregate="increase", **query)]
+
+    assert growth(step="1d") == [12.2, 11.5, 0.5]
+    assert growth() == [24.2]
+    second_day = {"from": f"@{first_ms + 24 * hour_ms}", "until": f"@{first_ms + 48 * hour_ms}"}
+    assert growth(step="1d", **second_day) == growth(**second_day) == [11.5]
+    assert ask("series", topic="counter", aggregate="increase", **second_day)["series"][0]["messages"] == 4
+    assert (
+        ask("series", topic="counter", aggregate="increase", **{"from": f"@{first_ms + 61 * hour_ms}"})["series"] == []
+    )
+
+
+@pytest.fixture(scope="module")
+def described():
+    """Like `sensors`, for entries with fields."""
+    fields = {"temp": {"alarm": {"above": 8, "below": 0}}, "hum": {"path": "rh", "alarm": {"above": 90}}, "volt": {}}
+    topics = [{"topic": "cold/+", "fields": fields}, {"topic": "door/+", "only_changes": True}]
+    with Broker({"topics": topics}) as broker:
+
+        def publish(topic, *readings):
+            publish_all(broker.port, topic, [json.dumps(reading).encode() for reading in readings])
+
+        def ask(path, **query):
+            return request(broker.data_dir / "admin.sock", f"/api/v1/{path}?{urlencode(query)}").json()
+
+        yield publish, ask
+
+
+def test_a_series_says_how_to_draw_it(described):
+    publish, ask = described
+
+    def drawing(topic, **query):
+        (series,) = ask("series", topic=topic, **query)["series"]
+        return series["only_changes"], series["limits"]
+
+    publish("cold/box", {"temp": 4, "rh": 50, "volt": 3})
+    publish("door/front", "ON")
+    assert drawing("cold/box") == (False, {"above": 8, "below": 0})
+    assert drawing("cold/box", field="hum") == drawing("cold/box", field="rh") == (False, {"above": 90})
+    assert drawing("cold/box", field="volt") == (False, {})
+    assert drawing("door/+") == (True, {})
+
+
+@pytest.mark.parametrize(
+    ("readings", "field"),
+    [
+        ([{"volt": 3, "rh": 50}, {"volt": 3}], "hum"),
+        ([{"temp": None, "volt": 3}], "volt"),
+        ([{"lux": 200}], "lux"),
+        ([{"temp": 4, "rh": 50}, {"rh": 50}], "temp"),
+        (["offline"], "temp"),
+    ],
+)
+def test_a_sensor_that_lacks_the_first_field_opens_on_one_that_it_has(described, readings, field):
+    publish, ask = described
+    topic = f"cold/{field}-{len(readings)}"
+    publish(topic, *readings)
+    (series,) = ask("series", topic=topic)["series"]
+    assert series["field"] == ask("values", topic=topic)["field"] == field
+    assert bool(series["points"]) == (readings != ["offline"])
+
+
+def test_the_first_field_stays_the_default_for_a_range_in_which_its_probe_has_failed(described):
+    publish, ask = described
+    publish("cold/failed", {"temp": 4, "rh": 50}, *[{"rh": 50}] * 30)
+    assert [(point["field"], point["value"]) for point in ask("history", topic="cold/failed")] == [("temp", 4)]

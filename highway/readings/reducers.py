@@ -1,0 +1,279 @@
+"""Reduce the numbers of a topic to the points of a chart: few points, however many readings there were.
+
+Numbers come in runs. A run is sorted by time, so `bisect` finds the part of each interval, and `min`, `max` and `sum`
+reduce it without a step of Python for each reading. Runs may come in any order, and overlap.
+"""
+
+import math
+import sys
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from contextlib import suppress
+from datetime import UTC, tzinfo
+from functools import partial
+from itertools import compress
+from operator import gt, itemgetter
+from typing import NamedTuple, Protocol, TypeAlias
+
+from .times import step_start_ms
+
+Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
+
+INCREASE = "increase"
+AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE)
+_TIME_BITS = 64
+# A counter that falls below this share of its value has begun again at 0. A smaller fall is a correction by the meter.
+_RESET_SHARE = 0.9
+_PACKED_PER_INTERVAL = 12  # so many readings in arrays take the memory of one interval
+
+
+class Reducer(Protocol):
+    """Makes the points of one series."""
+
+    def __len__(self) -> int:
+        """Return the memory in use, in intervals of about 200 bytes."""
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        """Add a run of at least one number. Of several with the same time, the one that is added last is the newest."""
+
+    def points(self) -> Iterable[Point]:
+        """Return the points in the order of their times."""
+
+
+class Thinned:
+    """The lowest and the highest point of each interval.
+
+    The intervals have the shortest length in ms that is a power of two, and with which there are at most `most`.
+    """
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._bits = 0  # a time without its lowest so many bits is the number of its interval
+        self._found: dict[int, tuple[Point, Point]] = {}
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        self._make_room(times)
+        start, bits = 0, self._bits
+        while start < len(times):
+            interval = times[start] >> bits
+            end = bisect_left(times, (interval + 1) << bits, start)
+            part = list(values[start:end])
+            low, high = min(part), max(part)
+            # Of equal values, the first is the lowest and the last the highest, so a level line spans its interval.
+            low_ms = times[start + part.index(low)]
+            part.reverse()
+            high_ms = times[end - 1 - part.index(high)]
+            self._put(interval, (low, low_ms), (high, high_ms))
+            start = end
+
+    def _make_room(self, times: Sequence[int]) -> None:
+        """Widen the intervals as far as these times need."""
+        bits, room = self._bits, self._most - len(self._found)
+        if (times[-1] >> bits) - (times[0] >> bits) < room:
+            return
+        added = {time_ms >> bits for time_ms in times}.difference(self._found)
+        if len(added) <= room:
+            return
+        intervals = [*self._found, *added]
+
+        def fits(more_bits: int) -> bool:
+            return len({interval >> more_bits for interval in intervals}) <= self._most
+
+        more_bits = 1 if fits(1) else bisect_left(range(_TIME_BITS), True, key=fits)
+        self._bits += more_bits
+        narrow, self._found = self._found, {}
+        for interval, (low, high) in narrow.items():
+            self._put(interval >> more_bits, low, high)
+
+    def _put(self, interval: int, low: Point, high: Point) -> None:
+        if before := self._found.get(interval):
+            low, high = min(before[0], low), max(before[1], high)
+        self._found[interval] = low, high
+
+    def points(self) -> list[Point]:
+        return sorted({point for pair in self._found.values() for point in pair}, key=itemgetter(1, 0))
+
+
+class Unthinned:
+    """Every point, for a download."""
+
+    def __init__(self) -> None:
+        self._found: list[Point] = []
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        self._found += zip(values, times, strict=True)
+
+    def points(self) -> list[Point]:
+        return sorted(self._found, key=itemgetter(1))
+
+
+class Steps(NamedTuple):
+    """Steps that begin at multiples of their length in a time zone. Without a length, all times are in one step."""
+
+    length_ms: int | None
+    zone: tzinfo = UTC
+
+    def cut(self, times: Sequence[int]) -> Iterator[tuple[int, slice]]:
+        """Yield the start of each step that has some of these sorted times, and their indexes."""
+        length_ms, zone = self
+        if length_ms is None:
+            yield 0, slice(0, len(times))
+            return
+        start = 0
+        while start < len(times):
+            start_ms = step_start_ms(times[start], length_ms, zone)
+            end = bisect_left(times, start_ms + length_ms, start + 1)
+            if end > start + 1 and self._is_outside(start_ms, times[end - 1]):
+                # The clocks have changed, so the step is shorter. A longer one is simply yielded in parts.
+                end = bisect_left(times, True, start + 1, end, key=partial(self._is_outside, start_ms))
+            yield start_ms, slice(start, end)
+            start = end
+
+    def _is_outside(self, start_ms: int, time_ms: int) -> bool:
+        assert self.length_ms is not None
+        return step_start_ms(time_ms, self.length_ms, self.zone) != start_ms
+
+    def point(self, value: float, start_ms: int, newest_ms: int) -> Point:
+        """Return the point of a step: at its start, or without a length at the time of the newest reading."""
+        return value, newest_ms if self.length_ms is None else start_ms
+
+
+class Stepped:
+    """One of AGGREGATES, other than INCREASE, for each step that has readings. A sum may raise OverflowError."""
+
+    def __init__(self, steps: Steps, aggregate: str) -> None:
+        self._steps = steps
+        self._aggregate = aggregate
+        self._found: dict[int, tuple[float, int, int]] = {}  # start -> result, count, time of the newest reading
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        for start_ms, rows in self._steps.cut(times):
+            self._add_to_step(start_ms, values[rows], times[rows.stop - 1])
+
+    def _add_to_step(self, start_ms: int, part: Sequence[float], last_ms: int) -> None:
+        result, count, newest_ms = self._found.get(start_ms, (0, 0, last_ms))
+        is_first = not count
+        count += len(part)
+        match self._aggregate:
+            case "mean":
+                share = len(part) / count
+                result += _mean(part) * share - result * share  # their difference could overflow
+            case "min":
+                result = min(part) if is_first else min(result, *part)
+            case "max":
+                result = max(part) if is_first else max(result, *part)
+            case "last":
+                result = part[-1] if last_ms >= newest_ms else result
+            case "count":
+                result = count
+            case "sum":
+                result = _checked(sum(part, result))
+        self._found[start_ms] = result, count, max(newest_ms, last_ms)
+
+    def points(self) -> list[Point]:
+        steps = sorted(self._found.items())
+        return [self._steps.point(result, start_ms, newest_ms) for start_ms, (result, _, newest_ms) in steps]
+
+
+class Increase:
+    """How much a counter has grown in each step. The growth between two readings belongs to the step of the later one.
+
+    A late reading can reveal a reset between any two others, so all readings are kept until the end, in arrays.
+    """
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
+        self._found: dict[int, _Counted] = {}  # by the start of the step
+        self._readings = 0
+        self._before: Point | None = None
+
+    def __len__(self) -> int:
+        return 2 * len(self._found) + self._readings // _PACKED_PER_INTERVAL
+
+    def begin_at(self, value: float, time_ms: int) -> None:
+        """Note a reading before all those that are added. The first step grows from the newest of these."""
+        if self._before is None or time_ms >= self._before[1]:
+            self._before = value, time_ms
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        self._readings += len(times)
+        for start_ms, rows in self._steps.cut(times):
+            if start_ms not in self._found:
+                self._found[start_ms] = _Counted()
+            self._found[start_ms].add(times[rows], values[rows])
+
+    def points(self) -> Iterator[Point]:
+        """Raises OverflowError."""
+        previous = [] if self._before is None else [self._before[0]]
+        # When the clocks change, a step such as 7m may begin before the one that it follows.
+        for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
+            values = [*previous, *counted.in_order()]
+            yield self._steps.point(_checked(_growth(values)), start_ms, counted.newest_ms)
+            previous = values[-1:]
+
+
+class _Counted:
+    """The readings of a counter in one step, in the order of their runs."""
+
+    __slots__ = ("_is_sorted", "_times", "_values", "newest_ms")
+
+    def __init__(self) -> None:
+        self.newest_ms = 0
+        self._times = array("q")
+        self._values: MutableSequence[float] = array("q")  # type: ignore[assignment]
+        self._is_sorted = True
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        self._is_sorted &= times[0] >= self.newest_ms
+        self.newest_ms = max(self.newest_ms, times[-1])
+        self._times.extend(times)
+        count = len(self._values)
+        try:
+            self._values.extend(values)
+        except (TypeError, OverflowError):  # integers keep all their digits, as long as there is no other number
+            self._values = array("d", [*self._values[:count], *values])
+
+    def in_order(self) -> Iterable[float]:
+        """Return the values in the order of their times."""
+        if self._is_sorted:
+            return self._values
+        order = sorted(range(len(self._times)), key=self._times.__getitem__)
+        return map(self._values.__getitem__, order)
+
+
+def _growth(values: list[float]) -> float:
+    """Return how much a counter has grown from its first value to its last one."""
+    later = values[1:]
+    falls = compress(zip(values, later, strict=False), map(gt, values, later))
+    before_resets = [before for before, after in falls if 0 <= after < before * _RESET_SHARE]
+    growth = values[-1] - values[0] + sum(before_resets)
+    if isinstance(growth, int):
+        return growth
+    # The difference has no more true digits than the readings: 24342.3 less 24330.1 is 12.2, not 12.200000000000728.
+    largest = max(abs(values[0]), abs(values[-1]), abs(growth))
+    if not 0 < largest < math.inf:
+        return growth
+    return round(growth, sys.float_info.dig - 1 - math.floor(math.log10(largest)))
+
+
+def _mean(values: Sequence[float]) -> float:
+    with suppress(OverflowError):
+        return math.fsum(values) / len(values)
+    return sum(value / len(values) for value in values)
+
+
+def _checked(number: float) -> float:
+    """Raise OverflowError unless JSON can express a number."""
+    if not abs(number) <= sys.float_info.max:
+        raise OverflowError
+    return number

@@ -1,0 +1,116 @@
+"""A run: some readings of one topic in the order of their times. It comes from a block of history, or from messages."""
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from highway.broker.descriptions import Description
+from highway.storage import Columns
+
+from .blocks import MAX_READINGS, Block
+from .decoding import Decoder, FieldPath, parse_payloads, values_at
+from .selection import Period
+
+# With many topics, each has only a few readings in a batch. So readings are gathered, up to these limits.
+_GATHERED_READINGS = 20_000
+_GATHERED_BYTES = 1024 * 1024  # of the payloads; parsed, they take about ten times as much
+
+
+class Parsed:
+    """The payloads of readings that are in no block, with the methods of one."""
+
+    def __init__(self, contents: list[Any], is_undated: Sequence[bool] = ()) -> None:
+        self._contents = contents
+        self._is_undated = is_undated
+
+    def undated_among(self, rows: slice) -> int:
+        return self._is_undated[rows].count(True)
+
+    def decimals(self, _path: FieldPath) -> None:
+        return None
+
+    def values(self, path: FieldPath) -> Sequence[Any]:
+        return values_at(self._contents, path)
+
+    def contents(self, most: int | None = None) -> list[Any]:
+        return self._contents[:most]
+
+
+class Run(NamedTuple):
+    """Consecutive readings of a block or of parsed payloads."""
+
+    times: Sequence[int]  # Unix times in ms, ascending
+    source: Block | Parsed
+    first_row: int = 0  # of the source
+
+    @classmethod
+    def of_block(cls, block: Block) -> "Run":
+        first_ms, step_ms, differences, _ = block.stored_times()
+        if step_ms > 0 and differences.tobytes() == bytes(len(differences) * differences.itemsize):
+            return cls(range(first_ms, block.head.last_ms + 1, step_ms), block)  # a sensor that keeps its interval
+        return cls(block.times(), block)
+
+    @property
+    def rows(self) -> slice:
+        return slice(self.first_row, self.first_row + len(self.times))
+
+    @property
+    def undated(self) -> int:
+        """The number of readings without a valid time in the time field."""
+        return self.source.undated_among(self.rows)
+
+    def within(self, from_ms: int, until_ms: int) -> "Run":
+        """Return the readings from one time until before another one."""
+        start, end = bisect_left(self.times, from_ms), bisect_left(self.times, until_ms)
+        if end - start == len(self.times):
+            return self
+        return Run(self.times[start:end], self.source, self.first_row + start)
+
+    def values(self, path: FieldPath) -> Sequence[Any]:
+        """Return the value of a field in each reading, as it was sent."""
+        return self.source.values(path)[self.rows]
+
+    def contents(self) -> list[Any]:
+        """Return the parsed payloads."""
+        return self.source.contents(most=self.rows.stop)[self.first_row :]
+
+
+class RunMaker:
+    """Sorts the readings of some messages into runs."""
+
+    def __init__(self, description: Description, period: Period) -> None:
+        self._description = description
+        self._period = period
+        self._by_topic: defaultdict[bytes, list[tuple[int, Any, bool]]] = defaultdict(list)  # as for `Parsed`
+        self._readings = self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._readings >= _GATHERED_READINGS or self._bytes >= _GATHERED_BYTES
+
+    def add(self, readings: Columns) -> None:
+        """Keep those of some readings, as `split` yields them, that are within the period."""
+        decoder = Decoder(description=self._description)
+        contents = parse_payloads(readings.payloads) if decoder.has_time_in_payload else []
+        times, undated = decoder.dates(readings, contents)
+        rows = self._period.rows_of(times)
+        if not rows:
+            return
+        contents = contents or parse_payloads(readings.payloads)
+        is_undated = set(undated).__contains__
+        for row in rows:
+            self._by_topic[readings.topics[row]].append((times[row], contents[row], is_undated(row)))
+        self._readings += len(rows)
+        self._bytes += sum(map(len, readings.payloads))
+
+    def take(self) -> Iterator[tuple[bytes, Run]]:
+        """Yield the runs with their topics, and forget them. Readings with the same time stay in their order."""
+        while self._by_topic:
+            topic, readings = self._by_topic.popitem()
+            for start in range(0, len(readings), MAX_READINGS):
+                in_order = sorted(readings[start : start + MAX_READINGS], key=itemgetter(0))
+                times, contents, is_undated = zip(*in_order, strict=True)
+                yield topic, Run(times, Parsed(list(contents), is_undated))
+        self._readings = self._bytes = 0

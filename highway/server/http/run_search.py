@@ -1,0 +1,206 @@
+"""Find the readings of some topics in a running broker: in the blocks of histories, and in the messages beside them."""
+
+import logging
+from collections.abc import AsyncGenerator, Collection
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from aiohttp import web
+
+from highway.broker.descriptions import Description
+from highway.broker.extensions.replay_requests import From, FromKind
+from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
+from highway.broker.logs.feed import Feed
+from highway.callbacks import result_of, scan
+from highway.history.running import read_coverage
+from highway.readings.blocks import Block, UnreadableBlockError, head_of
+from highway.readings.coverage import Coverage, Extent
+from highway.readings.decoding import as_columns
+from highway.readings.last_values import Recent
+from highway.readings.runs import Run, RunMaker
+from highway.readings.selection import MAX_LEAD_MS, Period, Selection, may_use_history, searched
+from highway.record_fields import OFFSET, PAYLOAD
+from highway.storage import Log, Record
+
+from .api import Api
+from .last_values import RecentSearch
+from .turns import Turns
+
+logger = logging.getLogger("highway.server")
+
+# How far the clock of a gateway may be ahead. With a day, the chart of an hour would read 25 times as much.
+_GATEWAY_LEAD_MS = 3_600_000
+_STEP_RECORDS = 250  # decoded at once
+_STEP_BYTES = 128 * 1024
+
+
+class _History(NamedTuple):
+    """The history of a log of messages, as a search has found it."""
+
+    log: Log
+    coverage: Coverage
+    description: Description
+
+
+class RunSearch:
+    """One search for the readings of a topic filter between two positions."""
+
+    def __init__(
+        self, api: Api, request: web.Request, topic_filter: bytes, start: From, end: From, time_field: str | None
+    ) -> None:
+        self._api, self._request, self._core = api, request, api.broker.core
+        self._topic_filter = topic_filter
+        self._start, self._end, self._time_field = start, end, time_field
+        self._period = Period.between(start, end)
+        self._histories: list[_History] = []
+        self._turns = Turns()
+        self.feeds = sorted(api.broker.logs.holding([topic_filter]), key=_log_start)  # may have such messages
+        self.damaged = 0  # blocks that can't be read
+        self.is_outdated = False  # readings have moved between messages and blocks, and only a new search has all
+
+    async def runs(self) -> AsyncGenerator[tuple[bytes, Run, Description], None]:
+        """Yield the runs with their topics. Raises ConnectionError if the client has disconnected."""
+        with_history = self._feeds_with_history()
+        feeds = sorted({*self.feeds, *with_history}, key=_log_start)
+        descriptions = [self._core.description_of(feed.log.name).timed_by(self._time_field) for feed in feeds]
+        lead_ms = MAX_LEAD_MS if any(one.time_field for one in descriptions) else _GATEWAY_LEAD_MS
+        start, end = searched(self._start, self._end, self._time_field, lead_ms)
+        starts = await self._api.starts(self._request, self.feeds, start, self._topic_filter)
+        ends = await self._api.starts(self._request, self.feeds, end, self._topic_filter)
+        for feed, description in zip(feeds, descriptions, strict=True):
+            offsets = range(max(starts.get(feed, 0), feed.log.log_start_offset), ends.get(feed, 0))
+            if feed in with_history:
+                runs = self._in_both(feed, offsets, start, description)
+            else:
+                runs = self._in_messages(feed.log, offsets, description)
+            async with aclosing(runs):
+                async for topic, run in runs:
+                    yield topic, run, description
+                    await self._turns.give_way()
+
+    def _feeds_with_history(self) -> set[Feed]:
+        """Return the logs whose history can answer. Any may have the topics, which may have moved on years ago."""
+        logs, descriptions = self._api.broker.logs, self._core.description_of
+        names = map(message_log_of, filter(is_history_log, self._core.storage.logs))
+        usable = (
+            name for name in names if may_use_history(self._start, self._end, descriptions(name), self._time_field)
+        )
+        return {logs.feeds[name] for name in usable if name in logs.feeds}
+
+    async def _in_both(
+        self, feed: Feed, offsets: range, start: From, description: Description
+    ) -> AsyncGenerator[tuple[bytes, Run], None]:
+        """Yield the runs of a log with a history. `offsets` are those of its messages that may have readings."""
+        log = feed.log
+        whole = await read_coverage(self._core, log)
+        coverage = whole.below(max(feed.visible_end, log.log_start_offset))  # a `delay` holds for blocks too
+        history = _History(self._core.storage.logs[history_log_of(log.name)], coverage, description)
+        self._histories.append(history)
+        known_damage = history.log.corrupt_records
+        async with aclosing(self._in_blocks(history, start)) as runs:
+            async for found in runs:
+                yield found
+        uncovered = coverage.uncovered(offsets)
+        for part in uncovered:
+            async with aclosing(self._in_messages(log, part, description)) as runs:
+                async for found in runs:
+                    yield found
+        # Retention doesn't wait for a search, and the messages may stand in for damage that the search has found.
+        has_lost_messages = bool(uncovered) and log.log_start_offset > uncovered[-1].start
+        if has_lost_messages or history.log.corrupt_records > known_damage:
+            self.is_outdated |= (await read_coverage(self._core, log)).messages.stop != whole.messages.stop
+
+    async def _in_blocks(self, history: _History, start: From) -> AsyncGenerator[tuple[bytes, Run], None]:
+        log, coverage, description = history
+        # A block is stored after its messages, so an earlier one has no readings of the period.
+        first = await result_of(partial(log.offset_at, start.value)) if start.kind is FromKind.TIME else 0
+        offsets = range(max(first, coverage.blocks.start), coverage.blocks.stop)
+        selection = Selection(self._topic_filter, offsets, Period(), description, self._core.storage.time.wall_ms)
+        async with aclosing(self._steps(log, selection)) as steps:
+            async for records in steps:
+                for offset, _, _, topic, _, payload in records:
+                    if coverage.counts(offset, topic) and (run := self._run_in(payload, log, offset)):
+                        yield topic, run
+        self.damaged += coverage.damaged_among(offsets, Extent(log.log_start_offset, log.gaps))
+
+    def _run_in(self, payload: bytes, history: Log, offset: int) -> Run | None:
+        """Return the readings of a block that are within the period, if there are any."""
+        try:
+            head = head_of(payload)
+            if not self._period.overlaps(head.first_ms, head.last_ms):
+                return None
+            run = Run.of_block(Block(payload)).within(*self._period)
+        except UnreadableBlockError as error:
+            logger.error("log %s: offset %d is left out of a chart: %s", history.name, offset, error)
+            self.damaged += 1
+            return None
+        return run if run.times else None
+
+    async def _in_messages(
+        self, log: Log, offsets: range, description: Description
+    ) -> AsyncGenerator[tuple[bytes, Run], None]:
+        selection = Selection(self._topic_filter, offsets, self._period, description, self._core.storage.time.wall_ms)
+        maker = RunMaker(description, self._period)
+        async with aclosing(self._steps(log, selection)) as steps:
+            async for records in steps:
+                for readings in selection.readings_of(as_columns(records)):
+                    maker.add(readings)
+                    await self._turns.give_way()
+                    for found in maker.take() if maker.is_full else ():
+                        yield found
+        for found in maker.take():
+            yield found
+
+    async def _steps(self, log: Log, selection: Selection) -> AsyncGenerator[list[Record], None]:
+        """Yield the records on the wanted topics in steps, because a batch may have just one of them."""
+        step: list[Record] = []
+        size, next_offset = 0, selection.offsets.start
+        async with aclosing(scan(log, selection.offsets, selection.topic_filters)) as batches:
+            async for batch in batches:
+                await self._turns.give_way()
+                if self._request.transport is None:
+                    raise ConnectionError
+                for record in selection.on_topics(batch).records():
+                    if record[OFFSET] >= next_offset:
+                        step.append(record)
+                        size += len(record[PAYLOAD])
+                    if len(step) >= _STEP_RECORDS or size >= _STEP_BYTES:
+                        yield step
+                        step, size = [], 0
+                next_offset = batch.end_offset
+        if step:
+            yield step
+
+    async def newest_in_blocks(self, topics: Collection[bytes]) -> dict[bytes, Recent]:
+        """Return the newest readings of some topics in the histories that were searched, if they have numbers."""
+        found: dict[bytes, Recent] = {}
+        for history in self._histories:
+            recent = await _RecentBlocks(self._api, self._request).in_history(history, set(topics))
+            found |= {topic: readings for topic, readings in recent.items() if readings.has_numbers}
+        return found
+
+
+class _RecentBlocks(RecentSearch):
+    """Finds the newest readings of topics whose messages are gone."""
+
+    async def in_history(self, history: _History, wanted: set[bytes]) -> dict[bytes, Recent]:
+        found: dict[bytes, Recent] = {}
+        async for offset, _, _, topic, _, payload in self._backwards(history.log, history.coverage.blocks.stop, wanted):
+            if not history.coverage.counts(offset, topic):
+                continue
+            recent = found.setdefault(topic, Recent(history.description, horizon_ms=None, needs_field=False))
+            with suppress(UnreadableBlockError):  # it is reported if the range has it
+                block = Block(payload)
+                for content, time_ms in zip(reversed(block.contents()), reversed(block.times()), strict=True):
+                    recent.add(content, time_ms, time_ms)
+                    if recent.has_enough:
+                        wanted.discard(topic)
+                        break
+            await self._turns.give_way()
+        return found
+
+
+def _log_start(feed: Feed) -> int:
+    """Return a key that sorts the logs of a topic that has moved: each continues above the one before."""
+    return feed.log.log_start_offset

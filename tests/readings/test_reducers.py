@@ -1,0 +1,89 @@
+"""Runs in any order give the points that a plain computation over single readings gives."""
+
+import random
+from collections import defaultdict
+from datetime import UTC
+from itertools import count, pairwise
+from statistics import fmean
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from highway.readings.reducers import Increase, Stepped, Steps, Thinned, Unthinned
+from highway.readings.times import step_start_ms
+
+HOUR_MS = 3_600_000
+CHANGES_OF_CLOCKS_MS = 1_743_296_400_000, 1_761_440_400_000  # in Europe, 2025
+COMPUTED = {"mean": fmean, "min": min, "max": max, "sum": sum, "count": len, "last": lambda values: values[-1]}
+
+
+def runs_and_readings(chance):
+    """Return overlapping runs of a counter with resets, and their (time, value) in order."""
+    middle_ms, spacing_ms = chance.choice(CHANGES_OF_CLOCKS_MS), chance.choice([1, 60_000, 900_000])
+    value, parts = 0, defaultdict(list)
+    for step in sorted(chance.choices(range(-200, 200), k=chance.choice([1, 5, 400]))):
+        value = chance.choice([0, 1, value - 1]) if chance.random() < 0.05 else value + chance.choice([0, 1, 0.25, 40])
+        part = step // 70 if chance.random() < 0.8 else chance.randrange(-3, 3)
+        parts[part].append((middle_ms + step * spacing_ms, value))
+    runs = chance.sample(list(parts.values()), len(parts))
+    return runs, sorted((reading for run in runs for reading in run), key=lambda reading: reading[0])
+
+
+def points_of(reducer, runs):
+    for run in runs:
+        reducer.add(*zip(*run, strict=True))
+    return [(time_ms, value) for value, time_ms in reducer.points()]
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_thinned_points_are_the_extremes_of_the_shortest_intervals_that_fit(seed):
+    chance = random.Random(seed)
+    (runs, readings), most = runs_and_readings(chance), chance.choice([1, 7, 50, 1000])
+    bits = next(bits for bits in count() if len({time_ms >> bits for time_ms, _ in readings}) <= most)
+    intervals = defaultdict(list)
+    for time_ms, value in readings:
+        intervals[time_ms >> bits].append((value, time_ms))
+    extremes = {extreme(points)[::-1] for points in intervals.values() for extreme in (min, max)}
+    assert points_of(Thinned(most), runs) == sorted(extremes)
+    assert points_of(Unthinned(), runs) == readings
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_each_step_has_the_aggregate_of_its_readings(seed):
+    chance = random.Random(seed)
+    runs, readings = runs_and_readings(chance)
+    zone = chance.choice([UTC, ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Berlin"), ZoneInfo("Asia/Kolkata")])
+    steps = Steps(chance.choice([None, 7 * 60_000, HOUR_MS, 2 * HOUR_MS, 24 * HOUR_MS]), zone)
+
+    def step_of(time_ms):
+        return step_start_ms(time_ms, steps.length_ms, zone) if steps.length_ms else readings[-1][0]
+
+    by_step = defaultdict(list)
+    for time_ms, value in readings:
+        by_step[step_of(time_ms)].append(value)
+    for name, compute in COMPUTED.items():
+        expected = {start_ms: compute(values) for start_ms, values in by_step.items()}
+        assert dict(points_of(Stepped(steps, name), runs)) == pytest.approx(expected), name
+    growth = dict.fromkeys(by_step, 0)
+    for (_, before), (time_ms, value) in pairwise(readings):
+        growth[step_of(time_ms)] += value if 0 <= value < 0.9 * before else value - before
+    assert dict(points_of(Increase(steps), runs)) == pytest.approx(growth)
+
+
+@pytest.mark.parametrize(
+    ("values", "growth"),
+    [
+        ([100, 104, 3, 5], 9),
+        ([12345.6, 12345.5, 12345.7], 0.1),  # a waver is no reset
+        ([2**60, 2**60 + 1], 1),
+        ([7], 0),
+    ],
+)
+def test_the_growth_of_a_counter(values, growth):
+    assert points_of(Increase(Steps(HOUR_MS)), [list(enumerate(values))]) == [(0, growth)]
+
+
+def test_a_mean_does_not_overflow():
+    assert points_of(Stepped(Steps(HOUR_MS), "mean"), [[(0, 1e308), (1, 1e308)], [(2, -1e308), (3, -1e308)]]) == [
+        (0, 0)
+    ]
