@@ -85,6 +85,9 @@ SILENCE_ALARM = _add(b"A/", "alarm of a silent sensor")
 UPTIME = _add(b"L/", "times at which sensors could be heard")
 VALUE_ALARMS = _add(b"V/", "state of the alarms on values")  # `alarms.values`
 
+# `history.writer`
+HISTORY_MARK = _add(b"H/", "copy of the last mark in the history of log {}")
+
 # Bridges and sinks: `forwarding.positions`.
 FORWARDING_POSITION = _add(b"b/", "position of bridge or sink {}")
 FORWARDING_REFUSALS = _add(b"B/", "refused or notified messages of bridge or sink {}")

@@ -35,6 +35,7 @@ def status(data_dir: Path) -> None:
         ("configuration", _configuration(found["configuration"])),
         # The running broker may be of an earlier release.
         *([("C module", speedups.describe(found["speedups"]["reason"]))] if "speedups" in found else []),
+        *(("history", _history(history)) for history in found.get("history", ())),
         *(("attention", item["text"]) for item in found["attention"]),
     ]
     print_object(found, [f"{label:<14} {text}" for label, text in lines])
@@ -47,6 +48,13 @@ def _configuration(found: dict[str, Any]) -> str:
     if found["needs_restart"]:
         text += f"; waiting for a restart: {', '.join(found['needs_restart'])}"
     return text
+
+
+def _history(found: dict[str, Any]) -> str:
+    text = f"log {found['log']}: {size(found['bytes'])}, lag {counted(found['lag_records'], 'message')}"
+    if found["lag_records"]:
+        text += f" ({span(found['lag_seconds'])})"
+    return f"{text}, {number(found['lost'])} LOST" if found["lost"] else text
 
 
 def _messages(found: dict[str, Any]) -> str:

@@ -22,6 +22,7 @@ def history_settings(entry: TopicSection) -> LogSettings:
         segment_bytes=min(64 * MIB, limit_bytes // _SEGMENTS_IN_LIMIT),
         segment_age_ms=_SEGMENT_AGE_MS,
         flush_bytes=_FRAME_BYTES,
+        merges_frames=False,
         sync_interval_ms=entry.sync_interval,
         compression="none",  # each block is compressed already
     )

@@ -137,6 +137,7 @@ def to_settings(
             topic.log,
             **{**topic.values_for(LogSettings), "durability": Durability[topic.durability]},
             retention_is_built_in=topic.log in built_in_logs,
+            is_held=topic.history is not None,
         )
         for topic in topics
     ]

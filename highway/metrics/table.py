@@ -141,6 +141,14 @@ silent_topics{log}: gauge, topics
     metric.
 value_alarms{log, field}: gauge, alarms
     Alarms on a value that have begun and not ended. Only fields with an alarm have this metric.
+history_lag_records{log}: gauge, records
+    Messages whose readings are not in the history of their log yet. Charts read them from the log.
+history_lag_seconds{log}: gauge, seconds
+    Age of the oldest of these messages. Up to a day, or half the retention, is normal.
+history_lost_messages_total{log}: counter, messages
+    Messages that were deleted or damaged before their readings were in the history. A restart keeps the count.
+history_bytes{log}: gauge, bytes
+    Size of the history of a log.
 bridge_lag_records{bridge}: gauge, records
     Records that a bridge or sink has not sent yet.
 bridge_lag_seconds{bridge}: gauge, seconds

@@ -43,12 +43,13 @@ class Mark(NamedTuple):
     time_keys: TimeKeys  # with which the last span was written
     spans: tuple[Span, ...]  # those of which the log still had messages, oldest first
     cancelled: tuple[range, ...]  # offsets of blocks that don't count
-    lost: int  # messages that were deleted before their readings were written
+    lost: int = 0  # messages that were deleted before their readings were written
+    lost_ms: int = 0  # the commit time at which that last happened
     offset: int = 0  # of the mark itself; not part of its payload
 
     def encode(self) -> bytes:
         cancelled = [(blocks.start, blocks.stop) for blocks in self.cancelled]
-        members = [_VERSION, self.end, self.time_keys, self.spans, cancelled, self.lost]
+        members = [_VERSION, self.end, self.time_keys, self.spans, cancelled, self.lost, self.lost_ms]
         return json.dumps(members, separators=(",", ":")).encode()
 
     @classmethod
@@ -58,9 +59,9 @@ class Mark(NamedTuple):
             version, *members = json.loads(payload)
             if version != _VERSION:
                 raise ValueError(f"it has version {version}")
-            end, time_keys, spans, cancelled, lost = members
+            end, time_keys, spans, cancelled, lost, lost_ms = members
             ranges = tuple(range(*blocks) for blocks in cancelled)
-            return cls(end, tuple(time_keys), tuple(Span(*span) for span in spans), ranges, lost, offset)
+            return cls(end, tuple(time_keys), tuple(Span(*span) for span in spans), ranges, lost, lost_ms, offset)
         except (ValueError, TypeError) as error:
             what = f"the mark at offset {offset} of a history can't be read: {error}"
             raise UnreadableBlockError(what, "use the version that wrote it") from error

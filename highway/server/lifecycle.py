@@ -16,6 +16,7 @@ from highway.config.last_run import descriptions_after, descriptions_of, record_
 from highway.config.plan import unnamed_logs_warning
 from highway.config.topic_entries import BUILT_IN_LOGS
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
+from highway.history.histories import Histories
 from highway.log_lines import LogHandler
 from highway.metrics import Histogram
 from highway.storage import Engine
@@ -96,6 +97,7 @@ async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abor
     reloader.close()
     await http.close()
     await monitor.close()
+    await reloader.histories.close()
     await reloader.bridges.close()
     reloader.broker.close()
     if to_abort is not None:
@@ -151,7 +153,16 @@ async def serving(
     connections = Connections(broker, loop)
     listeners = Listeners(connections, announce)
     reloader = Reloader(
-        source, settings, broker, listeners, authenticator, plugin_seconds, bridges, log_handler, shared_topics=topics
+        source,
+        settings,
+        broker,
+        listeners,
+        authenticator,
+        plugin_seconds,
+        bridges,
+        Histories(broker),
+        log_handler,
+        shared_topics=topics,
     )
     monitor = _monitor_for(reloader)
     http = _http_server_for(storage)(reloader, monitor, loop, announce)
@@ -161,6 +172,7 @@ async def serving(
         record_run(settings, source)  # not earlier, so that a start after a failed one repeats the warnings
         reloader.start()
         monitor.start()
+        reloader.histories.use_entries()
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
         yield reloader, http
     finally:

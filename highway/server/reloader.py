@@ -35,6 +35,7 @@ from highway.config.settings import digests_of
 from highway.config.sources import Source
 from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError, HighwayError, ReloadRefusedError, StorageError
+from highway.history.histories import Histories
 from highway.log_lines import LogHandler, counted
 from highway.metrics import Histogram
 from highway.storage import Deletion, Engine, LogSettings
@@ -85,6 +86,7 @@ class Reloader:
     authenticator: ConfiguredAuthenticator
     plugin_seconds: Histogram  # how long plugins take to decide
     bridges: Bridges
+    histories: Histories
     log_handler: LogHandler | None  # None in a program that does its own logging
     failure: ReloadFailure | None = None  # of the last reload
     needs_restart: list[str] = field(default_factory=list)  # keys whose new value takes effect after a restart
@@ -225,6 +227,7 @@ class Reloader:
         self.broker.reconfigure(replace(settings.broker, checks_names=checks_names, descriptions=descriptions))
 
     def _announce_entries(self) -> None:
+        self.histories.use_entries()
         if self.on_new_entries is not None:
             self.on_new_entries()
 

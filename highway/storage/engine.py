@@ -402,6 +402,13 @@ class Storage:
         """Write a checkpoint now; call `done(True)` once it is durable, `done(False)` if it failed."""
         self._checkpointer.request(done or (lambda _: None))
 
+    def keep_from(self, name: str, offset: int) -> None:
+        self.logs[name].kept_from = offset
+
+    @property
+    def max_bytes(self) -> int | None:
+        return self.settings.max_bytes
+
     def reap(self) -> None:
         if not self._failed:
             self._reaper.run()

@@ -469,6 +469,16 @@ class Engine(Protocol):
         This deletes nothing: the next round of retention does, or `reap`.
         """
 
+    def keep_from(self, name: str, offset: int) -> None:
+        """Let retention by age delete only below an offset in a log with `is_held`. Until the first call, that is 0.
+
+        A full disk, size limits and `trim` don't wait for this, and neither do the servers of a shared engine.
+        """
+
+    @property
+    def max_bytes(self) -> int | None:
+        """The limit for all logs together, if there is one."""
+
     def reap(self) -> None:
         """Start a round of retention now."""
 

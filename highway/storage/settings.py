@@ -54,6 +54,8 @@ class LogSettings:
     retention_is_built_in: bool = (
         False  # the operator didn't choose `retention_ms`, so `before_retention` must be called
     )
+    is_held: bool = False  # retention by age deletes only what `Engine.keep_from` has released
+    merges_frames: bool = True  # small frames of sealed segments are joined into large ones
     segment_age_ms: int = DAY_MS  # a segment is sealed at this age, or sooner if the retention is short
 
 

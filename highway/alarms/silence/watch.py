@@ -21,6 +21,7 @@ from highway.broker import Broker
 from highway.broker.access.authorisation import is_alarm
 from highway.broker.devices import MAX_TOPICS, SAMPLES, Device, Devices, is_sign_of_life
 from highway.broker.extensions.bridge_properties import original_time_ms
+from highway.broker.history_logs import is_history_log
 from highway.broker.message import has_no_publisher
 from highway.broker.operations.alarms import Change, State
 from highway.broker.topic_tables import TopicCache, TopicMap
@@ -99,7 +100,7 @@ class DeviceWatch:
         return self._settings().data_dir / DEVICES
 
     def _log_ends(self) -> dict[str, int]:
-        return {name: log.high_watermark for name, log in self._core.storage.logs.items()}
+        return {name: log.high_watermark for name, log in self._core.storage.logs.items() if not is_history_log(name)}
 
     def start(self) -> None:
         """Begin to load the stored devices, and to watch. A long list doesn't delay the start."""

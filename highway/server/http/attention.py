@@ -11,6 +11,7 @@ from typing import Any
 from highway.alarms.silence.watch import DeviceWatch
 from highway.alarms.values.check import ValueAlarms
 from highway.broker import Broker
+from highway.broker.history_logs import is_history_log
 from highway.broker.sessions.stored_format import warning
 from highway.config.alarms import describe_alarm
 from highway.log_lines import counted, printable, rfc3339
@@ -67,8 +68,7 @@ def _damage(broker: Broker) -> Iterator[dict[str, Any]]:
     if lost := warning(broker.core.storage.report.lost_state, shown=3):
         yield _item(ERROR, "damaged", lost)
     time = broker.core.time
-    for feed in broker.logs.feeds.values():
-        log = feed.log
+    for log in broker.core.storage.logs.values():
         if log.fault is not None:
             yield _item(ERROR, "stopped", f"The {log.fault}", log=log.name)
         if log.read_error is not None and time.age_ms(log.read_error_ms) < _READ_ERROR_MS:
@@ -83,6 +83,8 @@ def _damage(broker: Broker) -> Iterator[dict[str, Any]]:
             if gap.reason == _LOST:
                 count = gap.to_offset - gap.from_offset
                 lost = f"{count:,} messages are" if count > 1 else "1 message is"
+                if is_history_log(log.name):
+                    lost = f"{count:,} blocks of readings are" if count > 1 else "1 block of readings is"
                 text = f"Log {log.name}: {lost} damaged, offsets {gap.from_offset} to {gap.to_offset - 1}"
                 yield _item(ERROR, "damaged", text, log=log.name, when_ms=gap.when_ms)
 
@@ -101,6 +103,7 @@ def _server(broker: Broker, reloader: Reloader) -> Iterator[dict[str, Any]]:
         yield _item(ERROR, "reload", text, when_ms=failure.when_ms)
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
         yield _item(WARNING, "topics", text[0].upper() + text[1:])
+    yield from (_item(WARNING, "history", text, log=log) for log, text in reloader.histories.problems())
     now = now_ms / 1000
     for file in reloader.expiring_files():
         for expiry in file.due(now):

@@ -42,6 +42,7 @@ async def metrics(api: Api, request: web.Request) -> web.Response:
     storage = _storage(broker, api.sampler.free_bytes)
     values = {**_clients(broker), **_subscribers(broker), **storage, **_server(api.reloader)}
     values["silent_topics"] = dict(api.monitor.devices.silent)
+    values |= _histories(api.reloader.histories.status())
     values["value_alarms"] = api.monitor.values.counts()
     feeds, counts = dict(broker.logs.feeds), dict(broker.logs.counts)
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
@@ -146,6 +147,16 @@ def _server(reloader: Reloader) -> dict[str, Any]:
             (name, result): count for name, bridge in bridges.items() for result, count in bridge.results().items()
         },
     }
+
+
+def _histories(states: list[dict[str, Any]]) -> dict[str, Any]:
+    members = {
+        "lag_records": "lag_records",
+        "lag_seconds": "lag_seconds",
+        "lost_messages_total": "lost",
+        "bytes": "bytes",
+    }
+    return {f"history_{name}": {state["log"]: state[member] for state in states} for name, member in members.items()}
 
 
 def _logs(feeds: dict[str, Feed], counts: dict[str, Counts], totals: dict[str, LogTotals]) -> dict[str, Any]:

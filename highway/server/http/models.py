@@ -58,6 +58,17 @@ class Speedups(TypedDict):
     reason: str | None
 
 
+class HistoryState(TypedDict):
+    """The history of a log. The lag is what waits for its block, and `lost` the messages that were deleted first."""
+
+    log: str
+    bytes: int
+    lag_records: int
+    lag_seconds: float
+    lost: int
+    error: str | None
+
+
 class Status(TypedDict):
     """The broker as a whole."""
 
@@ -80,6 +91,7 @@ class Status(TypedDict):
     configuration: ConfigurationState
     speedups: Speedups
     attention: list[Attention]
+    history: list[HistoryState]
 
 
 # Offsets whose messages are missing or were left out, both inclusive. `from` can't be the name of an attribute.

@@ -61,6 +61,7 @@ async def status(api: Api, _: web.Request) -> web.Response:
         "configuration": _configuration(api),
         "speedups": {"in_use": speedups.IN_USE, "reason": speedups.REASON or None},
         "attention": api.sampler.attention(),
+        "history": api.reloader.histories.status(),
     }
     return web.json_response(await api.sampler.of_all_nodes(administration.status(api.broker) | found))
 

@@ -22,6 +22,9 @@ class Expiring(Searched, Protocol):
     settings: LogSettings
     last_ms: int
 
+    @property
+    def expirable_end(self) -> int: ...
+
     def move_start(self, offset: int, last_ms: int = 0) -> None: ...
 
 
@@ -52,7 +55,7 @@ class Expiry:
         time, retention_ms = self._core.time, log.settings.retention_ms
         if retention_ms is None or retention_ms > _SHORT_MS or log.log_start_offset == log.log_end_offset:
             return
-        if not self._is_expiring:
+        if not self._is_expiring and log.expirable_end > log.log_start_offset:
             with self._core.tasks.reporting("expiry of messages"):
                 expired_ms = time.younger_than(retention_ms)
                 run(self._expire_before(log, expired_ms))
@@ -64,6 +67,8 @@ class Expiry:
         self._is_expiring = True
         try:
             offset = min(await Search(self._core, log).find(expired_ms), log.high_watermark)
+            if offset > log.expirable_end:
+                offset, expired_ms = log.expirable_end, 1  # expired records remain, so their age isn't known
             if offset > log.log_start_offset and await self._core.deletions.announce([(log.name, offset, AGE)]):
                 log.move_start(offset, expired_ms)
         except StorageError:

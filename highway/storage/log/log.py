@@ -63,6 +63,7 @@ class Log:
         self.read_error: StorageError | None = None  # the last read error
         self.read_error_ms = 0  # commit time of the last read error
         self.log_start_offset = state.log_start
+        self.kept_from = 0  # see `Engine.keep_from`
         self.start_ms = 0  # no record that can be read was committed before this time
         self.high_watermark = self.log_end_offset = state.next_offset
         self.writer = LogWriter(core, state, settings, recovered.segments)
@@ -429,10 +430,18 @@ class Log:
         if settings.cleanup != self.settings.cleanup:
             for segment in self.writer.segments:
                 segment.tidy = False  # compaction and merging of frames each decide this for themselves
+        if not self.settings.is_held:
+            self.kept_from = 0
         self.settings = self.writer.settings = settings
         self.update_fault()
         self._ceiling.change(needed=settings.durability != Durability.SAFE)
         self._expiry.restart(self)
+
+    @property
+    def expirable_end(self) -> int:
+        """The offset below which retention may delete by age. Only deleting frees a full disk, so then nothing is held."""
+        is_held = self.settings.is_held and self._committer.fault is None
+        return min(self.kept_from, self.high_watermark) if is_held else self.log_end_offset
 
     def move_start(self, offset: int, last_ms: int = 0) -> None:
         """Move the log start up to `offset`, so that records below it can't be read any more.

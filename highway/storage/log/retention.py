@@ -16,9 +16,11 @@ unreadable earlier.
 """
 
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from highway.clock import END_OF_TIME_MS
@@ -86,15 +88,18 @@ def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
     return facts
 
 
-def plan(facts: Sequence[SegmentFacts], expired_ms: int, retention_bytes: int | None) -> list[str]:
+def plan(
+    facts: Sequence[SegmentFacts], expired_ms: int, retention_bytes: int | None, expirable_end: float = math.inf
+) -> list[str]:
     """Return one reason for each segment to delete, from the oldest on; the last segment is never deleted.
 
-    By size, the last segment with records isn't deleted either. Records committed before `expired_ms` have expired.
+    By size, the last segment with records isn't deleted either. Records committed before `expired_ms` have expired,
+    but only those below the offset `expirable_end` are deleted for that.
     """
     total = sum(fact.length for fact in facts)
     reasons = []
-    for fact in facts[:-1]:
-        if fact.last_ms < expired_ms:
+    for fact, following in pairwise(facts):
+        if fact.last_ms < expired_ms and following.base_offset <= expirable_end:
             reasons.append(AGE)
         elif retention_bytes is not None and total > retention_bytes and total > fact.length:
             reasons.append(SIZE)
@@ -227,7 +232,7 @@ class Reaper:
         plans = []
         for log, facts in await pool.call(_read_each(logs, lambda log, segments: facts_of(segments, log.last_ms))):
             expired_ms = self._expired_ms(log.settings.retention_ms)
-            reasons = plan(facts, expired_ms, log.settings.retention_bytes)
+            reasons = plan(facts, expired_ms, log.settings.retention_bytes, log.expirable_end)
             # `Log` has made them unreadable, or an operator's deletion had to wait for a checkpoint.
             below = sum(fact.base_offset <= log.log_start_offset for fact in facts[1:])
             reasons += [AGE if log.start_ms else ORDER] * (below - len(reasons))

@@ -96,7 +96,7 @@ class Maintainer(Background):
         if log.settings.cleanup == "compact":
             return Compactor(self._core, log).run(settled) if is_due(settled) else None
         untidy = [segment for segment in settled if not segment.tidy]
-        return self._merge_frames(log, untidy) if untidy else None
+        return self._merge_frames(log, untidy) if untidy and log.settings.merges_frames else None
 
     def _merge_frames(self, log: Log, segments: Sequence[Segment]) -> Rewriting:
         for segment in segments:

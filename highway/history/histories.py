@@ -1,0 +1,186 @@
+"""Run a writer for each topic entry with `history`, let retention wait for it, and tell the operator how it fares.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from highway.broker import Broker
+from highway.broker.history_logs import is_history_log, message_log_of
+from highway.errors import StorageError
+from highway.log_lines import counted
+from highway.storage import SIZE
+
+from .writer import Writer
+
+logger = logging.getLogger("highway.history")
+
+_TASK = "write the history"
+_WANTED = "history is wanted"  # a request to the nodes of a cluster
+_INTERVAL_S = 1.0
+_WAIT_S, _LONGEST_WAIT_S = 0.02, 20.0
+_PATIENCE_S = 600.0  # retention waits this long for a writer that fails, so that a passing fault loses nothing
+_NEWS_S = 86_400.0  # how long a loss needs attention
+_ALL_OFFSETS = 1 << 63
+
+
+@dataclass(eq=False)
+class _History:
+    """A writer, and what is known about its troubles."""
+
+    writer: Writer
+    wake: asyncio.Event
+    error: str = ""  # of the last attempt
+    failing_since: float = 0.0  # monotonic
+
+
+class Histories:
+    """The histories of one broker."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._core = broker.core
+        self._by_log: dict[str, _History] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._one_span = asyncio.Lock()
+        self._cut_at: dict[str, float] = {}  # by log: when a size limit last deleted some of its history; monotonic
+        storage = broker.core.storage
+        self._next_hook, storage.before_retention = storage.before_retention, self._before_retention
+        if storage.cluster is not None:
+            storage.cluster.handlers[_WANTED] = self._want
+
+    def use_entries(self) -> None:
+        """Start and stop writers, as the topic entries in force say."""
+        names = [name for name, log in self._core.storage.logs.items() if log.settings.is_held]
+        for name in self._by_log.keys() - names:
+            del self._by_log[name]
+            self._tasks.pop(name).cancel()
+        for name in names:
+            if name not in self._by_log:
+                writer = Writer(self._core, self._broker.logs.feeds[name], self._one_span)
+                history = self._by_log[name] = _History(writer, asyncio.Event())
+                self._tasks[name] = self._core.tasks.keep(_TASK, partial(self._run, history))
+            self._by_log[name].writer.look()
+            self._hold(self._by_log[name])  # other time keys need older messages again
+
+    def wake(self) -> None:
+        """Make the writers look for work now, and not only within a second."""
+        for history in self._by_log.values():
+            history.wake.set()
+
+    async def close(self) -> None:
+        """Stop the writers. The next start writes an unfinished span again."""
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+    # Writing.
+
+    async def _run(self, history: _History) -> None:
+        while True:
+            history.wake.clear()
+            if not await self._attempt(history):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_INTERVAL_S):
+                        await history.wake.wait()
+
+    async def _attempt(self, history: _History) -> bool:
+        """Write a span if one is due; return whether the history has advanced."""
+        writer = history.writer
+        try:
+            await writer.follow()
+            self._hold(history)
+            has_advanced = await writer.write_if_due()
+        except StorageError as error:
+            self._note_failure(history, str(error))
+            return False
+        except Exception:
+            self._note_failure(history, "internal error")
+            raise
+        history.error = ""
+        self._hold(history)
+        return has_advanced
+
+    def _note_failure(self, history: _History, error: str) -> None:
+        if not history.error:
+            history.failing_since = self._core.clock.monotonic()
+            logger.warning("history of log %s can't be written: %s", history.writer.log.name, error)
+        history.error = error
+        self._hold(history)
+
+    def _hold(self, history: _History) -> None:
+        """Make retention by age wait for the writer, unless it has long been unable to write."""
+        writer = history.writer
+        is_stuck = bool(history.error) and self._core.clock.monotonic() - history.failing_since > _PATIENCE_S
+        self._core.storage.keep_from(writer.log.name, _ALL_OFFSETS if is_stuck else writer.position)
+
+    async def write_below(self, log: str, end: int) -> None:
+        """Return when the history of a log has the messages below an offset, or can't be written.
+
+        Raises StorageError if that takes long.
+        """
+        history, cluster = self._by_log.get(log), self._core.storage.cluster
+        if history is None:
+            return
+        await (self._want((log, end)) if cluster is None else cluster.ask_each(_WANTED, (log, end)))
+        writer, deadline = history.writer, self._core.clock.monotonic() + _LONGEST_WAIT_S
+        while writer.position < end and writer.lag_records and not history.error:
+            if self._core.clock.monotonic() > deadline:
+                what = f"the history of log {log} still lacks {counted(writer.lag_records, 'message')}"
+                raise StorageError(what, "try again when `highway status` shows that it has them")
+            self.wake()
+            await asyncio.sleep(_WAIT_S)
+
+    async def _want(self, request: tuple[str, int]) -> None:
+        log, end = request
+        if (history := self._by_log.get(log)) is not None:
+            history.writer.wanted_end = max(history.writer.wanted_end, min(end, history.writer.log.high_watermark))
+            history.wake.set()
+
+    def _before_retention(self, log: str, end: int, reason: str, proceed: Callable[[], None]) -> None:
+        if is_history_log(log) and reason == SIZE:
+            self._cut_at[message_log_of(log)] = self._core.clock.monotonic()
+            logger.warning("%s", _cut_text(message_log_of(log)))
+        if self._next_hook is None:
+            proceed()
+        else:
+            self._next_hook(log, end, reason, proceed)
+
+    # For operators.
+
+    def status(self) -> list[dict[str, Any]]:
+        """Return the state of each writer."""
+        return [
+            {
+                "log": name,
+                "bytes": history.writer.history.stored_bytes + history.writer.history.journal_bytes,
+                "lag_records": history.writer.lag_records,
+                "lag_seconds": history.writer.lag_ms / 1000,
+                "lost": history.writer.lost,
+                "error": history.error or None,
+            }
+            for name, history in self._by_log.items()
+        ]
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (log, sentence) for all that needs attention."""
+        news_from = self._core.clock.monotonic() - _NEWS_S
+        for name, history in self._by_log.items():
+            if history.error:
+                yield name, f"The history of log {name} can't be written: {history.error}"
+            if history.writer.has_lost_recently:
+                lacking = counted(history.writer.lost, "message")
+                yield name, f"The history of log {name} lacks {lacking}, deleted or damaged before it had them"
+        for name, cut_at in self._cut_at.items():
+            if cut_at > news_from:
+                yield name, _cut_text(name).capitalize()
+
+
+def _cut_text(log: str) -> str:
+    return f"a size limit deletes the oldest history of log {log} early: raise its history_bytes, or storage.max_bytes"

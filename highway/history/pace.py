@@ -1,0 +1,46 @@
+"""How much of the event loop the writer of history takes.
+
+    no client has sent anything for a second    turns of a millisecond, one after the other
+    clients are active                          short turns with a pause after each, so that most messages meet none
+    the writer is losing ground                 turns as long as those of everything else together
+
+Without the last rule, a broker that is always busy would never write its history, and retention would wait for ever.
+"""
+
+import asyncio
+import time
+
+from highway.broker.sys_topics import Counters
+
+_TURN_S = 0.001
+_SHORT_TURN_S = 0.0001
+_LONGEST_TURN_S = 0.01
+_PAUSE_S = 0.001  # the shortest wait of the event loop
+_ACTIVE_S = 1.0
+
+
+class Pace:
+    """The turns of the writer during one span."""
+
+    def __init__(self, counters: Counters, *, is_losing_ground: bool) -> None:
+        self._counters = counters
+        self._is_losing_ground = is_losing_ground
+        self._packets = counters.messages_received
+        self._active_until = 0.0
+        self._turn_ends = 0.0
+
+    @property
+    def is_turn_over(self) -> bool:
+        return time.monotonic() >= self._turn_ends
+
+    async def give_way(self) -> None:
+        """Let the event loop do its other work, and begin the next turn."""
+        left_at = time.monotonic()
+        if self._packets != self._counters.messages_received:
+            self._packets = self._counters.messages_received
+            self._active_until = left_at + _ACTIVE_S
+        is_gentle = left_at < self._active_until and not self._is_losing_ground
+        await asyncio.sleep(_PAUSE_S if is_gentle else 0)
+        now = time.monotonic()
+        fair_turn_s = min(max(_TURN_S, now - left_at), _LONGEST_TURN_S)
+        self._turn_ends = now + (_SHORT_TURN_S if is_gentle else fair_turn_s)

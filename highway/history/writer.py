@@ -1,0 +1,293 @@
+"""Write the history of one log, a span at a time, behind the publishers.
+
+The invariant: retention by age deletes no message from `position` on, and `position` passes a message only when the mark
+after its block is synced. Blocks without a mark never count, so the writer can be stopped anywhere.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from contextlib import aclosing
+from functools import partial
+
+from highway.broker.core import Core
+from highway.broker.history_logs import history_log_of
+from highway.broker.logs.feed import Feed, messages_between
+from highway.callbacks import result_of, scan, time_at
+from highway.errors import RecordTooLargeError
+from highway.log_lines import counted
+from highway.readings.blocks import head_of
+from highway.readings.coverage import Coverage
+from highway.readings.marks import MARK_TOPIC, Mark, Span, time_keys_of
+from highway.storage import CORRUPTION, SAFE, skip_gaps
+from highway.stored_keys import HISTORY_MARK
+
+from .pace import Pace
+from .progress import listed_spans, lost_between, with_cancelled
+from .running import coverage_after, last_mark
+from .spans import MAX_MESSAGES, SpanMessages
+
+logger = logging.getLogger("highway.history")
+
+_DAY_MS = 86_400_000
+# A span is written before its time is up if its topics have this many messages on average, and it has the second number.
+_WORTHY_OF_TOPIC, _LEAST_MESSAGES = 1024, 4096
+_STEP_MESSAGES = 256
+_OFFSET_BYTES = 8
+_CLAIM = "=history"  # no bridge or sink can have this name
+
+
+class Writer:
+    """The history of one log. In a cluster each node has a writer, which follows the marks; only one of them writes."""
+
+    def __init__(self, core: Core, feed: Feed, one_span: asyncio.Lock) -> None:
+        """All writers of a broker share `one_span`, so that only one span is in memory."""
+        self._core = core
+        self._feed = feed
+        self._one_span = one_span
+        self.log = feed.log
+        self.history = core.storage.logs[history_log_of(self.log.name)]
+        self._key = HISTORY_MARK + self.log.name.encode()
+        self._mark = self._copied_mark()
+        self._followed_end = -1  # of the history log, when its last mark was read
+        self._oldest: tuple[int, int] | None = (
+            None  # a position, and the commit time of the first message from there on
+        )
+        self._topic_count = 1  # of the last span
+        self._lag_at_last_span = MAX_MESSAGES
+        self._coverage = Coverage()
+        self.position = 0  # the messages from this offset on are in no block that counts
+        self.wanted_end = 0  # the messages below it are written without waiting for more
+
+    # The state.
+
+    def look(self) -> None:
+        """Find `position` anew. It moves back if the time keys have changed, a clock was wrong, or blocks are damaged."""
+        self._coverage = coverage_after(self._mark, self._core, self.log, self.history)
+        start = self.log.log_start_offset if self._mark is None else self._coverage.messages.stop
+        self.position = skip_gaps(self.log.gaps, start)
+
+    @property
+    def lag_records(self) -> int:
+        return messages_between(self.log, self.position, self._feed.visible_end)
+
+    @property
+    def lag_ms(self) -> int:
+        """The age of the oldest message that is in no block."""
+        return self._core.time.age_ms(self._oldest[1]) if self._oldest is not None and self.lag_records else 0
+
+    @property
+    def lost(self) -> int:
+        """The number of messages that were deleted or damaged before their readings were written."""
+        return 0 if self._mark is None else self._mark.lost + self._newly_lost()
+
+    @property
+    def has_lost_recently(self) -> bool:
+        mark = self._mark
+        if mark is None:
+            return False
+        return bool(self._newly_lost()) or (bool(mark.lost) and self._core.time.age_ms(mark.lost_ms) < _DAY_MS)
+
+    def _newly_lost(self) -> int:
+        return lost_between(self.log, self._coverage.messages.stop, self._feed.visible_end)
+
+    @property
+    def span_ms(self) -> int:
+        """How long a message may wait for its span. The servers of a cluster don't wait for the writer."""
+        retentions = self.log.settings.retention_ms, self.history.settings.retention_ms
+        return min([_DAY_MS, *(retention_ms // 2 for retention_ms in retentions if retention_ms is not None)])
+
+    def _copied_mark(self) -> Mark | None:
+        """Return the copy of the last mark. Without it, damage to the mark would take all blocks of its span."""
+        copy = self._core.storage.meta.get(self._key)
+        if copy is None:
+            return None
+        offset = int.from_bytes(copy[:_OFFSET_BYTES], "big")
+        return Mark.decode(copy[_OFFSET_BYTES:], offset) if offset < self.history.high_watermark else None
+
+    async def follow(self) -> None:
+        """Learn how far the history has come. Raises StorageError."""
+        if (end := self.history.high_watermark) != self._followed_end:
+            found = await last_mark(self.history)
+            if found is not None and (self._mark is None or found.offset >= self._mark.offset):
+                self._mark = found
+            self._followed_end = end
+        self.look()
+        position = max(self.position, self.log.log_start_offset)
+        if self._oldest is None or self._oldest[0] != position:
+            commit_ms = await time_at(self.log, position) if self.lag_records else None
+            self._oldest = None if commit_ms is None else (position, commit_ms)
+
+    # When to write.
+
+    def _is_urgent(self) -> bool:
+        """Return whether a span must be written, however small its blocks would be."""
+        mark, position = self._mark, self.position
+        if mark is None:  # the first mark says from where on a deleted message is a lost one
+            return True
+        if self._is_mark_damaged(mark):
+            return True
+        if not self.lag_records:
+            return False
+        is_overtaken = position < max(self.wanted_end, self.log.log_start_offset)
+        return is_overtaken or self.lag_ms >= self.span_ms or self._is_near_size_limit()
+
+    def _is_mark_damaged(self, mark: Mark) -> bool:
+        gaps = self.history.gaps
+        return any(gap.reason == CORRUPTION and gap.from_offset <= mark.offset < gap.to_offset for gap in gaps)
+
+    def _is_near_size_limit(self) -> bool:
+        """Return whether a size limit may soon delete messages that are in no block. It doesn't wait for the writer."""
+        log, storage = self.log, self._core.storage
+        if 3 * self.lag_records < messages_between(log, log.log_start_offset, log.high_watermark):
+            return False
+        own_limit, common_limit = log.settings.retention_bytes, storage.max_bytes
+        if own_limit is not None and 2 * (log.stored_bytes + log.journal_bytes) >= own_limit:
+            return True
+        return common_limit is not None and 2 * sum(one.stored_bytes for one in storage.logs.values()) >= common_limit
+
+    def _is_worthy(self, messages: int) -> bool:
+        """Return whether so many messages make large blocks, which are small for each reading, and quick to read."""
+        return messages >= min(MAX_MESSAGES, max(_LEAST_MESSAGES, _WORTHY_OF_TOPIC * self._topic_count))
+
+    async def write_if_due(self) -> bool:
+        """Write the next span if it is time for that; return whether the history has advanced. Raises StorageError."""
+        if not (self._is_urgent() or self._is_worthy(self.lag_records)):
+            return False
+        if not await self._is_in_charge():
+            return False
+        async with self._one_span:
+            if (fault := self._core.storage.fault or self.history.fault) is not None:
+                raise fault.with_traceback(None)
+            before = self._mark
+            if before is None:
+                await self._write_first_mark()
+            else:
+                await self._write_span(before)
+            await self.follow()
+        return self._mark is not before
+
+    async def _is_in_charge(self) -> bool:
+        """Return whether this node writes. If so, it now knows all blocks and marks of the nodes before it."""
+        storage = self._core.storage
+        if storage.cluster is None:
+            return True
+        if not await storage.cluster.claim(_CLAIM):
+            return False
+        await self._synced()  # an attempt that has failed may have left blocks on their way
+        await _called_back(storage.when_current)
+        await self.follow()
+        return True
+
+    # Writing.
+
+    async def _write_first_mark(self) -> None:
+        time_keys = time_keys_of(self._core.settings.description_of(self.log.name))
+        unmarked = range(self.history.log_start_offset, self.history.log_end_offset)
+        await self._append_mark(Mark(self.log.log_start_offset, time_keys, (), with_cancelled((), unmarked, 0)))
+
+    async def _write_span(self, before: Mark) -> None:
+        # Both are from before the first pause. If the entry changes meanwhile, the next span replaces this one.
+        self.look()
+        coverage, description = self._coverage, self._core.settings.description_of(self.log.name)
+        is_urgent, lag = self._is_urgent(), self.lag_records
+        pace = Pace(self._core.counters, is_losing_ground=lag > max(MAX_MESSAGES, self._lag_at_last_span))
+        self._lag_at_last_span = lag
+        start = coverage.messages.stop
+        messages, offsets, lost = await self._gather(start, pace)
+        self._topic_count = messages.topic_count
+        if not (is_urgent or messages.is_full or self._is_worthy(lag)):
+            return  # it has more topics than the last one
+        if offsets.stop == start and not self._is_mark_damaged(before):
+            return  # a compaction has left no message there
+
+        first_block = self.history.log_end_offset
+        spans = [span for span in before.spans if span.start < start]
+        if messages:
+            shift_ms = self._core.time.wall_ms(messages.last_ms) - messages.last_ms
+            spans.append(Span(offsets.start, first_block, messages.last_ms, shift_ms))
+        lost += await self._append_blocks(messages.blocks(description, self._core.time.wall_ms), pace)
+
+        unmarked = range(coverage.blocks.stop, first_block)  # of a crash, and of spans that are written again
+        cancelled = with_cancelled(before.cancelled, unmarked, self.history.log_start_offset)
+        listed = listed_spans(spans, offsets.stop, self.log)
+        lost_ms = self._core.time.now_ms() if lost else before.lost_ms
+        await self._append_mark(
+            Mark(offsets.stop, time_keys_of(description), listed, cancelled, before.lost + lost, lost_ms)
+        )
+        if lost:
+            logger.warning(
+                "history of log %s: %s lost before their readings were written", self.log.name, counted(lost, "message")
+            )
+
+    async def _gather(self, start: int, pace: Pace) -> tuple[SpanMessages, range, int]:
+        """Return the messages of the span at `start`, their offsets, and how many were lost up to its end."""
+        log, messages, end = self.log, SpanMessages(), self._feed.visible_end
+        first = position = min(skip_gaps(log.gaps, max(start, log.log_start_offset)), max(start, end))
+        lost = lost_between(log, start, first)
+        async with aclosing(scan(log, range(first, end))) as batches:
+            async for batch in batches:
+                columns = batch.columns()
+                index, stop = bisect_left(columns.offsets, position), bisect_left(columns.offsets, end)
+                while index < stop:
+                    if pace.is_turn_over:
+                        await pace.give_way()
+                    until_ms = (messages.first_ms if messages else columns.times[index]) + _DAY_MS
+                    step_end = bisect_left(columns.times, until_ms, index, min(index + _STEP_MESSAGES, stop))
+                    if messages.is_full or step_end == index:
+                        return messages, range(first, position), lost
+                    lost += lost_between(log, position, columns.offsets[index])
+                    messages.add(columns, slice(index, step_end))
+                    position, index = columns.offsets[step_end - 1] + 1, step_end
+        return messages, range(first, position), lost
+
+    async def _append_blocks(self, blocks: Iterator[tuple[bytes, bytes] | None], pace: Pace) -> int:
+        """Append the blocks of a span. Return the number of readings that are too large for the log."""
+        topics: list[bytes] = []
+        payloads: list[bytes] = []
+        room = lost = 0
+        for block in blocks:
+            if block is not None:
+                size = sum(map(len, block))
+                if size > room:
+                    lost += await self._append(topics, payloads)
+                    topics, payloads, room = [], [], self.history.settings.flush_bytes
+                topics.append(block[0])
+                payloads.append(block[1])
+                room -= size
+            if pace.is_turn_over:
+                await pace.give_way()
+        return lost + await self._append(topics, payloads)
+
+    async def _append(self, topics: list[bytes], payloads: list[bytes]) -> int:
+        """Append some blocks, for one frame. Return the number of their readings if they are too large."""
+        storage = self._core.storage
+        if storage.is_behind:
+            await _called_back(storage.when_caught_up)
+        try:
+            if topics:
+                self.history.append(topics, [0] * len(topics), [b""] * len(topics), payloads)
+        except RecordTooLargeError:  # a message at the limit of the engine that doesn't compress
+            return sum(head_of(payload).readings for payload in payloads)
+        return 0
+
+    async def _append_mark(self, mark: Mark) -> None:
+        payload, puts = mark.encode(), []
+        if self._core.storage.is_shared:
+            await self._synced()  # the blocks first; a journal keeps that order by itself
+        else:
+            puts.append((self._key, self.history.log_end_offset.to_bytes(_OFFSET_BYTES, "big") + payload))
+        self.history.append([MARK_TOPIC], [0], [b""], [payload], SAFE, puts)
+        await self._synced()
+
+    async def _synced(self) -> None:
+        await result_of(partial(self._core.storage.after, SAFE))
+
+
+async def _called_back(call: Callable[[Callable[[], None]], None]) -> None:
+    event = asyncio.Event()
+    call(event.set)
+    await event.wait()
