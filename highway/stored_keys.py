@@ -84,6 +84,9 @@ SETTLED = _add(b"j/", "settled messages of a group")
 SILENCE_ALARM = _add(b"A/", "alarm of a silent sensor")
 UPTIME = _add(b"L/", "times at which sensors could be heard")
 VALUE_ALARMS = _add(b"V/", "state of the alarms on values")  # `alarms.values`
+GATEWAY_ALARMS = _add(b"W/", "state of the alarms of gateways")  # `alarms.gateways`
+ACKNOWLEDGEMENT = _add(b"Q/", "acknowledgement of an alarm")  # `alarms.acknowledgements`
+MUTE = _add(b"M/", "mute of alarms")  # `alarms.mutes`
 
 # `history.writer`
 HISTORY_MARK = _add(b"H/", "copy of the last mark in the history of log {}")

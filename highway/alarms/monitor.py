@@ -1,17 +1,22 @@
-"""Start and close the two engines of alarms together.
+"""Start and close the two engines of alarms together, and the board that shows what they have found.
 
 They are two because a wrong value is in a log, where it can be checked at any time, while an absence is in none.
 
 Owner: the event loop.
 """
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from highway.broker import Broker
 from highway.config import Settings
 
+from .board import Board
 from .silence.watch import DeviceWatch
 from .values.check import ValueAlarms
+
+_CURRENT_S = 2.0  # a node that is cut off answers with what it has
 
 
 class Monitor:
@@ -21,17 +26,37 @@ class Monitor:
         """`settings` returns those in force, which a reload changes."""
         self.devices = DeviceWatch(broker, settings)
         self.values = ValueAlarms(broker, settings)
+        self.board = Board(broker, self.values.open)
+        self._core = broker.core
+        self._following: asyncio.Task[None] | None = None
 
     def use_entries(self) -> None:
         """Take the topic entries in force. Call it before a message is stored under new ones."""
         self.values.use_entries()
 
     def start(self) -> None:
-        """Begin to watch the devices and to check the values."""
+        """Begin to watch the devices, to check the values, and to follow the alarms of gateways."""
         self.devices.start()
         self.values.start()
+        self._following = self._core.tasks.keep("follow the alarms of gateways", self.board.gateways.run)
+
+    async def become_current(self) -> None:
+        """Wait until this node has the alarms, acknowledgements and mutes that other nodes have stored."""
+        is_current = asyncio.Event()
+        self._core.storage.when_current(is_current.set)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(is_current.wait(), _CURRENT_S)
+
+    async def catch_up(self) -> bool:
+        """Wait a moment until the board also has the alarms of all gateways; return whether it has."""
+        await self.become_current()
+        await self.devices.complete()
+        return await self.board.gateways.catch_up(self._core.devices.topics)
 
     async def close(self) -> None:
         """Stop, and store the devices and how far the check has come. It may be called without a start."""
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
         await self.devices.close()
         await self.values.close()

@@ -29,6 +29,7 @@ SECTIONS = {
         "export": "Export the records of a log or topic for other programs.",
     },
     "Look at sensors and clients": {
+        "alarms": "List, acknowledge and mute the alarms of the running broker.",
         "devices": "List the topics and clients of the running broker, silent ones first.",
         "sessions": "List, show, move and end the sessions of the running broker.",
         "retained": "List and delete the retained messages of the running broker.",
@@ -61,6 +62,12 @@ SECTIONS = {
 _EXAMPLES = r"""
 highway acl import /etc/mosquitto/acl > auth.yaml
 highway acl test -c highway.yaml alice subscribe 'highway/#'
+highway alarms ack 'cold/#'
+highway alarms list
+highway alarms list 'cold/#' --from 7d
+highway alarms mute cold/box --for 2h
+highway alarms mutes
+highway alarms unmute cold/box
 highway backup create /backup/2026-11-30
 highway backup create --copy /mnt/usb/highway
 highway backup restore /backup/2026-11-30 --data-dir /var/lib/highway

@@ -18,11 +18,11 @@ from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.replay_start import Starts, find_starts
 from highway.callbacks import batch_at, result_of
-from highway.errors import OffsetNotFoundError
+from highway.errors import OffsetNotFoundError, StorageError
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter
 from highway.record_fields import OFFSET, TOPIC
 from highway.server.reloader import Reloader
-from highway.storage import Record
+from highway.storage import Durability, Record
 
 from .problems import Problem
 from .sampler import Sampler
@@ -70,6 +70,14 @@ class Api:
         if feed is None:
             raise Problem(404, "no such log", f"there is no log {name!r}", logs=sorted(self.broker.logs.feeds))
         return feed
+
+    async def synced(self) -> None:
+        """Wait until a power cut can't undo a change that is in effect already. Raises Problem."""
+        try:
+            await result_of(partial(self.broker.core.storage.after, Durability.SAFE))
+        except StorageError as error:
+            detail = f"the change is in effect, but a restart may undo it: {error}"
+            raise Problem(503, "storage error", detail) from error
 
     async def offset(self, request: web.Request, feed: Feed, text: str, topic_filter: bytes) -> int:
         """Return the offset that a `<from>` means. Raises OffsetNotFoundError if it is beyond the end of the log.

@@ -17,6 +17,7 @@ from highway.server.limits import max_http_connections
 from highway.server.reloader import Reloader
 
 from . import (  # noqa: F401  they fill ROUTES
+    alarms,
     bans,
     configuration,
     devices,

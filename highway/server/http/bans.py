@@ -1,14 +1,10 @@
 """Bans: list them, add one, or lift one."""
 
 import logging
-from functools import partial
 
 from aiohttp import web
 
 from highway.broker.access.bans import KINDS, checked_name
-from highway.callbacks import result_of
-from highway.errors import StorageError
-from highway.storage import Durability
 
 from .api import Api
 from .openapi import json_of, list_of, operation, query
@@ -35,7 +31,7 @@ async def add_ban(api: Api, request: web.Request) -> web.Response:
     admission.bans.add(kind, name, reason, now_ms)
     logger.info("banned: %s=%r reason=%r", kind, name, reason)
     count = admission.disconnect_banned()
-    await _synced(api)
+    await api.synced()
     return web.json_response({"kind": kind, "name": name, "reason": reason, "since_ms": now_ms, "disconnected": count})
 
 
@@ -48,7 +44,7 @@ async def lift_ban(api: Api, request: web.Request) -> web.Response:
         raise Problem(404, "no such ban", f"there is no ban of {kind} {name!r}; `highway ban list` shows all")
     stored.remove(kind, name)
     logger.info("ban lifted: %s=%r", kind, name)
-    await _synced(api)
+    await api.synced()
     return web.Response(status=204)
 
 
@@ -58,11 +54,3 @@ def _subject_of(request: web.Request) -> tuple[str, str]:
         return kind, checked_name(kind, request.query.get("name", ""))
     except ValueError as error:
         raise Problem(400, "bad ban", str(error)) from error
-
-
-async def _synced(api: Api) -> None:
-    """Wait until a power cut can't undo the change. Raises Problem."""
-    try:
-        await result_of(partial(api.broker.core.storage.after, Durability.SAFE))
-    except StorageError as error:
-        raise Problem(503, "storage error", f"the change is in effect, but a restart may undo it: {error}") from error

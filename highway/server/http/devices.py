@@ -245,6 +245,7 @@ async def forget_devices(api: Api, request: web.Request) -> web.Response:
         topic_filter = topic_filter_in(request)
         count = await watch.forget(topic_filter)
         await api.monitor.values.forget(topic_filter)
+        count += await api.monitor.board.gateways.forget(topic_filter)
         logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)
     if known.forget_refusal(request.query.get("client", "")):
         count += 1

@@ -262,11 +262,60 @@ class OpenAlarm(TypedDict):
 
     field: str
     state: str
-    value: Any
-    limit: Any
+    value: float | bool | str | None
+    limit: float | bool | str | None
     since: int
     unit: str | None
     urgent: bool
+
+
+class Alarm(TypedDict):
+    """An open or a past alarm. `state` is above, below, equals, missing or silent. All times are Unix times.
+
+    `topic` is that of the sensor, with the prefix of its gateway. Silence has no `field`, and its `since_ms` is the time
+    of the last message. Only a past alarm has `until_ms`, and only an open one the two times after that.
+    """
+
+    topic: str
+    field: str | None
+    state: str
+    value: float | bool | str | None
+    limit: float | bool | str | None
+    unit: str | None
+    urgent: bool
+    since_ms: int
+    until_ms: int | None
+    acknowledged_ms: int | None
+    muted_until_ms: int | None
+
+
+class Alarms(TypedDict):
+    """A page of the open alarms. Unless it is `complete`, messages of gateways are still being read."""
+
+    total: int
+    complete: bool
+    alarms: list[Alarm]
+
+
+class PastAlarms(TypedDict):
+    """Alarms that have ended. Unless it is `complete`, there may be earlier ones."""
+
+    complete: bool
+    alarms: list[Alarm]
+
+
+class Acknowledged(TypedDict):
+    """The number of open alarms that a request has matched."""
+
+    acknowledged: int
+
+
+class Mute(TypedDict):
+    """Nobody is notified of the alarms of the sensors that match `topic`, between two Unix times."""
+
+    topic: str
+    since_ms: int
+    until_ms: int
 
 
 class Device(TypedDict):

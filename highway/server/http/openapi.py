@@ -44,7 +44,10 @@ class _Generator(GenerateJsonSchema):
 
     def nullable_schema(self, schema: Any) -> Schema:
         inner = self.generate_inner(schema["schema"])
-        return inner | {"type": [inner["type"], "null"]} if "type" in inner else super().nullable_schema(schema)
+        if "type" not in inner:
+            return super().nullable_schema(schema)
+        types = inner["type"] if isinstance(inner["type"], list) else [inner["type"]]
+        return inner | {"type": [*types, "null"]}
 
 
 @cache

@@ -14,6 +14,9 @@ CHANGES = {  # with the status for an operator
     "POST bans?kind=user&name=a": 200,
     "DELETE bans?kind=user&name=a": 204,
     "DELETE devices?topic=door": 200,
+    "POST alarms/ack?topic=door": 200,
+    "POST alarms/mutes?topic=door&for=1h": 200,
+    "DELETE alarms/mutes?topic=door": 204,
     "POST bridges/none/seek?to=latest": 404,
     "POST bridges/none/retry": 404,
 }

@@ -1,0 +1,65 @@
+"""Acknowledgements: a person has seen an open alarm, and needs no reminder. All nodes of a cluster know them.
+
+    Q/ NUL <topic> NUL <state> NUL <field>    JSON: `since_ms` and `serial` of the alarm, and when it was acknowledged
+
+The value names one alarm. So the next alarm of the same field isn't acknowledged, although nothing deletes the key when
+an alarm ends. Such keys are deleted with the next acknowledgement.
+
+Owner: the event loop.
+"""
+
+from collections.abc import AsyncIterable, Callable
+
+from pydantic_core import from_json, to_json
+
+from highway.broker.access.urgent_state import UrgentState
+from highway.broker.core import Core
+from highway.stored_keys import ACKNOWLEDGEMENT
+
+from .alarm import Alarm
+from .duty import STEP_ALARMS, in_steps
+
+
+def _name_of(alarm: Alarm) -> str:
+    return f"{alarm.topic_name.decode()}\0{alarm.state}\0{alarm.field}"
+
+
+class Acknowledgements:
+    """The stored acknowledgements. They can be added while the disk is full."""
+
+    def __init__(self, core: Core) -> None:
+        self._clock = core.clock
+        self._state = UrgentState(core.storage, ACKNOWLEDGEMENT + b"\0")
+
+    def time_of(self, alarm: Alarm) -> int | None:
+        """Return when an open alarm was acknowledged, in Unix ms; None if it wasn't."""
+        stored = self._state.get(_name_of(alarm))
+        if stored is None:
+            return None
+        since_ms, serial, time_ms = from_json(stored)
+        return int(time_ms) if (since_ms, serial) == (alarm.since_ms, alarm.serial) else None
+
+    async def add(self, all_open: AsyncIterable[Alarm], is_meant: Callable[[Alarm], bool]) -> int:
+        """Acknowledge some of the open alarms; return their number, with those that were before. Raises StorageError."""
+        # An acknowledgement that another request adds in the meantime isn't among these.
+        outdated = set(self._state.names())
+        now_ms, count = self._clock.now_ms(), 0
+        values: dict[str, bytes | None] = {}
+        async for alarm in all_open:
+            outdated.discard(_name_of(alarm))
+            if is_meant(alarm):
+                count += 1
+                if self.time_of(alarm) is None:
+                    values[_name_of(alarm)] = to_json([alarm.since_ms, alarm.serial, now_ms])
+            self._store(values, least=STEP_ALARMS)
+        async for name in in_steps(outdated):
+            values[name] = None
+            self._store(values, least=STEP_ALARMS)
+        self._store(values, least=1)
+        return count
+
+    def _store(self, values: dict[str, bytes | None], *, least: int) -> None:
+        """Store and remove the values, if there are so many."""
+        if len(values) >= least:
+            self._state.put(values)
+            values.clear()

@@ -1,0 +1,64 @@
+"""What is open now, whatever its kind and wherever it was raised, and what people have said about it.
+
+Every node of a cluster has all of it. The list of the API and the reminders of the sinks both come from here.
+
+Owner: the event loop.
+"""
+
+from collections.abc import AsyncIterator, Iterator
+from itertools import chain
+
+from highway.broker import Broker
+from highway.broker.access.authorisation import ALARMS
+from highway.broker.operations.alarms import Alarms
+from highway.mqtt.topics import has_wildcard
+
+from .acknowledgements import Acknowledgements
+from .alarm import SILENT, Alarm, selects
+from .duty import in_steps
+from .gateways import GatewayAlarms
+from .mutes import Mutes
+from .values.open_alarms import OpenAlarms
+
+
+class Board:
+    """The open alarms of one broker and of its gateways, with their acknowledgements and mutes."""
+
+    def __init__(self, broker: Broker, on_values: OpenAlarms) -> None:
+        self.gateways = GatewayAlarms(broker)
+        self.acknowledgements = Acknowledgements(broker.core)
+        self.mutes = Mutes(broker.core)
+        self._on_values = on_values
+        self._of_silence = Alarms(broker.core, broker.dispatcher)
+
+    async def open(self, topic_filter: bytes = b"#") -> AsyncIterator[Alarm]:
+        """Yield the open alarms of some sensors, a few in each turn of the event loop."""
+        if has_wildcard(topic_filter):
+            sensors = list(dict.fromkeys(chain(self._on_values, self._of_silence.raised())))
+        else:
+            sensors = [topic_filter]
+        async for sensor in in_steps(sensors):
+            if selects(topic_filter, sensor):
+                for alarm in self._own(sensor):
+                    yield alarm
+        async for alarm in self.gateways.open(topic_filter):
+            yield alarm
+
+    def _own(self, sensor: bytes) -> Iterator[Alarm]:
+        topic_name = ALARMS + sensor
+        for one in self._on_values.get(sensor, ()):
+            yield Alarm(
+                topic_name, one.field, one.state, one.since, one.since, one.value, one.limit, one.unit, one.urgent
+            )
+        if (silence := self._of_silence.end_of(sensor)) is not None:
+            # A longer `silent_after` ends the alarm, and the next one may then have the same last message.
+            last_ms, serial = silence.last_ms, silence.silent_after_ms
+            yield Alarm(topic_name, "", SILENT, last_ms, last_ms, urgent=silence.urgent, serial=serial)
+
+    async def acknowledge(self, topic_filter: bytes, field: str | None = None) -> int:
+        """Acknowledge the open alarms of some sensors, or of one field; return their number. Raises StorageError."""
+
+        def is_meant(alarm: Alarm) -> bool:
+            return field in (None, alarm.field) and selects(topic_filter, alarm.sensor)
+
+        return await self.acknowledgements.add(self.open(), is_meant)

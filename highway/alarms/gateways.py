@@ -1,0 +1,243 @@
+"""The open alarms of gateways, which a centre gets as messages on topics such as site7/$highway/alarms/cold/box.
+
+One node reads those messages, and stores what they add up to. So an alarm stays open after its message is deleted.
+
+    W/f NUL <topic filter>         where alarms arrive; without such a key, no log is read
+    W/o NUL <topic> NUL <field>    JSON: the `Order` of the last message, and the subject's `Latest`
+    W/e NUL <topic> NUL <field>    the same once nothing is open, so that a late message opens nothing
+    W/p NUL <log>                  JSON: the number of topic filters, and the offset up to which they were read
+
+Reading a message again changes nothing.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterable
+from contextlib import aclosing, suppress
+from typing import NamedTuple
+
+from pydantic_core import from_json, to_json
+
+from highway.broker import Broker
+from highway.broker.access.authorisation import ALARMS, is_alarm
+from highway.broker.devices import MAX_TOPICS
+from highway.broker.logs.feed import Feed
+from highway.errors import StorageError
+from highway.mqtt.topics import matches
+from highway.storage import Record
+from highway.stored_keys import GATEWAY_ALARMS
+
+from .alarm import Alarm, Latest, Subject, selects, sensor_of
+from .duty import in_steps, is_in_charge
+from .messages import AlarmMessage, Order, alarm_records, message_of
+
+logger = logging.getLogger("highway.server")
+
+_FILTERS, _OPEN, _ENDED, _POSITIONS = (GATEWAY_ALARMS + kind + b"\0" for kind in (b"f", b"o", b"e", b"p"))
+FOLLOW_S = 1.0
+_CATCH_UP_S = 2.0  # for which a request waits
+MAX_FILTERS = 64  # all prefixes with the same number of levels share one
+MAX_SUBJECTS = MAX_TOPICS
+_UNSTORED_OFFSETS = 100_000  # without an alarm; they are read again after a restart
+
+
+class _Known(NamedTuple):
+    """What is stored of one subject."""
+
+    order: Order
+    latest: Latest
+
+    @classmethod
+    def decode(cls, stored: bytes) -> "_Known":
+        order, latest = from_json(stored)
+        return cls(Order(*order), Latest.from_stored(latest))
+
+    def after(self, message: AlarmMessage) -> "_Known":
+        alarm = message.alarm
+        same = next(filter(alarm.continues, self.latest.open), None)
+        alarm = alarm._replace(serial=message.order.offset if same is None else same.serial)
+        return _Known(message.order, self.latest.then(Latest.of(alarm)))
+
+
+def _name_of(subject: Subject) -> bytes:
+    topic_name, field = subject
+    return topic_name + b"\0" + field.encode()
+
+
+def _filter_for(topic_name: bytes) -> bytes:
+    """Return the topic filter for the alarms of all gateways whose prefixes have the form of this one's."""
+    *levels, glued = topic_name.partition(ALARMS)[0].split(b"/")
+    # [MQTT-4.7.2-1] A wildcard at the first level doesn't match a name that starts with `$`.
+    general = [level if level.startswith(b"$") else b"+" for level in levels]
+    return b"/".join([*general, glued]) + ALARMS + b"#"
+
+
+class GatewayAlarms:
+    """The alarms that one broker gets from others."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._core = broker.core
+        self._meta = broker.core.storage.meta
+        self.topic_filters = frozenset(key.removeprefix(_FILTERS) for key, _ in self._meta.items(_FILTERS))
+        self._subjects: int | None = None  # their number; None unless this node is in charge
+        self._positions: dict[str, int] = {}  # by log, for the current filters
+        self._wake = asyncio.Event()
+        self._has_followed = asyncio.Event()
+        self._core.peers.follow(_FILTERS, lambda key: self._add_filter(key.removeprefix(_FILTERS)))
+
+    # What is stored, at any node.
+
+    async def open(self, topic_filter: bytes) -> AsyncIterator[Alarm]:
+        """Yield the open alarms of some sensors, a few in each turn of the event loop."""
+        async for _, known in self._open_subjects(topic_filter):
+            for alarm in known.latest.open:
+                yield alarm
+
+    async def _open_subjects(self, topic_filter: bytes) -> AsyncIterator[tuple[Subject, _Known]]:
+        async for key, _ in in_steps(list(self._meta.items(_OPEN))):
+            _, topic_name, field = key.split(b"\0", 2)
+            if selects(topic_filter, sensor_of(topic_name)) and (stored := self._meta.get(key)) is not None:
+                yield (topic_name, field.decode()), _Known.decode(stored)
+
+    def is_outdated(self, subject: Subject, order: Order) -> bool:
+        """Return whether a message has come after a newer one of its subject."""
+        known = self._known(subject)
+        return known is not None and known.order.origin_ms > order.origin_ms and known.order.offset < order.offset
+
+    def _known(self, subject: Subject) -> _Known | None:
+        name = _name_of(subject)
+        stored = self._meta.get(_OPEN + name) or self._meta.get(_ENDED + name)
+        return None if stored is None else _Known.decode(stored)
+
+    def _puts(self, subject: Subject, known: _Known) -> list[tuple[bytes, bytes | None]]:
+        kept, dropped = (_OPEN, _ENDED) if known.latest.open else (_ENDED, _OPEN)
+        name = _name_of(subject)
+        return [(kept + name, to_json(known if known.latest.open else (known.order, ()))), (dropped + name, None)]
+
+    async def forget(self, topic_filter: bytes) -> int:
+        """End the alarms of sensors whose gateway won't do that; return their number. Raises StorageError."""
+        count = 0
+        async for subject, known in self._open_subjects(topic_filter):
+            self._core.storage.put(self._puts(subject, _Known(known.order, Latest())))
+            count += 1
+        return count
+
+    # Where alarms arrive.
+
+    def expect(self, topic: bytes) -> None:
+        """Follow the alarms below the prefix of a topic name or filter, if it has one."""
+        if not is_alarm(topic) or topic.startswith(ALARMS):
+            return
+        topic_filter = _filter_for(topic)
+        if topic_filter not in self.topic_filters and len(self.topic_filters) < MAX_FILTERS:
+            self._core.store([(_FILTERS + topic_filter, b"1")])
+            self._add_filter(topic_filter)
+
+    def _add_filter(self, topic_filter: bytes) -> None:
+        if topic_filter not in self.topic_filters:
+            self.topic_filters |= {topic_filter}
+            self._positions = {}
+            self._wake.set()
+
+    async def catch_up(self, topic_names: Iterable[bytes]) -> bool:
+        """Expect the alarms among some topics, and wait a moment until all are read; return whether they are."""
+        before = self.topic_filters
+        for prefix in {name.partition(ALARMS)[0] for name in topic_names if ALARMS in name}:
+            self.expect(prefix + ALARMS)
+        if not self.topic_filters:
+            return True
+        has_followed = self._has_followed
+        self._wake.set()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(has_followed.wait(), _CATCH_UP_S)
+        if self._subjects is None and self.topic_filters != before:
+            await asyncio.sleep(FOLLOW_S)  # another node has only just begun to read them
+        return has_followed.is_set()
+
+    # Reading, at the node in charge.
+
+    async def run(self) -> None:
+        """Follow the logs until the task is cancelled."""
+        while True:
+            self._wake.clear()
+            has_followed, self._has_followed = self._has_followed, asyncio.Event()
+            if self.topic_filters and await self.follow():
+                has_followed.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FOLLOW_S if self.topic_filters else None):
+                    await self._wake.wait()
+
+    async def follow(self) -> bool:
+        """Read the new messages of all logs, unless another node does that; return False after a fault."""
+        if self._core.storage.fault is not None:  # the storage reports it, and puts would take no effect
+            return False
+        try:
+            if self._subjects is None and await is_in_charge(self._core):
+                self._subjects = sum(1 for kind in (_OPEN, _ENDED) for _ in self._meta.items(kind))
+        except StorageError:
+            return False
+        is_whole = True
+        feeds = () if self._subjects is None else self._broker.logs.holding(self.topic_filters)
+        for feed in feeds:
+            try:
+                await self._follow_log(feed)
+            except StorageError:  # the log reports it, and it stops no other
+                is_whole = False
+        return is_whole
+
+    async def _follow_log(self, feed: Feed) -> None:
+        topic_filters, positions, name = self.topic_filters, self._positions, feed.log.name
+        key = _POSITIONS + name.encode()
+        filter_count, stored_position = from_json(self._meta.get(key) or b"[0, 0]")
+        if filter_count != len(topic_filters):  # filters are only ever added
+            stored_position = 0
+        offsets = range(positions.get(name, stored_position), feed.visible_end)
+        if not offsets:
+            return
+
+        def is_wanted(topic_name: bytes) -> bool:
+            return any(matches(topic_filter, topic_name) for topic_filter in topic_filters)
+
+        has_alarms = False
+        async with aclosing(alarm_records(feed.log, offsets, topic_filters, is_wanted)) as steps:
+            async for records in steps:
+                has_alarms = True
+                await self._make_room(len(records))
+                self._add(records)
+        positions[name] = offsets.stop
+        if has_alarms or offsets.stop - stored_position > _UNSTORED_OFFSETS:
+            position = to_json([len(topic_filters), offsets.stop])
+            self._core.storage.put([(key, position)], sync_ms=feed.log.settings.sync_interval_ms)
+
+    async def _make_room(self, count: int) -> None:
+        """Delete the subjects without an open alarm, if so many new ones might not fit. Raises StorageError."""
+        assert self._subjects is not None
+        if self._subjects + count > MAX_SUBJECTS:
+            async for key, _ in in_steps(list(self._meta.items(_ENDED))):
+                self._core.storage.put([(key, None)])
+                self._subjects -= 1
+
+    def _add(self, records: Iterable[Record]) -> None:
+        """Store what some messages change. Raises StorageError."""
+        if (fault := self._core.storage.fault) is not None:
+            raise StorageError(str(fault))
+        changed: dict[Subject, _Known] = {}
+        for message in filter(None, (message_of(self._core, record) for record in records)):
+            subject = message.alarm.subject
+            known = changed.get(subject) or self._known(subject) or self._new()
+            if known is not None and message.order > known.order:
+                changed[subject] = known.after(message)
+        if changed:
+            self._core.storage.put([put for subject, known in changed.items() for put in self._puts(subject, known)])
+
+    def _new(self) -> _Known | None:
+        """Return the state of a subject before its first message; None if there is no room for it."""
+        assert self._subjects is not None
+        if self._subjects >= MAX_SUBJECTS:
+            logger.warning("an alarm of a gateway is not listed: %d topics and fields have one", MAX_SUBJECTS)
+            return None
+        self._subjects += 1
+        return _Known(Order(-1, -1), Latest())

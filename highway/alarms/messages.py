@@ -1,0 +1,62 @@
+"""Find the alarms among the messages of a log, and the order in which they were raised. Owner: the event loop."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import NamedTuple
+
+from highway.broker.access.authorisation import ALARMS, is_alarm
+from highway.broker.core import Core
+from highway.broker.extensions.bridge_properties import original_time_ms
+from highway.callbacks import scan
+from highway.record_fields import OFFSET, TOPIC
+from highway.storage import Log, Record
+
+from .alarm import Alarm, parse_alarm
+from .duty import STEP_ALARMS
+
+
+class Order(NamedTuple):
+    """The place of a message among those of its topic. With `live_first`, a gateway sends old ones after new ones."""
+
+    origin_ms: int  # when a gateway stored it; 0 for this broker's own alarms
+    offset: int
+
+
+class AlarmMessage(NamedTuple):
+    """A stored alarm."""
+
+    order: Order
+    alarm: Alarm
+
+
+def message_of(core: Core, record: Record) -> AlarmMessage | None:
+    """Return the alarm in a record; None if it has none."""
+    offset, flags, commit_ms, topic_name, properties, payload = record
+    alarm = parse_alarm(topic_name, payload)
+    if alarm is None:
+        return None
+    if topic_name.startswith(ALARMS):
+        return AlarmMessage(Order(0, offset), alarm)
+    stored_ms = core.storage.time.wall_ms(commit_ms)
+    # After a message that is dated in the future, all others would be late.
+    origin_ms = min(original_time_ms(flags, properties) or stored_ms, stored_ms)
+    return AlarmMessage(Order(origin_ms, offset), alarm)
+
+
+async def alarm_records(
+    log: Log, offsets: range, topic_filters: frozenset[bytes], is_wanted: Callable[[bytes], bool]
+) -> AsyncGenerator[list[Record], None]:
+    """Yield the records on wanted topics of alarms, a few in each turn of the event loop. Raises StorageError.
+
+    The index of the log skips the batches without `topic_filters`, and most others aren't decoded.
+    """
+    async with aclosing(scan(log, offsets, topic_filters)) as batches:
+        async for batch in batches:
+            names = {name for name in batch.topics if is_alarm(name) and is_wanted(name)}
+            records = batch.records() if names else ()
+            found = [record for record in records if record[TOPIC] in names and record[OFFSET] in offsets]
+            offsets = range(max(offsets.start, batch.end_offset), offsets.stop)  # the next batch may overlap
+            for start in range(0, len(found), STEP_ALARMS):
+                yield found[start : start + STEP_ALARMS]
+                await asyncio.sleep(0)

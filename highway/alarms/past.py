@@ -1,0 +1,121 @@
+"""The alarms that have ended, from the messages that began and ended them.
+
+Each log is read from its end, in ever larger blocks, until it has given what is asked for.
+
+Owner: the event loop.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import aclosing
+from typing import NamedTuple
+
+from highway.broker import Broker
+from highway.broker.access.authorisation import ALARMS
+from highway.broker.logs.feed import Feed
+from highway.callbacks import time_at
+from highway.mqtt.topics import has_wildcard, matches
+from highway.storage import Record
+
+from .alarm import Alarm, Latest, Subject, selects, sensor_of
+from .duty import in_steps
+from .messages import AlarmMessage, alarm_records, message_of
+
+MAX_MESSAGES = 250_000  # that one request reads; enough for the beginning and the end of 100,000 alarms at once
+_FIRST_BLOCK_OFFSETS = 1000
+_GROWTH = 4
+
+
+class PastAlarm(NamedTuple):
+    """An alarm with the Unix time of its end."""
+
+    alarm: Alarm
+    until_ms: int
+
+
+class Question(NamedTuple):
+    """Which past alarms are wanted: the last `limit` of some sensors that were open at any time in a range."""
+
+    topic_filter: bytes
+    from_ms: int
+    until_ms: int
+    limit: int
+
+
+class _Pairs(NamedTuple):
+    """What some messages add up to."""
+
+    past: list[PastAlarm]  # in the range of the question
+    lacks_beginnings: bool  # an alarm has ended after the start of the range, and has begun before these messages
+
+
+async def past_alarms(
+    broker: Broker, gateway_filters: frozenset[bytes], question: Question
+) -> tuple[list[PastAlarm], bool]:
+    """Return the alarms, the last to begin first, and whether there are no others. Raises StorageError."""
+    topic_filters = _filters_for(question.topic_filter, gateway_filters)
+    messages: list[AlarmMessage] = []
+    is_complete = True
+    for feed in broker.logs.holding(topic_filters):
+        found, is_whole = await _read_back(broker, feed, topic_filters, question, MAX_MESSAGES - len(messages))
+        messages += found
+        is_complete &= is_whole
+    past = (await _pair(messages, question)).past
+    past.sort(key=lambda one: one.alarm.since_ms, reverse=True)
+    return past[: question.limit], is_complete and len(past) <= question.limit
+
+
+def _filters_for(topic_filter: bytes, gateway_filters: frozenset[bytes]) -> frozenset[bytes]:
+    """Return filters for the topics that have the alarms of some sensors."""
+    own = ALARMS + topic_filter
+    if has_wildcard(topic_filter) or not gateway_filters:
+        return gateway_filters | {own}
+    # The index of a log finds whole names fastest. Any beginning of the sensor's name may be a gateway's prefix.
+    names = (topic_filter[:end] + ALARMS + topic_filter[end:] for end in range(1, len(topic_filter)))
+    return frozenset([own, *(name for name in names if any(matches(one, name) for one in gateway_filters))])
+
+
+async def _read_back(
+    broker: Broker, feed: Feed, topic_filters: frozenset[bytes], question: Question, most: int
+) -> tuple[list[AlarmMessage], bool]:
+    """Return up to `most` of the last messages of a log, and whether no earlier ones matter."""
+
+    def is_wanted(topic_name: bytes) -> bool:
+        return selects(question.topic_filter, sensor_of(topic_name))
+
+    messages: list[AlarmMessage] = []
+    end, size = feed.visible_end, _FIRST_BLOCK_OFFSETS
+    while end > feed.log.log_start_offset:
+        block = range(max(end - size, feed.log.log_start_offset), end)
+        records: deque[Record] = deque(maxlen=most)
+        async with aclosing(alarm_records(feed.log, block, topic_filters, is_wanted)) as steps:
+            async for step in steps:
+                records += step
+        messages += [found async for record in in_steps(records) if (found := message_of(broker.core, record))]
+        most -= len(records)
+        pairs = await _pair(messages, question)
+        if most <= 0 or len(pairs.past) > question.limit:
+            return messages, False
+        commit_ms = await time_at(feed.log, block.start)
+        is_before_range = commit_ms is not None and broker.core.storage.time.wall_ms(commit_ms) < question.from_ms
+        if is_before_range and not pairs.lacks_beginnings:
+            break
+        end, size = block.start, size * _GROWTH
+    return messages, True
+
+
+async def _pair(messages: Sequence[AlarmMessage], question: Question) -> _Pairs:
+    """Find the end of each alarm."""
+    states: dict[Subject, Latest] = {}
+    past: list[PastAlarm] = []
+    lacks_beginnings = False
+    async for _, alarm in in_steps(sorted(messages, key=lambda message: message.order)):
+        is_in_range = alarm.time_ms >= question.from_ms
+        before = states.get(alarm.subject, Latest())
+        lacks_beginnings |= is_in_range and before.main is None and not alarm.is_open
+        same = next(filter(alarm.continues, before.open), None)
+        after = states[alarm.subject] = before.then(Latest.of(same or alarm))
+        ended = [one for one in before.open if one not in after and one.since_ms < question.until_ms]
+        if is_in_range:
+            past += [PastAlarm(one, alarm.time_ms) for one in ended]
+    return _Pairs(past, lacks_beginnings)

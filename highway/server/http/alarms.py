@@ -1,0 +1,192 @@
+"""Alarms: list the open and the past ones, acknowledge them, and mute them."""
+
+import heapq
+import logging
+
+from aiohttp import web
+
+from highway.alarms.alarm import Alarm
+from highway.alarms.mutes import MAX_MUTE_MS, Mute, MutedSensors, TooManyMutesError
+from highway.alarms.past import Question, past_alarms
+from highway.broker.access.authorisation import ALARMS, is_alarm
+from highway.broker.extensions.replay_requests import FromKind, parse_from
+from highway.config.units import format_duration, parse_duration
+
+from . import models
+from .api import Api, topic_filter_in
+from .openapi import COUNT, json_of, list_of, operation, query
+from .problems import Problem
+from .records import parse_number
+from .turns import in_turns
+
+logger = logging.getLogger("highway.server")
+
+MAX_ROWS = 5000
+_MAX_FILTER_BYTES = 1024
+_NO_END_MS = 1 << 62
+_TIME = "a time (`@1790000000000`, `2026-11-29T18:00:00Z`), a day in UTC, or how long ago (`2h`)"
+_SENSORS_TEXT = "Topic filter of the sensors; those of a gateway have its prefix"
+_SENSORS = query("topic", _SENSORS_TEXT, required=True)
+_ANY_SENSORS = query("topic", f"{_SENSORS_TEXT}; default: all")
+_LIMIT = query("limit", f"Maximum number of alarms; default 100, at most {MAX_ROWS}", COUNT)
+
+
+@operation(
+    "get",
+    "/api/v1/alarms",
+    json_of("Alarms"),
+    _ANY_SENSORS,
+    _LIMIT,
+    query("skip", "Number of alarms to leave out at the start", COUNT),
+)
+async def open_alarms(api: Api, request: web.Request) -> web.Response:
+    """List the open alarms: unacknowledged ones first, and of those the urgent ones, and then the newest."""
+    topic_filter, limit = _sensors_in(request, "#"), _limit_in(request)
+    skip = parse_number(request.query.get("skip", "0"), "skip")
+    is_complete = await api.monitor.catch_up()
+    board = api.monitor.board
+    found = [(alarm, board.acknowledgements.time_of(alarm)) async for alarm in board.open(topic_filter)]
+    muted = MutedSensors(board.mutes.current())
+
+    def rank(row: tuple[Alarm, int | None]) -> tuple[bool, bool, int, bytes]:
+        alarm, acknowledged_ms = row
+        return acknowledged_ms is not None, not alarm.urgent, -alarm.since_ms, alarm.topic_name
+
+    page = heapq.nsmallest(skip + limit, found, key=rank)[skip:]
+    rows = [
+        _describe(alarm, acknowledged_ms=acknowledged_ms, muted_until_ms=muted.until_ms(alarm.sensor) or None)
+        async for alarm, acknowledged_ms in in_turns(page)
+    ]
+    answer: models.Alarms = {"total": len(found), "complete": is_complete, "alarms": rows}
+    return web.json_response(answer)
+
+
+@operation(
+    "get",
+    "/api/v1/alarms/past",
+    json_of("PastAlarms"),
+    _ANY_SENSORS,
+    query("from", f"Only alarms that ended at this time or later: {_TIME}"),
+    query("until", f"Only alarms that began before this time: {_TIME}"),
+    _LIMIT,
+)
+async def ended_alarms(api: Api, request: web.Request) -> web.Response:
+    """List the alarms that have ended, the newest first."""
+    from_ms, until_ms = _time_in(api, request, "from", "earliest"), _time_in(api, request, "until", "latest")
+    question = Question(_sensors_in(request, "#"), from_ms, until_ms, _limit_in(request))
+    await api.monitor.catch_up()
+    async with api.queries:
+        found, is_complete = await past_alarms(api.broker, api.monitor.board.gateways.topic_filters, question)
+    rows = [_describe(alarm, until_ms=ended_ms) async for alarm, ended_ms in in_turns(found)]
+    answer: models.PastAlarms = {"complete": is_complete, "alarms": rows}
+    return web.json_response(answer)
+
+
+@operation(
+    "post",
+    "/api/v1/alarms/ack",
+    json_of("Acknowledged"),
+    _SENSORS,
+    query("field", "Only the alarms of this field; if it is empty, only those of silence"),
+)
+async def acknowledge_alarms(api: Api, request: web.Request) -> web.Response:
+    """Stop the reminders of alarms that are open now."""
+    topic_filter = _sensors_in(request)
+    await api.monitor.catch_up()
+    count = await api.monitor.board.acknowledge(topic_filter, request.query.get("field"))
+    logger.info("alarms acknowledged by an operator: filter=%r alarms=%d", topic_filter.decode(), count)
+    await api.synced()
+    return web.json_response({"acknowledged": count})
+
+
+@operation("get", "/api/v1/alarms/mutes", list_of("Mute"))
+async def mutes(api: Api, _: web.Request) -> web.Response:
+    """List the mutes that haven't ended."""
+    await api.monitor.become_current()
+    return web.json_response(list(map(_describe_mute, api.monitor.board.mutes.current())))
+
+
+@operation(
+    "post",
+    "/api/v1/alarms/mutes",
+    json_of("Mute"),
+    _SENSORS,
+    query("for", f"How long, such as `2h`; at most {format_duration(MAX_MUTE_MS)}", required=True),
+)
+async def add_mute(api: Api, request: web.Request) -> web.Response:
+    """Stop all notifications of some sensors' alarms for a while; those still open at the end are sent then."""
+    topic_filter, duration_ms = _sensors_in(request), _duration_in(request)
+    try:
+        mute = api.monitor.board.mutes.add(topic_filter, duration_ms)
+    except TooManyMutesError as error:
+        raise Problem(409, "too many mutes", str(error)) from error
+    logger.info("alarms muted by an operator: filter=%r for=%s", topic_filter.decode(), format_duration(duration_ms))
+    await api.synced()
+    return web.json_response(_describe_mute(mute))
+
+
+@operation("delete", "/api/v1/alarms/mutes", None, query("topic", "The topic filter of the mute", required=True))
+async def end_mute(api: Api, request: web.Request) -> web.Response:
+    """End a mute now, which sends its open alarms."""
+    topic_filter = _sensors_in(request)
+    await api.monitor.become_current()
+    if not api.monitor.board.mutes.end(topic_filter):
+        detail = f"no mute has the filter {topic_filter.decode()!r}; `highway alarms mutes` shows all"
+        raise Problem(404, "no such mute", detail)
+    logger.info("mute ended by an operator: filter=%r", topic_filter.decode())
+    await api.synced()
+    return web.Response(status=204)
+
+
+def _sensors_in(request: web.Request, default: str = "") -> bytes:
+    topic_filter = topic_filter_in(request, default)
+    if is_alarm(topic_filter):
+        raise Problem(400, "no sensor", f"topic: name the topics of the sensors, without {ALARMS.decode()}")
+    if len(topic_filter) > _MAX_FILTER_BYTES:
+        raise Problem(400, "no sensor", f"topic: no sensor with alarms has more than {_MAX_FILTER_BYTES:,} bytes")
+    return topic_filter
+
+
+def _limit_in(request: web.Request) -> int:
+    return min(parse_number(request.query.get("limit", "100"), "limit"), MAX_ROWS)
+
+
+def _time_in(api: Api, request: web.Request, name: str, default: str) -> int:
+    text = request.query.get(name, default)
+    point = parse_from(text.encode(errors="replace"), api.broker.core.clock.now_ms())
+    times_ms = {FromKind.EARLIEST: -_NO_END_MS, FromKind.LATEST: _NO_END_MS, FromKind.TIME: point.value}
+    if point.kind not in times_ms:
+        raise Problem(400, "no time", f"{name}={text!r}: alarms have no offsets; write {_TIME}")
+    return times_ms[point.kind]
+
+
+def _duration_in(request: web.Request) -> int:
+    try:
+        duration_ms = parse_duration(request.query.get("for", ""))
+    except ValueError as error:
+        raise Problem(400, "bad duration", f"for: {error}") from error
+    if not 0 < duration_ms <= MAX_MUTE_MS:
+        raise Problem(400, "bad duration", f"for: a mute lasts from 1ms to {format_duration(MAX_MUTE_MS)}")
+    return duration_ms
+
+
+def _describe(
+    alarm: Alarm, *, until_ms: int | None = None, acknowledged_ms: int | None = None, muted_until_ms: int | None = None
+) -> models.Alarm:
+    return {
+        "topic": alarm.sensor.decode(),
+        "field": alarm.field or None,
+        "state": alarm.state,
+        "value": alarm.value,
+        "limit": alarm.limit,
+        "unit": alarm.unit,
+        "urgent": alarm.urgent,
+        "since_ms": alarm.since_ms,
+        "until_ms": until_ms,
+        "acknowledged_ms": acknowledged_ms,
+        "muted_until_ms": muted_until_ms,
+    }
+
+
+def _describe_mute(mute: Mute) -> models.Mute:
+    return {"topic": mute.topic_filter.decode(), "since_ms": mute.since_ms, "until_ms": mute.until_ms}

@@ -1,0 +1,176 @@
+"""The open and the past alarms of a broker and of its gateways, with acknowledgements and mutes."""
+
+import asyncio
+import json
+import os
+import random
+
+import pytest
+
+from highway.alarms import gateways, mutes, past
+from highway.alarms.board import Board
+from highway.alarms.mutes import MutedSensors, TooManyMutesError
+from highway.alarms.past import Question, past_alarms
+from highway.broker.extensions.bridge_properties import Trail
+from tests.alarms.test_values import MINUTE_MS, Site, cold
+
+RUNS = int(os.environ.get("HIGHWAY_BOARD_RUNS", "3"))
+EVERYTHING = Question(b"#", 0, 1 << 62, 1000)
+
+
+class Centre(Site):
+    """A site that also gets the alarms of gateways."""
+
+    def kill(self, *entries):
+        super().kill(*entries)
+        self.board = Board(self.harness.broker, self.values.open)
+
+    def forward(self, sensor, state, since_ms=1, *, field="temp", time_ms=1, origin_ms=None):
+        """Publish the alarm of a sensor such as site7/cold/1, as the bridge of its gateway does."""
+        topic = sensor.replace("/", "/$highway/alarms/", 1)
+        members = {"state": state, "time_ms": time_ms, "last_ms": since_ms}
+        if field:
+            members |= {"field": field, "since_ms": since_ms, "value": 9, "limit": 5}
+        trail = Trail(1, origin_ms).encode() if origin_ms else b""
+        log = self.harness.storage.logs["sites"]
+        log.append([topic.encode()], [0], [trail], [json.dumps(members).encode()])
+        self.harness.settle()
+        self.board.gateways.expect(topic.encode())
+
+    def open(self, topic_filter=b"#"):
+        """Return the open alarms, and whether each is acknowledged."""
+
+        async def listed():
+            while await self.values.check():
+                pass
+            assert await self.board.gateways.follow()
+            return [one async for one in self.board.open(topic_filter)]
+
+        time_of = self.board.acknowledgements.time_of
+        return {(one.sensor.decode(), one.field, one.state): bool(time_of(one)) for one in self.run(listed())}
+
+    def past(self, **question):
+        filters = self.board.gateways.topic_filters
+        found, is_complete = self.run(past_alarms(self.harness.broker, filters, EVERYTHING._replace(**question)))
+        return [(one.sensor.decode(), one.state, one.since_ms, until_ms) for one, until_ms in found], is_complete
+
+
+@pytest.fixture
+def centre(tmp_path):
+    with asyncio.Runner() as runner:
+        site = Centre(tmp_path, runner)
+        site.reload(cold(above=5), {"topic": "+/+/alarms/#", "log": "sites"})
+        yield site
+
+
+def test_an_acknowledgement_holds_over_a_kill_but_not_for_the_next_alarm(centre):
+    centre.temps(9)
+    centre.forward("site7/cold/1", "above")
+    own, forwarded = ("cold/1", "temp", "above"), ("site7/cold/1", "temp", "above")
+    assert centre.open() == {own: False, forwarded: False}
+    assert centre.run(centre.board.acknowledge(b"#", "door")) == 0
+    assert centre.run(centre.board.acknowledge(b"#")) == 2
+    centre.kill()
+    assert centre.open() == {own: True, forwarded: True}
+    assert centre.open(b"site7/+/1") == {forwarded: True}
+
+    centre.temps(1, 9, minute=1)
+    for state in ("ok", "above"):  # even with the same `since_ms`, as from a clock that stands still
+        centre.forward("site7/cold/1", state)
+    assert centre.open() == {own: False, forwarded: False}
+
+
+def test_acknowledgements_of_ended_alarms_do_not_pile_up(centre):
+    centre.temps(9)
+    centre.open()
+    centre.run(centre.board.acknowledge(b"#"))
+    centre.temps(1, minute=1)
+    assert centre.open() == {}
+    centre.run(centre.board.acknowledge(b"other"))
+    assert list(centre.harness.storage.meta.items(b"Q/")) == []
+
+
+def test_an_old_message_that_a_gateway_sends_late_changes_nothing(centre):
+    now_ms = centre.clock.now_ms()
+    centre.forward("site7/warm", "above", 30, time_ms=30, origin_ms=now_ms - 1)
+    centre.forward("site7/cold", "ok", 20, time_ms=20, origin_ms=now_ms - 1)
+    centre.open()
+    centre.forward("site7/warm", "ok", 20, time_ms=20, origin_ms=now_ms - 9)
+    centre.forward("site7/cold", "above", 10, time_ms=10, origin_ms=now_ms - 9)
+    assert centre.open() == {("site7/warm", "temp", "above"): False}
+    assert centre.past() == ([("site7/cold", "above", 10, 20)], True)
+
+
+def test_a_forgotten_alarm_of_a_gateway_stays_ended_when_the_log_is_read_again(centre):
+    centre.forward("site7/a", "silent", field="")
+    centre.open()
+    assert centre.run(centre.board.gateways.forget(b"site7/#")) == 1
+    centre.board.gateways.expect(b"north/site8/$highway/alarms/#")
+    assert centre.open() == {}
+
+
+def test_ended_alarms_of_gateways_make_room_for_open_ones(centre, monkeypatch):
+    monkeypatch.setattr(gateways, "MAX_SUBJECTS", 2)
+    for sensor, state in ("a", "ok"), ("b", "above"), ("c", "above"), ("d", "above"):
+        centre.forward(f"site7/{sensor}", state)
+        found = centre.open()
+    assert [sensor for sensor, _, _ in found] == ["site7/b", "site7/c"]
+
+
+@pytest.mark.parametrize("seed", range(RUNS))
+def test_the_alarms_of_gateways_equal_a_model_over_kills(centre, seed, monkeypatch):
+    monkeypatch.setattr(past, "_FIRST_BLOCK_OFFSETS", 2)
+    chance = random.Random(seed)
+    begun, acknowledged, ended = {}, set(), []  # the first has the times by sensor and state
+    for now in range(1, 150):
+        sensor = f"site{chance.randrange(2)}/cold/{chance.randrange(2)}"
+        state = chance.choice(["above", "above", "below", "missing", "ok"])
+        for key in [key for key in begun if key[0] == sensor and state not in ("missing", key[1])]:
+            ended.append((*key, begun.pop(key), now))
+            acknowledged.discard(key)
+        centre.forward(sensor, state, now if state == "ok" else begun.setdefault((sensor, state), now), time_ms=now)
+        if chance.random() < 0.1:
+            centre.run(centre.board.gateways.follow(), turns=chance.randrange(1, 6))
+            centre.kill()
+        if chance.random() < 0.3:
+            assert centre.open() == {(name, "temp", kind): (name, kind) in acknowledged for name, kind in begun}
+            centre.run(centre.board.acknowledge(sensor.encode()))
+            acknowledged |= {key for key in begun if key[0] == sensor}
+
+    ended.sort(key=lambda alarm: -alarm[2])
+    assert centre.past() == (ended, True)
+    wanted = [alarm for alarm in ended if alarm[0] == "site1/cold/0" and alarm[3] >= 40 and alarm[2] < 90]
+    assert centre.past(topic_filter=b"site1/cold/0", from_ms=40, until_ms=90) == (wanted, True)
+    few, is_complete = centre.past(limit=5)
+    assert (len(few), is_complete, set(few) <= set(ended)) == (5, False, True)
+
+
+def test_a_past_alarm_is_found_by_its_end_however_long_ago_it_began(centre, monkeypatch):
+    monkeypatch.setattr(past, "_FIRST_BLOCK_OFFSETS", 1)
+    centre.temps(9)
+    centre.temps(*[9, 1] * 10, topic="cold/2")
+    centre.open()
+    centre.clock.advance(3600)
+    now_ms = centre.clock.now_ms()
+    centre.send("cold/1", {"temp": 1, "at": now_ms})
+    centre.open()
+    assert centre.past(from_ms=now_ms - MINUTE_MS) == ([("cold/1", "above", centre.yesterday_ms, now_ms)], True)
+    monkeypatch.setattr(past, "MAX_MESSAGES", 5)
+    found, is_complete = centre.past()
+    assert (len(found), is_complete) == (2, False)
+
+
+def test_mutes_hold_over_a_kill_and_only_those_that_have_ended_make_room(centre, monkeypatch):
+    monkeypatch.setattr(mutes, "MAX_MUTES", 2)
+    long = centre.board.mutes.add(b"cold/+", 9 * MINUTE_MS)
+    short = centre.board.mutes.add(b"#", MINUTE_MS)
+    centre.harness.settle()
+    centre.kill()
+    muted = MutedSensors(centre.board.mutes.current())
+    assert [muted.until_ms(sensor) for sensor in (b"cold/1", b"$odd")] == [long.until_ms, short.until_ms]
+    with pytest.raises(TooManyMutesError):
+        centre.board.mutes.add(b"door", MINUTE_MS)
+    assert (centre.board.mutes.end(b"cold/1"), centre.board.mutes.end(b"#")) == (False, True)
+    assert centre.board.mutes.current() == [long]
+    door = centre.board.mutes.add(b"door", MINUTE_MS)
+    assert centre.board.mutes.all() == [long, door]
