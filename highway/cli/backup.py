@@ -40,6 +40,10 @@ from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.checking.verification import directory_bytes
 
 _path = click.Path(path_type=Path)
+_USERS_NOTE = (
+    "note: stored users, their secrets and removals go back to the time of the backup, and so do bans. "
+    'For the devices that were added, rotated or removed since, see "After a restore" in docs/access.md.'
+)
 _SINKS_NOTE = (
     "note: if gateways send their readings since the backup again, sinks write them twice. "
     'Before you start the broker, see "After a restore of a centre" in docs/sinks.md.'
@@ -150,8 +154,9 @@ def restore(
         "findings": [finding_fields(finding) for finding in restored.findings],
     }
     manifest = restored.manifest
-    lines = [*_log_lines(manifest), *finding_lines(restored.findings), _SINKS_NOTE, f"{data_dir}: {_size(manifest)}"]
-    print_object(fields, lines)
+    notes = [_USERS_NOTE, _SINKS_NOTE]
+    lines = [*_log_lines(manifest), *finding_lines(restored.findings), *notes, f"{data_dir}: {_size(manifest)}"]
+    print_object(fields | {"notes": notes}, lines)
     return Exit.DAMAGED if restored.findings else Exit.SUCCESS
 
 

@@ -168,6 +168,7 @@ highway users list -c highway.yaml
 highway users list --stored
 highway users passwd alice --file passwd
 highway users rm alice --file passwd
+cat secrets.csv | highway users set --stored
 """
 
 

@@ -1,9 +1,10 @@
-"""Read the names for `highway users generate`: one on each line, or a column of a table in CSV form.
+"""Read the lists for `highway users`: names, one on each line or in a table in CSV form, and kept secrets.
 
-The table may be the output of that command. So errors here never quote a cell, which may be a secret.
+The table may be the output of `generate`. So errors here never quote a cell, which may be a secret.
 """
 
 import csv
+import json
 import re
 from collections.abc import Container, Iterator
 from typing import NamedTuple
@@ -23,6 +24,12 @@ _HEADINGS = (
     re.compile(r"users?|user[ _-]?names?", re.IGNORECASE),
     re.compile(r"names?|devices?|(device|sensor|client)[ _-]?(name|id)s?", re.IGNORECASE),
 )
+# Headings that only count above a single column. In a table, such a column may be beside that of the names.
+_LONE_HEADING = re.compile(
+    r"e[ _-]?mails?([ _-]?address(es)?)?|serial[ _-]?(numbers?|no\.?)|mac[ _-]?address(es)?|login[ _-]?names?"
+    r"|host[ _-]?names?|imeis?|dev[ _-]?euis?",
+    re.IGNORECASE,
+)
 
 
 class Row(NamedTuple):
@@ -37,6 +44,14 @@ class NameList(NamedTuple):
 
     names: list[tuple[str, str]]  # each after its place
     heading: str  # of their column; "" if there is none
+
+
+class KeptSecret(NamedTuple):
+    """A secret that an operator has kept."""
+
+    place: str
+    name: str
+    secret: str
 
 
 def read_names(text: str, source: str) -> NameList:
@@ -54,7 +69,42 @@ def read_names(text: str, source: str) -> NameList:
         return NameList([(row.place, row.cells[0]) for row in rows], "")
     if is_table and len(rows) > 1 and _is_title(*rows[:2]):
         raise _error(rows[0].place, "this looks like a title above the headings; remove the line")
-    head, names = rows[0].cells, []
+    names = [(place, cells[column]) for place, cells in _below_headings(rows, column, is_table=is_table)]
+    return NameList(names, rows[0].cells[column])
+
+
+def read_secrets(text: str, source: str) -> list[KeptSecret]:
+    """Return the secrets in the output of `generate`, or in a JSON list from the HTTP API. Raises CommandError."""
+    if text.lstrip().startswith(("[", "{")):
+        return list(_secrets_in_json(text, source))
+    rows = list(_rows(text, source))
+    if not rows:
+        return []
+    of_names = _column_of(rows[0])
+    of_secrets = [index for index, cell in enumerate(rows[0].cells) if _SECRETS.fullmatch(cell)]
+    if of_names is None or len(of_secrets) != 1:
+        raise _error(rows[0].place, "the first line must have the headings, with one `user` and one `secret`")
+    below = _below_headings(rows, of_names, is_table=True)
+    return [KeptSecret(place, cells[of_names], cells[of_secrets[0]]) for place, cells in below]
+
+
+def _secrets_in_json(text: str, source: str) -> Iterator[KeptSecret]:
+    try:
+        entries = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise _error(source, f"this is not one JSON list: {error}") from error
+    for number, entry in enumerate(entries if isinstance(entries, list) else [entries], 1):
+        place = f"{source}, entry {number}"
+        match entry:
+            case {"name": str(name), "secret": str(secret)}:
+                yield KeptSecret(place, name, secret)
+            case _:
+                raise _error(place, "this must be an object with the texts `name` and `secret`")
+
+
+def _below_headings(rows: list[Row], column: int, *, is_table: bool) -> Iterator[Row]:
+    """Yield the rows after the first, which have a name in `column`."""
+    head = rows[0].cells
     for place, cells in rows[1:]:
         if cells == head:  # several outputs in one file
             continue
@@ -64,23 +114,46 @@ def read_names(text: str, source: str) -> NameList:
             raise _error(place, f"no name in the column {head[column]!r}; add one, or remove the line")
         if is_table and _TOTAL.fullmatch(cells[column]):
             raise _error(place, "this looks like a line of totals; remove it, or pass this name as an argument")
-        names.append((place, cells[column]))
-    return NameList(names, head[column])
+        yield Row(place, cells)
 
 
-def find_title(found: NameList, users: Container[str]) -> tuple[str, str] | None:
-    """Return the first (place, name) if it looks like a title or a heading. The name of one of the `users` never does."""
+def starts_with_heading(found: NameList, users: Container[str]) -> bool:
+    """Return whether the first name is a known heading. The name of one of the `users` never is."""
+    if not _may_have_title(found, users):
+        return False
+    _, first = found.names[0]
+    return _is_heading(first) or _LONE_HEADING.fullmatch(first) is not None
+
+
+def heading_below_title(found: NameList, users: Container[str]) -> tuple[str, str] | None:
+    """Return the (place, name) that is a known heading in the second line of a list, if there is one."""
+    if found.heading:
+        return found.names[0] if starts_with_heading(found, users) else None
+    rest = NameList(found.names[1:], "")
+    # In a list such as `admin, user, guest`, the second name doesn't stand out, and is a user like the others.
+    if _may_have_title(found, users) and starts_with_heading(rest, users) and _first_stands_out(rest, users):
+        return rest.names[0]
+    return None
+
+
+def starts_doubtfully(found: NameList, users: Container[str]) -> bool:
+    """Return whether the first name may be a title or an unknown heading."""
+    if found.heading or not _may_have_title(found, users):
+        return False
+    return _first_stands_out(found, users) or starts_with_heading(NameList(found.names[1:], ""), users)
+
+
+def _first_stands_out(found: NameList, users: Container[str]) -> bool:
     first, *others = (name for _, name in found.names)
-    if first in users or not others or found.heading == "user":
-        return None
-    if found.heading:  # that may have been a title
-        is_doubtful = _is_heading(first)
-    else:
-        is_above_heading = _is_heading(others[0]) and others[0] not in users
-        has_only_space = " " in first and not any(" " in name for name in others)
-        lacks_number = not _DIGIT.search(first) and all(_DIGIT.search(name) or name in users for name in others)
-        is_doubtful = is_above_heading or has_only_space or lacks_number
-    return found.names[0] if is_doubtful else None
+    has_only_space = " " in first and not any(" " in name for name in others)
+    lacks_number = not _DIGIT.search(first) and all(_DIGIT.search(name) or name in users for name in others)
+    lacks_domain = "@" not in first and all("@" in name for name in others)
+    return has_only_space or lacks_number or lacks_domain
+
+
+def _may_have_title(found: NameList, users: Container[str]) -> bool:
+    # Any other heading may itself have been a title, such as `Devices`.
+    return len(found.names) > 1 and found.heading != "user" and found.names[0][1] not in users
 
 
 def _is_title(first: Row, second: Row) -> bool:

@@ -2,7 +2,8 @@
 
 import csv
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from highway.cli.admin_socket import ask, listed
@@ -17,29 +18,72 @@ from highway.log_lines import counted, rfc3339
 _AT_ONCE = MAX_STORED_NAMES // 2
 
 
-def stored_names(data_dir: Path) -> set[str]:
-    """Return the names of all stored users."""
-    return {user["name"] for user in ask(data_dir, "GET", "users")}
+def stored_users(data_dir: Path) -> dict[str, Row]:
+    """Return all stored users by name."""
+    return {user["name"]: user for user in ask(data_dir, "GET", "users")}
 
 
 def give_secrets(data_dir: Path, new: Sequence[str], existing: Sequence[str], until: str | None) -> None:
     """Make the `new` users, rotate the `existing` ones, and print their secrets as CSV as soon as they are stored."""
-    heading = [("user", "secret")]
+    heading, answers = [("user", "secret")], []
+    for users in _change(data_dir, new, existing, until):
+        rows = [(user["name"], user["secret"]) for user in users]
+        try:
+            csv.writer(sys.stdout, lineterminator="\n").writerows(heading + rows)
+            sys.stdout.flush()
+        except (OSError, UnicodeError) as error:
+            raise HighwayError(f"can't print the secrets; repeat the command with --replace: {error}") from error
+        heading = []
+        answers += users
+    _report(len(new), f"{counted(len(existing), 'secret')} rotated" if existing else "", answers, until)
+
+
+def set_secrets(data_dir: Path, secrets: Mapping[str, str], until: str | None) -> list[str]:
+    """Give users these secrets, by name. Make those that don't exist, and return their names."""
+    known = stored_users(data_dir)
+    new = [{"name": name, "secret": secret} for name, secret in secrets.items() if name not in known]
+    existing = [{"name": name, "secret": secret} for name, secret in secrets.items() if name in known]
+    # This takes several requests, and none may change anything if a later one would be refused.
+    list(_change(data_dir, new, existing, until, dry_run="true"))
+    answers = [user for users in _change(data_dir, new, existing, until) for user in users]
+    _report(len(new), f"{counted(len(existing), 'secret')} set" if existing else "", answers, until)
+    return [user["name"] for user in new]
+
+
+def _change(
+    data_dir: Path, new: Sequence[object], existing: Sequence[object], until: str | None, dry_run: str | None = None
+) -> Iterator[list[Row]]:
+    """Send the requests that make and rotate users, and yield each answer."""
     # The rotation comes first, so that a wrong `until` changes nothing.
-    for path, names, time in (("users/rotate", existing, until), ("users", new, None)):
-        for part in _parts(names):
-            rows = [(user["name"], user["secret"]) for user in ask(data_dir, "POST", path, body=part, old_until=time)]
-            try:
-                csv.writer(sys.stdout, lineterminator="\n").writerows(heading + rows)
-                sys.stdout.flush()
-            except (OSError, UnicodeError) as error:
-                raise HighwayError(f"can't print the secrets; repeat the command with --replace: {error}") from error
-            heading = []
-    if new:
-        say(f"{counted(len(new), 'user')} stored", err=True)
-    if existing:
-        end = "" if until is None else f", or until {until}"
-        say(f"{counted(len(existing), 'secret')} rotated; an old one works until the new one is used{end}", err=True)
+    for part in _parts(existing):
+        yield ask(data_dir, "POST", "users/rotate", body=part, old_until=until, dry_run=dry_run)
+    for part in _parts(new):
+        yield ask(data_dir, "POST", "users", body=part, dry_run=dry_run)
+
+
+def _report(made: int, rotation: str, answers: Sequence[Row], until: str | None) -> None:
+    """Say what has changed, and until when the old secrets work."""
+    if made:
+        say(f"{counted(made, 'user')} stored", err=True)
+    # A broker that hasn't been restarted since an upgrade from 0.4.0 doesn't name the deadlines.
+    earlier = {user["name"]: user["old_until_ms"] for user in answers if user.get("earlier_than_asked")}
+    if rotation:
+        end = "" if until is None or earlier else f", or until {until}"
+        say(f"{rotation}; an old one works until the new one is used{end}", err=True)
+    if earlier:
+        first, last = _time(min(earlier.values())), _time(max(earlier.values()))
+        when = first if first == last else f"{first} to {last}"
+        why = "a rotation can't extend a deadline, so the old secret ends earlier than asked"
+        say(f"warning: {why} ({when}) for {counted(len(earlier), 'user')}: {listed(earlier)}", err=True)
+
+
+def warn_of_ended_secrets(users: Iterable[Row]) -> None:
+    """Name the users that had missed their deadline before a rotation, which doesn't let their devices in again."""
+    now_ms = time.time() * 1000
+    deadlines = {user["name"]: user["old_until_ms"] for user in users if user["old_until_ms"] is not None}
+    if late := [name for name, until_ms in deadlines.items() if until_ms <= now_ms]:
+        what = f"{counted(len(late), 'user')} missed an earlier deadline, and that secret stays invalid"
+        say(f"warning: {what}: {listed(late)}; `highway users set --stored` gives a kept secret back", err=True)
 
 
 def remove_stored(data_dir: Path, names: Sequence[str]) -> None:
@@ -52,8 +96,8 @@ def remove_stored(data_dir: Path, names: Sequence[str]) -> None:
         raise CommandError(f"there is no such stored user: {listed(unknown)}", Exit.NOT_FOUND)
 
 
-def _parts(names: Sequence[str]) -> Iterator[Sequence[str]]:
-    return (names[start : start + _AT_ONCE] for start in range(0, len(names), _AT_ONCE))
+def _parts(users: Sequence[object]) -> Iterator[Sequence[object]]:
+    return (users[start : start + _AT_ONCE] for start in range(0, len(users), _AT_ONCE))
 
 
 def list_stored(data_dir: Path) -> None:

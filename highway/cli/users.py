@@ -19,10 +19,24 @@ from highway.cli.config_search import (
     unused_file_hint,
 )
 from highway.cli.exits import CommandError, Exit
-from highway.cli.name_lists import NameList, find_title, read_names
+from highway.cli.name_lists import (
+    NameList,
+    heading_below_title,
+    read_names,
+    read_secrets,
+    starts_doubtfully,
+    starts_with_heading,
+)
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object
-from highway.cli.stored_users import give_secrets, list_stored, remove_stored, stored_names
+from highway.cli.stored_users import (
+    give_secrets,
+    list_stored,
+    remove_stored,
+    set_secrets,
+    stored_users,
+    warn_of_ended_secrets,
+)
 from highway.cli.terminal import say
 from highway.config.passwords import (
     GENERATED_PREFIX,
@@ -33,6 +47,7 @@ from highway.config.passwords import (
     hash_kind,
     hash_password,
     load_passwords,
+    secret_fault,
     stored_name_fault,
     user_name_fault,
 )
@@ -173,8 +188,11 @@ def generate(names: tuple[str, ...], path: Path, until: str | None, *, replace: 
 
 def _generate_stored(data_dir: Path, given: NameList, *, replace: bool, until: str | None) -> None:
     _check_new_names(given.names, stored_name_fault)
-    new, existing = _new_and_existing(given, stored_names(data_dir), "the broker", replace=replace)
+    known = stored_users(data_dir)
+    names = _names_to_use(given, known, "the broker", replace=replace)
+    new, existing = [name for name in names if name not in known], [name for name in names if name in known]
     give_secrets(data_dir, new, existing, until)
+    warn_of_ended_secrets(known[name] for name in existing)
     if replace:
         _warn_of_new_users(new)
 
@@ -183,8 +201,7 @@ def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
     _check_new_names(given.names, user_name_fault)
     with editing(path):
         known = load_passwords(path).hashes if path.exists() else {}
-        new, _ = _new_and_existing(given, known, str(path), replace=replace)
-        generated = {name: generate_secret() for _, name in given.names}
+        generated = {name: generate_secret() for name in _names_to_use(given, known, str(path), replace=replace)}
         change_users(path, {name: stored for name, (_, stored) in generated.items()})
         try:
             table = csv.writer(sys.stdout, lineterminator="\n")
@@ -198,26 +215,30 @@ def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
     count = counted(len(generated), "user")
     say(f"{count} written to {path}; `highway reload` applies it to a running broker", err=True)
     if replace:
-        _warn_of_new_users(new)
+        _warn_of_new_users([name for name in generated if name not in known])
 
 
-def _new_and_existing(
-    given: NameList, known: Container[str], owner: str, *, replace: bool
-) -> tuple[list[str], list[str]]:
-    """Divide the names by whether `owner` has such a user. Raises CommandError if they aren't what the operator means."""
+def _names_to_use(given: NameList, known: Container[str], owner: str, *, replace: bool) -> list[str]:
+    """Return the names, given the `known` users of `owner`. Raises CommandError if they aren't what the operator means."""
     existing = [name for _, name in given.names if name in known]
     if existing and not replace:
         more = f" and {len(existing) - 1:,} more of these" if len(existing) > 1 else ""
         why = f"{owner} already has a user {existing[0]!r}{more}; --replace gives existing users new secrets"
         raise CommandError(why, Exit.REFUSED)
-    if title := find_title(given, known):
-        place, name = title
+    names = [name for _, name in given.names]
+    if not given.heading and starts_with_heading(given, known):
+        say(f"using the names below the heading {names[0]!r}; if that is a user, begin with the line `user`", err=True)
+        return names[1:]
+    heading = heading_below_title(given, known)
+    if heading and replace:
+        place, name = heading
+        remedy = "remove the line above it, or if these are new users, begin the list with the line `user`"
+        raise CommandError(f"{place}: {name[:80]!r} looks like a heading below a title; {remedy}", Exit.USAGE)
+    if heading or starts_doubtfully(given, known):
+        place, name = given.names[0]
         doubt = f"{place}: {name[:80]!r} looks like a title or a heading"
-        if replace:
-            remedy = "remove the line, or if it is a new user, begin the list with the line `user`"
-            raise CommandError(f"{doubt}; {remedy}", Exit.USAGE)
         say(f"warning: {doubt}, but becomes a user; `highway users rm` removes it", err=True)
-    return [name for _, name in given.names if name not in known], existing
+    return names
 
 
 def _warn_of_new_users(names: list[str]) -> None:
@@ -235,11 +256,15 @@ def _names_in(arguments: tuple[str, ...]) -> NameList:
     return NameList([("NAME", name) for name in arguments], heading="user")  # so none is taken for a title
 
 
-def _names_from_input() -> NameList:
+def _read_input() -> str:
     data = b"" if sys.stdin.isatty() else sys.stdin.buffer.read(_MAX_NAMES_BYTES + 1)
     if len(data) > _MAX_NAMES_BYTES or data.count(b"\n") > _MAX_NAMES:
         raise CommandError(f"standard input has more than 16 MiB or {_MAX_NAMES:,} lines", Exit.USAGE)
-    names, heading = read_names(decode_text(data, "standard input"), "standard input")
+    return decode_text(data, "standard input")
+
+
+def _names_from_input() -> NameList:
+    names, heading = read_names(_read_input(), "standard input")
     if heading:
         say(f"using the names below the heading {heading!r}", err=True)
     if not names:
@@ -264,6 +289,40 @@ def _check_new_names(given: list[tuple[str, str]], fault_of: Callable[[str], str
         seen.add(name)
 
 
+@users.command("set")
+@click.option(
+    "--old-until",
+    "until",
+    metavar="TIME",
+    help="When the other secrets of these users end at the latest, such as now, 30d or 2027-03-01.",
+)
+@_place_options
+def set_(path: Path, until: str | None, *, stored: bool) -> None:
+    """With --stored: give users the secrets that you have kept, as after a restore.
+
+    Standard input has the output of `generate`, or a JSON list of objects with `name` and `secret`. Only secrets that
+    Highway has made are taken. A missing user is made. The secret of an existing one works until the given one is used.
+
+    After an error in the list, no user is changed. The command can be repeated.
+    """
+    if not stored:
+        raise click.UsageError("`set` needs --stored; for a user of a password file, `passwd` sets a password")
+    kept = read_secrets(_read_input(), "standard input")
+    if not kept:
+        raise CommandError("no secrets: pass the output of `highway users generate` on standard input", Exit.USAGE)
+    # The secrets come first: an error about a name quotes it, and the columns may be swapped.
+    for place, _, secret in kept:
+        if fault := secret_fault(secret):
+            raise CommandError(f"{place}: {fault}", Exit.USAGE)
+    # The names aren't printed as a table, so those that only the HTTP API takes are right too.
+    secrets: dict[str, str] = {}
+    for place, name, secret in kept:
+        if fault := "this name is given twice; keep its newest secret" if name in secrets else stored_name_fault(name):
+            raise CommandError(f"{place}: {name[:80]!r}: {fault}", Exit.USAGE)
+        secrets[name] = secret
+    _warn_of_new_users(set_secrets(path, secrets, until))
+
+
 @users.command()
 @_name
 @_place_options
@@ -271,7 +330,9 @@ def passwd(name: str, path: Path, *, stored: bool) -> None:
     """Change the password of the user NAME. With --stored, print a random secret, as `generate --replace` does."""
     if stored:
         _say_no_password_is_read()
+        before = [user for user in stored_users(path).values() if user["name"] == name]
         give_secrets(path, [], [name], until=None)
+        warn_of_ended_secrets(before)
         return
     _require(path, name)
     _write(path, name, _read_password(), "password changed in")

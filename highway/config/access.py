@@ -4,7 +4,7 @@ An error in one of these files is a problem of the configuration, so a reload wi
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -17,6 +17,7 @@ from highway.config.rule_warnings import rule_warnings
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
 from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret
 from highway.config.yaml_loader import Document
+from highway.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)
 _FLOAT = re.compile(r"-?[0-9]+\.[0-9]+")
@@ -94,6 +95,22 @@ class AuthSettings:
     def has_in_files(self, user: str) -> bool:
         """Return whether any password file has a user."""
         return any(user in file.hashes for file in self.password_files.values())
+
+    def hides(self, stored_user: str) -> bool:
+        """Return whether these settings keep a stored user from logging in with its secret."""
+        return self.passwords is None or stored_user in self.passwords.hashes
+
+    def hidden_users_warning(self, hidden: Collection[str]) -> str:
+        """Return what to tell the operator about the stored users that these settings hide; "" if there are none."""
+        if not hidden:
+            return ""
+        users = f"{counted(len(hidden), 'stored user')}, such as {next(iter(hidden))!r}"
+        if self.passwords is None:
+            return f"`auth:` has no password_file, which locks out {users}; name a file there, which may be empty"
+        return (
+            f"the password file {self.passwords.path} hides {users}: a stored secret doesn't work while the file has "
+            "the name; remove the names from the file with `highway users rm`, or the stored users with --stored"
+        )
 
     @property
     def accepts_anonymous(self) -> bool:

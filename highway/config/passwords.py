@@ -45,6 +45,7 @@ _FAST_ITERATIONS = 101
 _SECRET_LETTERS = 26  # 5 bits each, 130 together; some devices accept no password of 32 characters or more
 # Byte -> one of 32 letters. They need no quotes anywhere, and 0, 1, l and o, which look alike, are left out.
 _LETTER_OF_BYTE = b"abcdefghijkmnpqrstuvwxyz23456789" * 8
+_SECRET = re.compile(f"[{_LETTER_OF_BYTE[:32].decode()}]{{{_SECRET_LETTERS}}}")
 _SALT_BYTES = 12  # mosquitto 2.0 accepts no other length
 GENERATED_PREFIX = "$7$1$"
 
@@ -99,6 +100,16 @@ def hash_kind(stored: str) -> str:
 def random_secret() -> str:
     """Return a new secret, which can't be guessed."""
     return secrets.token_bytes(_SECRET_LETTERS).translate(_LETTER_OF_BYTE).decode()
+
+
+def secret_fault(secret: str) -> str:
+    """Return why `random_secret` can't have made `secret`, or "". The result never contains the secret."""
+    if _SECRET.fullmatch(secret):
+        return ""
+    return (
+        f"this is not a secret that the broker has made, which has {_SECRET_LETTERS} small letters and digits, without "
+        "0, 1, l and o; a chosen password needs the slow hash of a password file"
+    )
 
 
 def generate_secret() -> tuple[str, str]:

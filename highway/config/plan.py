@@ -161,7 +161,11 @@ def weaker_logs(old: Settings, new: Settings) -> dict[str, LogSettings]:
 
 
 def make_plan(
-    old: Settings, new: Settings, deletions: Mapping[str, Deletion] | None = None, stored: Collection[str] = ()
+    old: Settings,
+    new: Settings,
+    deletions: Mapping[str, Deletion] | None = None,
+    stored: Collection[str] = (),
+    stored_users: Collection[str] = (),
 ) -> Plan:
     """Return what would change if `new` replaced `old`.
 
@@ -179,6 +183,8 @@ def make_plan(
     ]
     removed = {log.name for log in old.logs}.intersection(stored) - BUILT_IN_LOGS - {log.name for log in new.logs}
     warnings = (*new.warnings, unnamed_logs_warning(removed)) if removed else new.warnings
+    if hidden_users := list(filter(new.auth.hides, stored_users)):
+        warnings = (*warnings, new.auth.hidden_users_warning(hidden_users))
     return Plan(tuple(changes), (*warnings, *_credential_warnings(new)))
 
 

@@ -78,7 +78,6 @@ def _http_server_for(storage: Engine) -> Callable[..., HttpServer]:
 def _new_broker(
     settings: Settings, storage: Engine, clock: SystemClock, authenticator: ConfiguredAuthenticator, generation: str
 ) -> Broker:
-    authenticator.warn_of_hidden_users()
     descriptions = descriptions_after(descriptions_of(settings.data_dir), settings)
     broker_settings = replace(settings.broker, checks_names=authenticator.checks_names, descriptions=descriptions)
     loop = asyncio.get_running_loop()

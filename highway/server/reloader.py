@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from highway.broker import Broker
+from highway.broker.access.stored_users import StoredUsers
 from highway.callbacks import result_of
 from highway.config import Settings
 from highway.config.expiry import ExpiringFile, files_of_clients
@@ -41,6 +42,7 @@ from highway.metrics import Histogram
 from highway.storage import Deletion, Engine, LogSettings
 
 from .access.authenticator import ConfiguredAuthenticator, load_authenticator
+from .access.hidden_users import HiddenUsers
 from .cluster.shared_topics import SharedTopics
 from .listeners import Listeners
 
@@ -93,8 +95,19 @@ class Reloader:
     on_new_tokens: Callable[[], None] | None = None  # of the HTTP API
     on_new_entries: Callable[[], None] | None = None  # called before a message is stored under the new topic entries
     shared_topics: SharedTopics | None = None  # of a cluster
+    hidden_users: HiddenUsers = field(init=False)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.hidden_users = HiddenUsers(self.stored_users, self.settings.auth, self.broker.core.peers)
+        if warning := self.hidden_users.warning():
+            logger.warning("configuration: %s", warning)
+
+    @property
+    def stored_users(self) -> StoredUsers:
+        assert self.authenticator.stored_users is not None  # the storage is open
+        return self.authenticator.stored_users
 
     def start(self) -> None:
         """Start to watch the files. Call it when the listeners are open."""
@@ -129,11 +142,12 @@ class Reloader:
         if changed:  # raises StorageError if the disk can't tell; then there is no reload
             preview = partial(self.broker.core.storage.plan_retention, changed, only_new=True)
             deletions = await result_of(preview)
-        stored = logs_with_messages(self.broker.core.storage)
+        stored, users = logs_with_messages(self.broker.core.storage), self.stored_users.names()
 
         def compare() -> tuple[Plan, Settings, list[str]]:
             settings = in_force(before, new)
-            return make_plan(before, new, deletions, stored), settings, exposed_listeners(before, new, settings)
+            plan = make_plan(before, new, deletions, stored, users)
+            return plan, settings, exposed_listeners(before, new, settings)
 
         return await asyncio.to_thread(compare)
 
@@ -208,7 +222,7 @@ class Reloader:
             admission.refresh_rights()
         if authenticator is not old:
             admission.disconnect_unknown_users()
-            authenticator.warn_of_hidden_users()
+            self.hidden_users.use_settings(settings.auth)
         if self.log_handler is not None:
             self.log_handler.configure(settings.file.logging.format, settings.file.logging.level)
         if settings.http_tokens != self.settings.http_tokens and self.on_new_tokens is not None:

@@ -27,20 +27,26 @@ def test_a_secret_works_until_a_later_one_is_used_or_its_time_has_come(tmp_path,
     users, given, valid = users_of(harness), ["0"], {"0": None}  # the valid secrets in their order, with their ends
     users.add({"a": "0"})
     for _ in range(80):
-        now_ms, action = harness.clock.now_ms(), chance.choice(["rotate", "log in", "log in", "wait", "kill", "renew"])
+        now_ms = harness.clock.now_ms()
+        action = chance.choice(["rotate", "set", "log in", "log in", "wait", "kill", "renew"])
         valid = {secret: end for secret, end in valid.items() if end is None or end > now_ms}
-        if action == "rotate" and len(valid) < MAX_SECRETS:
+        if action in ("rotate", "set") and len(valid) < MAX_SECRETS:
             until = chance.choice([None, None, now_ms, now_ms + 2000, now_ms + 9000])
-            given.append(str(len(given)))
+            given.append(str(len(given)) if action == "rotate" else chance.choice(given[-4:]))
+            before = users["a"]
             users.rotate({"a": given[-1]}, until)
+            valid.pop(given[-1], None)
             valid = {secret: min(filter(None, (end, until)), default=None) for secret, end in valid.items()}
             valid[given[-1]] = None
-            assert next(iter(users)).rotating
+            if given[-1] == given[-2]:  # a repetition
+                assert (users["a"].rotating, users["a"].rotated_ms) == (before.rotating, before.rotated_ms)
+            else:
+                assert (users["a"].rotating, users["a"].old_until_ms) == (True, next(iter(valid.values())))
         elif action == "log in":
             secret = chance.choice(given[-4:])
             assert log_in(harness, users, secret) == (secret in valid)
             if secret in valid:
-                valid = {other: end for other, end in valid.items() if int(other) >= int(secret)}
+                valid = dict(list(valid.items())[list(valid).index(secret) :])
                 assert next(iter(users)).rotating == (secret != given[-1])
         elif action == "wait":
             harness.advance(1.0)

@@ -194,13 +194,48 @@ def test_replace_says_which_users_it_brings_back(highway, from_input, path):
     assert "added 2 users that didn't exist: a, c" in from_input(first.out.encode(), "--replace").err
 
 
-@pytest.mark.parametrize("start", ["Sensors", "serial", "Fleet of hall 2", "Hall-2\nDevice", "Devices\nName"])
-def test_replace_takes_no_title_or_heading_for_a_name(highway, from_input, path, start):
-    highway("users", "generate", "probe-1", "probe-2", "--file", path)
-    before = path.read_bytes()
-    ran = from_input(f"{start}\nprobe-1\nprobe-2\n".encode(), "--replace")
-    assert (ran.code, path.read_bytes()) == (2, before)
-    assert "looks like a title or a heading" in ran.err
+@pytest.mark.parametrize(
+    "text",
+    ["gateway\nprobe-1\nprobe-2", "Fleet of hall 2\nprobe-1", "admin\nuser\nguest", "Kontakt\nanna@a.example"],
+)
+def test_replace_takes_a_doubtful_first_name_with_a_warning(from_input, text):
+    ran = from_input(text.encode(), "--replace")
+    assert list(secrets_of(ran)) == text.split("\n")
+    assert f"warning: standard input:1: {text.splitlines()[0]!r} looks like a title or a heading" in ran.err
+
+
+@pytest.mark.parametrize("heading", ["E-Mail", "email address", "Serial No.", "DevEUI"])
+def test_a_known_heading_is_no_name_unless_it_is_a_user(from_input, heading):
+    text = f"{heading}\nanna\nbert\n".encode()
+    assert list(secrets_of(from_input(text, "--replace"))) == ["anna", "bert"]
+    assert list(secrets_of(from_input(b"user\n" + text, "--replace"))) == [heading, "anna", "bert"]
+    assert list(secrets_of(from_input(text, "--replace"))) == [heading, "anna", "bert"]
+
+
+@pytest.mark.parametrize("start", ["Devices\nName", "Hall-2\nDevice", "Our fleet\nE-Mail"])
+def test_replace_refuses_a_known_heading_below_a_title(from_input, path, start):
+    ran = from_input(f"{start}\nprobe-1\n".encode(), "--replace")
+    assert (ran.code, path.exists()) == (2, False)
+    assert f"standard input:2: {start.splitlines()[1]!r} looks like a heading below a title" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("", "no secrets"),
+        ("a,SECRET", "standard input:1: the first line must have the headings"),
+        ("user,secret,password\na,SECRET,SECRET", "standard input:1: the first line must have the headings"),
+        ("user,secret\na", "standard input:2: the headings have 2 columns"),
+        ('[{"name": "a", "secret": "SECRET"', "not one JSON list"),
+        ('[{"user": "a", "secret": "SECRET"}]', "entry 1: this must be an object"),
+    ],
+)
+def test_a_wrong_list_of_kept_secrets_is_refused_and_not_quoted(highway, monkeypatch, tmp_path, text, message):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    ran = highway("users", "set", "--stored", "--data-dir", tmp_path)
+    assert ran.code == 2
+    assert message in ran.err
+    assert "SECRET" not in ran.err
 
 
 @pytest.mark.parametrize("text", ["office\nprobe-1", "probe-2\nprobe-1", "user\nanna\nprobe-1"])

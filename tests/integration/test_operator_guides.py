@@ -158,6 +158,9 @@ def test_the_guide_to_access_makes_users_and_locks_one_out(tmp_path):
         assert may_log_in("sensor-7", secrets["sensor-7"])
         made = json.loads(terminal.run("curl", compare=False))
         assert may_log_in(made["name"], made["secret"])
+        (tmp_path / "secrets.csv").write_text(f"user,secret\nprobe-8,{secrets['sensor-8']}\n")
+        terminal.run("users set")
+        assert may_log_in("probe-8", secrets["sensor-8"])
     assert terminal.programs_left() == set()
 
 

@@ -32,6 +32,23 @@ def test_two_nodes_never_answer_with_secrets_for_the_same_new_user(settings, tmp
             assert [return_code(node.dial(), **login(made.json()[-1])) for node in (one, two)] == [0, 0]
 
 
+def test_kept_secrets_work_at_all_nodes_and_a_node_whose_file_hides_them_says_so(settings, tmp_path):
+    add_users(tmp_path / "other-passwd", "hidden")
+    other_file = {"auth": {"anonymous": True, "password_file": str(tmp_path / "other-passwd")}}
+    with SiteBroker(tmp_path / "one", **settings) as one, SiteBroker(tmp_path / "two", **settings | other_file) as two:
+        kept = ask_users(one, "POST users", ["a", "hidden"]).json()
+        assert "hides 1 stored user, such as 'hidden'" in two.run("status").out.decode()
+        ask_users(one, "DELETE users", ["a", "hidden"])
+        assert "hides" not in two.run("status").out.decode()
+        assert ask_users(two, "POST users", kept[:1]).status == 200
+        assert return_code(one.dial(), **login(kept[0])) == 0
+        newer = ask_users(two, "POST users/rotate", name="a").json()
+        for user in newer, kept[0], newer:
+            assert ask_users(one, "POST users/rotate", [user]).status == 200
+            assert return_code(two.dial(), **login(user)) == 0
+        assert return_code(one.dial(), **login(kept[0])) == 4
+
+
 def test_an_earlier_connection_does_not_displace_a_later_one_at_another_node(settings, tmp_path):
     with SiteBroker(tmp_path / "one", **settings) as one, SiteBroker(tmp_path / "two", **settings) as two:
         earlier = one.dial()

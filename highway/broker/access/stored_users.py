@@ -6,8 +6,8 @@
 A rotation adds a secret. An older one ends when a later one is used, or at its time. So a device that has slept
 through several rotations can log in with whichever secret has reached it.
 
-Only operators write Y/, and only logins write y/. In a cluster, the last write of a key wins: with one key, a login at
-one node could undo a removal or a rotation at another.
+Only operators write Y/, and only logins give y/ a value. In a cluster, the last write of a key wins: with one key, a
+login at one node could undo a removal or a rotation at another.
 
 A secret is random and too long to guess, so its hash needs no salt and no rounds.
 """
@@ -59,12 +59,16 @@ class StoredUsers:
     def names(self) -> list[str]:
         return self._users.names()
 
+    def __getitem__(self, name: str) -> StoredUser:
+        row = self._row(name)
+        if row is None:
+            raise KeyError(name)
+        (_, until_ms), *newer = row["secrets"]
+        return StoredUser(name, row["since_ms"], row["rotated_ms"], bool(newer), until_ms)
+
     def __iter__(self) -> Iterator[StoredUser]:
         """Yield the users by name. They may change meanwhile."""
-        for name in self.names():
-            if (row := self._row(name)) is not None:
-                (_, until_ms), *newer = row["secrets"]
-                yield StoredUser(name, row["since_ms"], row["rotated_ms"], bool(newer), until_ms)
+        return (self[name] for name in self.names() if name in self)
 
     def _row(self, name: str) -> dict[str, Any] | None:
         """Return what is stored of a user, without the secrets that a later one has replaced."""
@@ -121,14 +125,26 @@ class StoredUsers:
         self._users.put(rows)
 
     def rotate(self, secrets: Mapping[str, str], until_ms: int | None) -> None:
-        """Give existing users these new secrets, by name. Their other ones end at `until_ms` at the latest."""
-        now_ms, rows = self._clock.now_ms(), {}
+        """Make these the newest secrets of existing users, by name. Their other ones end at `until_ms` at the latest.
+
+        A user may have had its secret before. If it is the newest one already, only the deadline can change.
+        """
+        now_ms, rows, used_before = self._clock.now_ms(), {}, []
         for name, secret in secrets.items():
-            row = self._row(name)
+            row, digest = self._row(name), _hash(secret.encode())
             assert row is not None
-            older = [(digest, _earlier(end_ms, until_ms)) for digest, end_ms in _still_needed(row["secrets"], now_ms)]
-            rows[name] = to_json(row | {"rotated_ms": now_ms, "secrets": [*older, (_hash(secret.encode()), None)]})
+            others = [(other, end_ms) for other, end_ms in row["secrets"] if other != digest]
+            is_repeated = row["secrets"][-1][0] == digest
+            if not is_repeated:
+                others = _still_needed(others, now_ms)
+                row["rotated_ms"] = now_ms
+                if self._used.get(name) == digest.encode():
+                    used_before.append(name)
+            older = [(other, _earlier(end_ms, until_ms)) for other, end_ms in others]
+            rows[name] = to_json(row | {"secrets": [*older, (digest, None)]})
         self._users.put(rows)
+        if used_before:  # a use before this rotation must not end the secrets that the device has got since
+            self._used.put(dict.fromkeys(used_before))
 
     def remove(self, names: Sequence[str]) -> None:
         """Remove users. The caller closes their connections."""

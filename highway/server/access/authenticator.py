@@ -80,21 +80,6 @@ class ConfiguredAuthenticator:
         """Return the authenticator that also knows the stored users."""
         return replace(self, stored_users=stored_users)
 
-    def warn_of_hidden_users(self) -> None:
-        """Log the stored users that can't log in with their secrets because of the configuration."""
-        names = [] if self.stored_users is None else self.stored_users.names()
-        main = self.settings.passwords
-        if main is None and names:
-            logger.warning("%d stored users can't log in, because `auth:` has no password_file", len(names))
-        elif main is not None and (hidden := [name for name in names if name in main.hashes]):
-            logger.warning(
-                "%s has the names of %d stored users, such as %r: their secrets don't work until the names leave the "
-                "file; `highway users rm --stored` removes a stored user for good",
-                main.path,
-                len(hidden),
-                hidden[0],
-            )
-
     def close(self) -> None:
         """End the threads. Blocks for up to two seconds while plugins shut down. Logins in progress fail."""
         if self.passwords is not None:

@@ -104,6 +104,8 @@ def _server(broker: Broker, reloader: Reloader) -> Iterator[dict[str, Any]]:
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
         yield _item(WARNING, "topics", text[0].upper() + text[1:])
     yield from (_item(WARNING, "history", text, log=log) for log, text in reloader.histories.problems())
+    if text := reloader.hidden_users.warning():
+        yield _item(WARNING, "users", text[0].upper() + text[1:])
     now = now_ms / 1000
     for file in reloader.expiring_files():
         for expiry in file.due(now):

@@ -601,10 +601,15 @@ class User(TypedDict):
 
 
 class UserSecret(TypedDict):
-    """A stored user with its new secret, which the device sends as its password."""
+    """A stored user with its new secret, which the device sends as its password.
+
+    After a rotation, the old secret ends at `old_until_ms`. That is `earlier_than_asked` if an earlier rotation has set it.
+    """
 
     name: str
     secret: str
+    old_until_ms: NotRequired[int | None]
+    earlier_than_asked: NotRequired[bool]
 
 
 class RemovedUsers(TypedDict):

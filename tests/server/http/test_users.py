@@ -7,13 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from highway.config.passwords import change_users
+from highway.config.passwords import change_users, random_secret
 from tests.harness.access import SiteBroker, add_users, ask_users, return_code
 from tests.harness.broker_process import free_port
 from tests.harness.commands import highway
 from tests.harness.http import request
 
 AUTH = {"password_file": "passwd"}
+KEPT = "q7mzk2c9hx4tbe8wuf3rn6dvpa"
 PLUGIN = {"tests.harness.plugins.OnePassword": {"word": "sesame"}}
 
 
@@ -113,6 +114,21 @@ def test_a_name_may_have_odd_characters(site, name):
             ("POST users", ["new", bad], {}, 400)
             for bad in ("", "a:b", " a", "a\n", "\0", "\ud800", "a" * 257, 7, "new")
         ),
+        *(
+            (line, [{"name": name, "secret": KEPT}, bad], {}, 400)
+            for line, name in (("POST users", "new"), ("POST users/rotate", "kept"))
+            for bad in (
+                *({"name": "b", "secret": secret} for secret in ("", "password", KEPT.upper(), f"{KEPT}\n", None, 7)),
+                {"name": "b"},
+                {"name": KEPT, "secret": "b"},
+                {"name": name, "secret": KEPT},
+                {"name": "b", "secret": KEPT, "old_until": "now"},
+            )
+        ),
+        ("POST users", ["new"], {"dry_run": "true"}, 200),
+        ("POST users/rotate", ["kept"], {"dry_run": "true"}, 200),
+        ("POST users", ["new"], {"dry_run": "yes"}, 400),
+        ("POST users", None, {"name": "new", "secret": KEPT}, 400),
         ("POST users", {"names": ["new"]}, {}, 400),
         ("POST users", None, {}, 400),
         ("DELETE users", None, {}, 400),
@@ -136,7 +152,9 @@ def test_a_name_may_have_odd_characters(site, name):
 def test_a_wrong_request_changes_nothing(site, line, names, query, status):
     ask_users(site, "POST users", name="kept")
     before = ask_users(site, "GET users").json()
-    assert ask_users(site, line, names, **query).status == status
+    answer = ask_users(site, line, names, **query)
+    assert answer.status == status
+    assert KEPT not in answer.body.decode() + "".join(site.stderr)
     assert ask_users(site, "GET users").json() == before
 
 
@@ -153,12 +171,16 @@ def test_of_two_requests_for_the_same_names_one_is_refused(site):
 def test_a_file_that_gets_the_name_of_a_stored_user_decides_from_then_on(tmp_path):
     add_users(tmp_path / "passwd", "office")
     with SiteBroker(tmp_path, auth=AUTH) as broker:
-        stored = login(ask_users(broker, "POST users", name="a"))
+        stored, hiding = login(ask_users(broker, "POST users", name="a")), "passwd hides 1 stored user, such as 'a'"
         with broker.client("one", **stored) as device:
             of_file = add_users(tmp_path / "passwd", "a")["a"]
-            broker.reload()
+            assert hiding not in broker.run("status").out.decode()
+            assert hiding in broker.run("config", "diff").err
+            assert hiding in broker.run("reload").err
             device.expect_closed()
-        broker.wait_for_line("has the names of 1 stored users, such as 'a'")
+        broker.wait_for_line(hiding)
+        assert hiding in broker.run("status").out.decode()
+        assert hiding in broker.restart().run("status").out.decode()
         assert codes(broker, stored, of_file) == [4, 0]
         assert listed(broker, "a")["in_password_file"]
         with broker.client("one", **of_file) as device:
@@ -166,12 +188,17 @@ def test_a_file_that_gets_the_name_of_a_stored_user_decides_from_then_on(tmp_pat
             broker.reload()
             device.expect_closed()
         assert codes(broker, stored) == [0]
+        assert hiding not in broker.run("status").out.decode()
         of_file = add_users(tmp_path / "passwd", "a")["a"]
         broker.reload()
         with broker.client("one", **of_file) as device:
             assert "a password file still lets these log in: a" in broker.run("users", "rm", "a", "--stored").err
             device.ping()
         assert listed(broker, "a") is None
+        assert hiding not in broker.run("status").out.decode()
+        ask_users(broker, "POST users", name="b")
+        broker.reload(auth={"anonymous": True})
+        assert "has no password_file, which locks out 1 stored user, such as 'b'" in broker.run("status").out.decode()
 
 
 def test_changes_need_a_password_file_and_the_token(tmp_path):
@@ -180,8 +207,10 @@ def test_changes_need_a_password_file_and_the_token(tmp_path):
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text("t" * 24)
 
+    body = b"\xef\xbb\xbf" + json.dumps(["a", {"name": "b", "secret": KEPT}]).encode()
+
     def post(**headers):
-        return request(port, "/api/v1/users", method="POST", body=b'\xef\xbb\xbf["a"]', headers=headers)
+        return request(port, "/api/v1/users", method="POST", body=body, headers=headers)
 
     with SiteBroker(tmp_path, http={"port": port}) as broker:
         assert (post().status, post(Origin="https://example.org").status) == (409, 403)
@@ -192,16 +221,87 @@ def test_changes_need_a_password_file_and_the_token(tmp_path):
         assert (post().status, post(**token).status) == (401, 200)
 
 
-def test_a_backup_has_the_users_and_what_they_have_used(tmp_path):
+def test_a_backup_has_the_users_of_its_time_and_kept_secrets_let_the_later_ones_in(tmp_path):
     add_users(tmp_path / "passwd")
     with SiteBroker(tmp_path, auth=AUTH) as broker:
-        old, new = (login(ask_users(broker, line, name="a")) for line in ("POST users", "POST users/rotate"))
-        assert codes(broker, new) == [0]
+        old, saved = (login(ask_users(broker, line, name="a")) for line in ("POST users", "POST users/rotate"))
+        assert codes(broker, saved) == [0]
         assert broker.run("backup", "create", tmp_path / "saved").code == 0
+        rotated, made = ask_users(broker, "POST users/rotate", name="a"), ask_users(broker, "POST users", name="b")
     broker.data.rename(tmp_path / "lost")
-    assert highway("backup", "restore", tmp_path / "saved", broker.data).code == 0
+    restore = highway("backup", "restore", tmp_path / "saved", broker.data)
+    assert restore.code == 0
+    assert b"stored users, their secrets and removals go back to the time of the backup" in restore.out
     with broker:
-        assert codes(broker, old, new) == [4, 0]
+        assert codes(broker, old, saved, login(rotated), login(made)) == [4, 0, 4, 4]
+        assert ask_users(broker, "POST users", [made.json()]).json() == [made.json()]
+        assert ask_users(broker, "POST users/rotate", [rotated.json()]).json() == [rotated.json()]
+        assert codes(broker, saved) == [0]
+        assert codes(broker.restart(), login(rotated), login(made)) == [0, 0]
+        assert not listed(broker, "a")["rotating"]
+    assert not broker.lines(f"{made.json()['secret']}|{rotated.json()['secret']}")
+
+
+def test_a_rotation_answers_with_the_deadline_that_holds(site):
+    def rotate(**query):
+        answer = ask_users(site, "POST users/rotate", name="due", **query).json()
+        assert answer["old_until_ms"] == listed(site, "due")["old_until_ms"]
+        return answer["old_until_ms"], answer["earlier_than_asked"]
+
+    ask_users(site, "POST users", name="due")
+    assert rotate() == (None, False)
+    assert rotate(old_until="2100-01-01") == rotate(old_until="2100-01-01") == (4_102_444_800_000, False)
+    assert rotate(old_until="2200-01-01") == rotate() == (4_102_444_800_000, True)
+
+    def said(until):
+        return site.run("users", "generate", "--stored", "--replace", "--old-until", until, "due").err
+
+    longer = said("2200-01-01")
+    assert "ends earlier than asked (2100-01-01T00:00:00Z) for 1 user: due" in longer
+    assert "2200" not in longer
+    assert "warning" not in said("now")
+    assert "1 user missed an earlier deadline" in said("30d")
+
+
+def set_secrets(site, text, *words):
+    return highway("users", "set", "--stored", *words, "--data-dir", site.data, stdin=text.encode())
+
+
+def test_the_command_sets_kept_secrets_from_a_table_or_from_json(site):
+    table = site.run("users", "generate", "--stored", "s1", "s,2").out.decode()
+    kept = [{"username": user, "password": secret.encode()} for user, secret in csv.reader(table.splitlines()[1:])]
+    ask_users(site, "DELETE users", name="s1")
+    other = ask_users(site, "POST users/rotate", ["s,2"], old_until="now")
+    first = set_secrets(site, table, "--old-until", "now")
+    assert (first.code, first.out) == (0, b"")
+    assert "added 1 user that didn't exist: s1" in first.err
+    assert codes(site, *kept) == [0, 0]
+    before = ask_users(site, "GET users").json()
+    assert set_secrets(site, table).code == 0
+    assert ask_users(site, "GET users").json() == before
+    assert set_secrets(site, other.body.decode()).code == 0
+    assert codes(site, kept[1] | {"password": other.json()[0]["secret"].encode()}) == [0]
+    assert highway("users", "set", "--file", site.directory / "passwd", stdin=table.encode()).code == 2
+
+
+@pytest.mark.parametrize(
+    ("last_line", "message"),
+    [
+        ("b,chosen", "standard input:5004: this is not a secret that the broker has made"),
+        (f"{KEPT},b", "standard input:5004: this is not a secret"),
+        (f"kept,{KEPT}", "standard input:5004: 'kept': this name is given twice"),
+        (f"office,{KEPT}", "a password file has the user 'office'"),
+    ],
+)
+def test_a_wrong_line_at_the_end_of_a_long_list_sets_no_secret(site, last_line, message):
+    ask_users(site, "POST users", name="kept")
+    before = ask_users(site, "GET users").json()
+    names = ["kept", *(f"long-{number}" for number in range(5001))]  # for three requests
+    ran = set_secrets(site, "\n".join(["user,secret", *(f"{name},{random_secret()}" for name in names), last_line]))
+    assert ran.code != 0
+    assert message in ran.err
+    assert KEPT not in ran.err
+    assert ask_users(site, "GET users").json() == before
 
 
 def test_the_command_makes_rotates_lists_and_removes(site):
