@@ -76,6 +76,14 @@ groups:
           summary: "{{ $labels.instance }} still uses its previous configuration"
           description: The last reload was refused. `highway config check` says what is wrong.
 
+      - alert: HighwayTaskFailing
+        expr: highway_failing_tasks > 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "A background task of {{ $labels.instance }} keeps failing"
+          description: Alarms, a bridge or retention may be held up. `highway status` names the task.
+
       - alert: HighwayClockDoubted
         # A time service ends the doubt within minutes of a boot.
         expr: highway_clock_doubted == 1

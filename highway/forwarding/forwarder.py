@@ -200,7 +200,7 @@ class Forwarder(ABC):
             traceback.clear_frames(error.__traceback__)  # they refer to the tasks, and a task to this error
             return True
         except Exception as error:  # noqa: BLE001  the answer of one address may cause it, so the next one gets its turn
-            self.error = f"internal error: {error!r}"
+            self.error = f"internal error ({type(error).__name__})"  # notifications quote it, so without the text
             self._broker.core.tasks.report(self.title, error, again_in_s=self.section.backoff[-1] / 1000)
             return True
         finally:
@@ -281,6 +281,11 @@ class Forwarder(ABC):
     def set_aside(self) -> int:
         """Return how many messages are set aside."""
         return sum(len(track.refusals.aside) for track in self.positions.tracks)
+
+    @property
+    def is_failing(self) -> bool:
+        """Return whether its last attempt has failed, and it keeps trying."""
+        return bool(self.error) and self.state in ("connecting", "connected", "waiting")
 
     def refusal(self) -> str:
         """Return what holds messages back although there is a connection; "" if there is nothing."""

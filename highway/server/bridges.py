@@ -18,6 +18,7 @@ from highway.sinks.influxdb import InfluxdbTarget
 from highway.sinks.notify import NotifySink
 from highway.sinks.parquet import ParquetSink
 from highway.sinks.postgresql import PostgresqlTarget
+from highway.sinks.urls import Urls
 
 logger = logging.getLogger("highway.bridge")
 
@@ -28,6 +29,8 @@ class Bridges:
     def __init__(self, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
         """`data_name` is a short name for the stored data of the broker. An isolated broker starts none of them."""
         self.by_name: dict[str, Forwarder] = {}
+        # Of all `notify` sinks, also of those that another node runs: each node tells its own troubles.
+        self.urls: dict[str, Urls] = {}
         self._broker = broker
         self._tasks = broker.core.tasks
         self._data_name = data_name
@@ -47,7 +50,21 @@ class Bridges:
             if sections:
                 logger.info("not started because of --isolated: %s", ", ".join(sections))
             return
-        await self._apply(sections)
+        async with self._changing:
+            replaced = self._open_urls(sinks)
+        try:
+            await self._apply(sections)
+        finally:
+            await asyncio.gather(*(urls.close() for urls in replaced))
+
+    def _open_urls(self, sinks: Mapping[str, SinkSection]) -> list[Urls]:
+        """Give each new or changed `notify` sink its URLs, and return those that are no longer wanted."""
+        changed = [name for name, urls in self.urls.items() if sinks.get(name) != urls.section]
+        replaced = [self.urls.pop(name) for name in changed]
+        for name, section in sinks.items():
+            if section.notify is not None and name not in self.urls:
+                self.urls[name] = Urls(self._tasks, name, section)
+        return replaced
 
     async def _apply(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
         async with self._changing:
@@ -71,7 +88,7 @@ class Bridges:
         if section.parquet is not None:
             return ParquetSink(self._broker, name, section, client_id)
         if section.notify is not None:
-            return NotifySink(self._broker, name, section, client_id)
+            return NotifySink(self._broker, name, section, client_id, self.urls[name])
         if section.http is not None:
             return DatabaseSink(self._broker, name, section, client_id, HttpTarget(section))
         if section.influxdb is not None:

@@ -31,6 +31,7 @@ from .garbage_collector import Collector
 from .lifecycle import serving
 from .limits import max_mqtt_connections
 from .systemd import SystemdNotifier
+from .troubles import Troubles
 
 logger = logging.getLogger("highway.server")
 
@@ -60,12 +61,13 @@ def run(settings: Settings, source: Source) -> int:
     log_handler.install()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     _raise_open_file_limit(settings.broker.max_connections)
+    troubles = Troubles()
     while True:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the broker can reload its files, which it has just read
         gc.disable()  # until the broker is ready: loading many sessions makes many objects, and hardly any garbage
         try:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                code, settings = runner.run(_serve(settings, source, log_handler))
+                code, settings = runner.run(_serve(settings, source, log_handler, troubles))
         finally:
             gc.enable()
         if code != _JOIN_AGAIN:
@@ -127,7 +129,9 @@ class _Stop:
         self.requested.set()
 
 
-async def _serve(settings: Settings, source: Source, log_handler: LogHandler) -> tuple[int, Settings]:
+async def _serve(
+    settings: Settings, source: Source, log_handler: LogHandler, troubles: Troubles
+) -> tuple[int, Settings]:
     """Run one broker; return the exit code, and the settings with which it joins its cluster again."""
     loop = asyncio.get_running_loop()
     stop = _Stop()
@@ -142,7 +146,7 @@ async def _serve(settings: Settings, source: Source, log_handler: LogHandler) ->
     systemd = SystemdNotifier(os.environ)
     systemd.notify(f"EXTEND_TIMEOUT_USEC={MAX_START_S * 1_000_000}", f"STATUS=recovering {settings.data_dir}")
     try:
-        async with serving(settings, source, storage_failed, log_handler, handle_signals) as (reloader, _):
+        async with serving(settings, source, storage_failed, log_handler, handle_signals, troubles) as (reloader, _):
             broker = reloader.broker
             tasks = broker.core.tasks
             loop.add_signal_handler(signal.SIGHUP, reloader.schedule)

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from highway.alarms.monitor import Monitor
@@ -33,6 +33,7 @@ from .http.server import ADMIN_SOCKET, HttpServer
 from .listeners import Listeners
 from .reloader import Reloader, logs_with_messages
 from .retention_check import RetentionCheck
+from .troubles import Troubles, TroubleWatch
 
 logger = logging.getLogger("highway.server")
 
@@ -90,6 +91,27 @@ def _monitor_for(reloader: Reloader) -> Monitor:
     return monitor
 
 
+@dataclass
+class _Faults:
+    """Gets the faults of the storage, and calls `on_failure` for those after which the broker must stop."""
+
+    storage: Engine
+    topics: SharedTopics | None
+    on_failure: Callable[[StorageError], None]
+    is_expelled: bool = False
+
+    def __call__(self, error: StorageError) -> None:
+        logger.error("%s", error)
+        # Otherwise only one log has failed, and it recovers.
+        if isinstance(error, DiskFailedError) and self.storage.fault is error:
+            self.on_failure(error)
+        elif isinstance(error, NodeExpelledError):
+            self.is_expelled = True
+            # Otherwise it couldn't start again yet, and /readyz says why.
+            if self.topics is None or not self.topics.is_stopped:
+                self.on_failure(error)
+
+
 async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abort: Connections | None) -> None:
     """Close the parts of a broker, the storage last. `to_abort` are the connections of an expelled node."""
     reloader.listeners.close()
@@ -113,11 +135,13 @@ async def serving(
     on_failure: Callable[[StorageError], None],
     log_handler: LogHandler | None = None,
     on_open: Callable[[], None] = lambda: None,
+    troubles: Troubles | None = None,
 ) -> AsyncIterator[tuple[Reloader, HttpServer]]:
     """Serve clients during the block. Raises HighwayError if the broker can't start.
 
     `on_failure` is called when the broker must stop: its disk has failed, or its cluster has expelled it. `on_open` is
-    called when the storage is open, so that from then on only an orderly end closes it.
+    called when the storage is open, so that from then on only an orderly end closes it. `troubles` are those of the
+    broker that this one replaces in the same process.
     """
     loop, clock, plugin_seconds = asyncio.get_running_loop(), SystemClock(), Histogram()
     announce = logger.info if log_handler is None else log_handler.announce
@@ -132,19 +156,7 @@ async def serving(
         raise
     settings = settings if topics is None else topics.at_start
     _warn_of_unnamed_logs(storage, settings)
-    is_expelled = False
-
-    def storage_failed(error: StorageError) -> None:
-        nonlocal is_expelled
-        logger.error("%s", error)
-        if isinstance(error, DiskFailedError) and storage.fault is error:  # else only one log failed, and it recovers
-            on_failure(error)
-        elif isinstance(error, NodeExpelledError):
-            is_expelled = True
-            if topics is None or not topics.is_stopped:  # else it couldn't start again yet, and /readyz says why
-                on_failure(error)
-
-    storage.on_fault = storage_failed
+    faults = storage.on_fault = _Faults(storage, topics, on_failure)
     on_open()
     authenticator = authenticator.with_users(StoredUsers(storage, clock))
     broker = _new_broker(settings, storage, clock, authenticator, generation)
@@ -165,8 +177,10 @@ async def serving(
     )
     monitor = _monitor_for(reloader)
     http = _http_server_for(storage)(reloader, monitor, loop, announce)
+    watch = TroubleWatch(reloader, troubles or Troubles())
     try:
         await bridges.configure(settings.file.bridges, settings.file.sinks)
+        watch.start()
         (await listeners.open(settings.file.listeners, anonymous=settings.auth.anonymous))()
         record_run(settings, source)  # not earlier, so that a start after a failed one repeats the warnings
         reloader.start()
@@ -175,4 +189,5 @@ async def serving(
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
         yield reloader, http
     finally:
-        await _close(reloader, http, monitor, connections if is_expelled else None)
+        watch.close()
+        await _close(reloader, http, monitor, connections if faults.is_expelled else None)

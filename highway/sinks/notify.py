@@ -21,7 +21,7 @@ from highway.stored_keys import FORWARDING_REFUSALS
 
 from .sentences import Sentence, Summary, sentence_of
 from .sink import Sink
-from .urls import FailingUrl, Url, Urls
+from .urls import Url, Urls
 
 QUIET_S = 1.5  # without a new message, so that a burst is over; the broker looks for silent sensors once a second
 
@@ -88,10 +88,11 @@ class _Recipient:
 class NotifySink(Sink):
     """Sends sentences and summaries to people."""
 
-    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str) -> None:
+    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, urls: Urls) -> None:
+        """The caller closes `urls`."""
         assert section.notify is not None
         super().__init__(broker, name, section, client_id, section.notify.urls.file)
-        self._urls = Urls(broker.core.tasks, name, section)
+        self._urls = urls
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
         self.max_lag_s += section.notify.pause[1] / 1000
         self._recipients: list[_Recipient] = []
@@ -100,26 +101,8 @@ class NotifySink(Sink):
         # By URL and log: the URL has got the messages below this offset.
         self._marks: dict[str, dict[str, int]] = json.loads(broker.core.storage.meta.get(self._marks_key) or "{}")
 
-    @property
-    def notifies_of_alarms(self) -> bool:
-        """Whether the topics of the sink name alarms, of this broker or of a gateway."""
-        return self._urls.notifies_of_alarms
-
-    @property
-    def failing_urls(self) -> list[FailingUrl]:
-        """The URLs that can't be loaded or whose last attempt has failed, and their file if it can't be read."""
-        return self._urls.failing
-
-    def tell(self, sentence: str, *, urgent: bool) -> None:
-        """Send a sentence from memory to all URLs, also while the sink is paused or can't read its logs."""
-        self._urls.tell(sentence, urgent=urgent)
-
     def refusal(self) -> str:
-        return "; ".join(failure.description for failure in self.failing_urls) or super().refusal()
-
-    async def close(self) -> None:
-        await super().close()
-        await self._urls.close()
+        return "; ".join(failure.description for failure in self._urls.failing) or super().refusal()
 
     def _sought(self, logs: list[str]) -> None:
         super()._sought(logs)

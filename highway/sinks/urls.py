@@ -28,6 +28,7 @@ from .sink import TargetError
 logger = logging.getLogger("highway.bridge")
 
 MAX_TOLD = 100  # sentences that wait; the oldest one is dropped
+LAST_ATTEMPT_S = 5.0  # how long they may delay a stop or a reload
 # In a topic filter for the alarms of this broker, or for those of a gateway below its prefix.
 _NAMES_ALARMS = re.compile(r"\$highway/(alarms/|\+/|#)")
 
@@ -100,7 +101,7 @@ class Urls:
         self.current: list[Url] = []  # replaced when the file changes
         self.notifies_of_alarms = any(map(_NAMES_ALARMS.search, section.topics))
         self._name = name
-        self._section = section
+        self.section = section
         self._notify = section.notify
         self._lines: dict[str, int] = {}  # of the file, by URL
         self._file_failure: FailingUrl | None = None
@@ -128,11 +129,31 @@ class Urls:
             self._has_urgent.set()
 
     async def close(self) -> None:
-        """Stop. Sentences that still wait are lost."""
-        tasks = [self._task, *self._tellers.values()]
-        for task in tasks:
+        """Stop, after a last attempt to send the sentences that wait: they may say why the broker stops."""
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        if self._told:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_ATTEMPT_S):
+                    await self._tell_once_more()
+        for task in self._tellers.values():
             task.cancel()
-        await asyncio.wait(tasks)
+        await asyncio.gather(*self._tellers.values(), return_exceptions=True)
+
+    async def _tell_once_more(self) -> None:
+        async def tell(url: Url) -> None:
+            if url in self._tellers:  # its attempt may lack the newest sentences
+                await asyncio.wait([self._tellers[url]])
+            if lacking := self._lacking(url):
+                await self._send(url, lacking)
+
+        if not self.current:  # the broker has only just started
+            await self._follow_file()
+        name = f"sink {self._name}: telling"
+        await asyncio.gather(*(self._tasks.start(name, tell(url)) for url in self.current), return_exceptions=True)
+
+    def _lacking(self, url: Url) -> list[_Told]:
+        return [told for told in self._told if told.number > self._has_got[url.key]]
 
     async def _run(self) -> None:
         while True:
@@ -158,7 +179,7 @@ class Urls:
         if lines == self._lines:
             return
         unchanged = dict(zip(self._lines.items(), self.current, strict=True))
-        urls = [unchanged.get((url, line)) or Url(self._name, line, url, self._section) for url, line in lines.items()]
+        urls = [unchanged.get((url, line)) or Url(self._name, line, url, self.section) for url, line in lines.items()]
         for url in urls:
             if url not in self.current:
                 await url.load()
@@ -171,7 +192,7 @@ class Urls:
         while self._told and self._told[0].number <= min(self._has_got.values(), default=0):
             self._told.popleft()
         for url in self.current:
-            lacking = [told for told in self._told if told.number > self._has_got[url.key]]
+            lacking = self._lacking(url)
             if lacking and url not in self._tellers and time.monotonic() >= url.retry_at:
                 self._tellers[url] = self._tasks.start(f"sink {self._name}: telling", self._send(url, lacking))
 

@@ -17,6 +17,8 @@ from tests.harness import packets
 from tests.harness.broker_process import wait_until
 from tests.harness.log_reader import read_log
 from tests.harness.raw_client import PUBACK, RawClient, close_all
+from tests.sinks.conftest import secret_file
+from tests.sinks.servers import WebServer
 
 MIB = 1024 * 1024
 DISK_BYTES = 64 * MIB
@@ -148,6 +150,21 @@ def test_a_broker_starts_on_a_full_disk_and_serves_readers(disk: LoopDisk, broke
         wait_until(filler.publish, what=f"publishing to {filler.topic}")
     broker.restart()
     check_all_stored(broker, fillers)
+
+
+def test_a_broker_that_starts_on_a_full_disk_tells_a_person(tmp_path: Path, disk: LoopDisk) -> None:
+    with WebServer() as web:
+        urls = secret_file(tmp_path / "urls", f"json://{web.address}/")
+        sinks = {"phone": {"topics": ["$highway/alarms/#"], "notify": {"urls": urls, "only": "urgent"}}}
+        broker = CrashBroker(tmp_path, data=disk.mount_point / "data", topics=ENTRIES, sinks=sinks).start()
+        assert broker.stop() == 0
+        (broker.data / "RESERVE").unlink()
+        with contextlib.suppress(OSError), (disk.mount_point / "rest").open("wb", buffering=0) as rest:
+            while True:
+                rest.write(bytes(4096))
+        with broker:
+            wait_until(lambda: web.taken)
+    assert [b"The broker is read-only" in request.body for request in web.taken] == [True]
 
 
 def test_retention_runs_at_once_when_the_disk_is_full(tmp_path: Path, disk: LoopDisk) -> None:

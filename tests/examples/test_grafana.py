@@ -35,6 +35,7 @@ NOT_SHOWN = {
     "retention_deleted_bytes_total",
     "scrubbed_bytes_total",
     "segments",
+    "task_failures_total",  # failing_tasks has the rule
 }
 NOT_SHOWN |= {"nats_reconnects_total", "plugin_decision_seconds", "bridge_lag_records", "bridge_messages_total"}
 

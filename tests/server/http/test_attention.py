@@ -36,9 +36,14 @@ def harness(tmp_path: Path) -> Iterator[BrokerHarness]:
 def server(failure: ReloadFailure | None = None, files: Sequence[ExpiringFile] = (), **bridges: object) -> Reloader:
     """What the list of problems asks the server about."""
     parts = SimpleNamespace(
-        failure=failure, shared_topics=None, expiring_files=lambda: files, bridges=SimpleNamespace(by_name=bridges)
+        failure=failure,
+        shared_topics=None,
+        expiring_files=lambda: files,
+        bridges=SimpleNamespace(by_name=bridges, urls={}),
     )
     parts.settings = SimpleNamespace(file=SimpleNamespace(topics=[]))
+    parts.histories = SimpleNamespace(problems=list)
+    parts.hidden_users = SimpleNamespace(warning=str)
     return cast("Reloader", parts)
 
 
@@ -82,8 +87,8 @@ def test_a_bridge_far_behind_is_reported(
     harness: BrokerHarness, seconds: float, expected: list[tuple[str, str]]
 ) -> None:
     lag = {"lag_records": 1200, "lag_seconds": seconds, "max_lag_s": 60.0}
-    bridge = SimpleNamespace(kind="bridge", name="up", state="waiting", error="connection refused", **lag)
-    bridge.set_aside = 0
+    bridge = SimpleNamespace(kind="bridge", name="up", state="connecting", error="", **lag)
+    bridge.set_aside, bridge.title, bridge.is_failing = 0, "bridge up", False
     assert kinds(harness.broker, server(up=bridge)) == expected
     bridge.set_aside = 3
     assert kinds(harness.broker, server(up=bridge)) == [*expected, ("warning", "bridge")]

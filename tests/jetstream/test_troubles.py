@@ -1,0 +1,37 @@
+"""Each node tells of its own trouble, also without its NATS servers."""
+
+import json
+from contextlib import ExitStack
+
+from highway import Broker
+from tests.harness import packets
+from tests.harness.broker_process import wait_until
+from tests.harness.raw_client import RawClient
+from tests.jetstream.test_nodes import storage_of
+from tests.server.test_troubles import notify
+from tests.sinks.mail_server import IGNORE_PGPY
+from tests.sinks.servers import WebServer
+
+pytestmark = IGNORE_PGPY
+
+
+def test_each_node_tells_of_an_outage_and_its_end_although_only_one_runs_the_sink(server, tmp_path, monkeypatch):
+    monkeypatch.setattr("highway.server.troubles.LOOK_S", 0.05)
+    monkeypatch.setattr("highway.server.troubles.CALM_S", (0.2,))
+    monkeypatch.setattr("highway.server.findings.OUTAGE_FOR_S", 0)
+
+    def senders_of(words):
+        texts = [json.loads(request.body)["message"] for request in web.taken]
+        return [line.partition(": ")[0] for text in texts for line in text.splitlines() if words in line]
+
+    with WebServer() as web, ExitStack() as running:
+        config = {"storage": storage_of(server), "sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}
+        nodes = [running.enter_context(Broker(config)) for _ in range(2)]
+        sensors = [running.enter_context(RawClient.connected(node.port, f"sensor{node.port}")) for node in nodes]
+        server.stop()
+        for sensor in sensors:
+            sensor.send(packets.publish("cold/box", b"-20"))
+        wait_until(lambda: len(senders_of("No message is acknowledged")) == 2)
+        server.start()
+        wait_until(lambda: len(senders_of("accepts messages again")) == 2)
+    assert len(set(senders_of("accepts messages again"))) == 2

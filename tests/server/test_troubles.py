@@ -1,0 +1,193 @@
+"""The broker tells of its own trouble: first the rules alone, then a broker without an HTTP port that nobody asks."""
+
+import errno
+import json
+import os
+import random
+import socket
+from collections import defaultdict
+from itertools import pairwise
+
+import pytest
+
+from highway import Broker
+from highway.errors import DiskFailedError
+from highway.server.findings import ERROR, FAILED_FOR_S, WARNING, Finding
+from highway.server.troubles import CALM_S, FORGET_S, LOOK_S, Troubles
+from tests.harness import packets
+from tests.harness.broker_process import free_port, wait_until
+from tests.harness.http import request
+from tests.harness.raw_client import RawClient
+from tests.sinks.conftest import secret_file
+from tests.sinks.mail_server import IGNORE_PGPY
+from tests.sinks.servers import WebServer
+
+pytestmark = IGNORE_PGPY
+
+RUNS = int(os.environ.get("HIGHWAY_TROUBLE_RUNS", "10"))
+FULL = Finding(ERROR, "read-only", "full", "disk", "free", is_urgent=True)
+DOWN = Finding(WARNING, "bridge", "down", "bridge", "up", patience_s=FAILED_FOR_S)
+
+
+class Phone(list):
+    def tell(self, sentence, *, urgent):
+        self.append(sentence.removeprefix("here: ") + "!" * urgent)
+
+
+class Looks:
+    def __init__(self):
+        self.troubles, self.now = Troubles(), 0.0
+        self.phones = defaultdict(Phone, first=Phone())
+
+    def during(self, seconds, *found):
+        """Return what the first phone gets."""
+        before = len(self.phones["first"])
+        for _ in range(round(seconds / LOOK_S)):
+            self.troubles.update(found, self.phones, self.now, "here")
+            self.now += LOOK_S
+        return self.phones["first"][before:]
+
+
+def test_a_trouble_is_told_at_its_beginning_and_at_its_end():
+    looks = Looks()
+    assert looks.during(LOOK_S, FULL) == ["full!"]
+    assert looks.during(3600, FULL._replace(text="still full")) == []
+    assert looks.during(3600) == ["free, after 1h!"]
+
+
+def test_a_short_failure_is_not_told_but_one_with_short_breaks_is():
+    looks = Looks()
+    assert looks.during(FAILED_FOR_S, DOWN) + looks.during(60) == []
+    told = [looks.during(30, DOWN) + looks.during(LOOK_S) for _ in range(6)]
+    assert told == [[], [], [], [], [], ["down"]]
+
+
+def test_a_warning_that_becomes_an_error_is_told_again():
+    looks, ending = Looks(), Finding(WARNING, "certificate", "expires", "file", "renewed")
+    assert looks.during(60, ending) == ["expires"]
+    assert looks.during(60, ending._replace(level=ERROR, text="has expired")) == ["has expired"]
+    assert looks.during(60) == ["renewed, after 2m"]
+
+
+def test_a_new_sink_learns_what_is_open_and_gets_no_end_without_a_beginning():
+    looks = Looks()
+    looks.during(30, FULL)
+    second = looks.phones["second"]
+    looks.during(30, FULL)
+    third = looks.phones["third"]
+    looks.during(60)
+    assert (second, third) == (["full!", "free, after 1m!"], [])
+
+
+@pytest.mark.parametrize("seed", range(RUNS))
+def test_a_flapping_trouble_causes_no_flood_and_never_looks_over_while_it_lasts(seed):
+    generator, looks = random.Random(seed), Looks()
+    longest_s = generator.choice([20, 200, 2000, 10_000])
+    ends = []
+    while looks.now < 86_400:
+        looks.during(generator.uniform(LOOK_S, longest_s), FULL)
+        assert looks.phones["first"][-1] == "full!"
+        if looks.during(generator.uniform(LOOK_S, longest_s)):
+            ends.append(looks.now)
+    looks.during(CALM_S[-1] + 2 * LOOK_S)
+    words = [sentence[:4] for sentence in looks.phones["first"]]
+    assert words == ["full", "free"] * (len(words) // 2)
+    assert all(after - before >= CALM_S[-1] for before, after in pairwise(ends[1:]))
+    looks.during(FORGET_S)
+    assert len(looks.during(LOOK_S, FULL) + looks.during(CALM_S[0] + LOOK_S)) == 2
+
+
+# A running broker.
+
+
+@pytest.fixture
+def web(monkeypatch):
+    monkeypatch.setattr("highway.server.troubles.LOOK_S", 0.05)
+    monkeypatch.setattr("highway.server.troubles.CALM_S", (0.2, 600))
+    with WebServer() as server:
+        yield server
+
+
+def notify(folder, web, *paths, topics=("$highway/alarms/#",), **settings):
+    urls = secret_file(folder / paths[0], "\n".join(f"json://{web.address}/{path}" for path in paths))
+    return {"topics": list(topics), "backoff": "100ms", "notify": {"urls": urls, "pause": "100ms", **settings}}
+
+
+def told(web, path):
+    texts = [json.loads(one.body)["message"].replace("\u200b", "") for one in web.taken if one.path == f"/{path}"]
+    return [line.removeprefix(f"{socket.gethostname()}: ") for text in texts for line in text.splitlines()]
+
+
+def test_failures_reach_the_other_urls_and_status_shows_them_without_a_backlog(
+    tmp_path, web, monkeypatch, task_failures
+):
+    def fail(*_):
+        raise RuntimeError("a secret")
+
+    monkeypatch.setattr("highway.server.findings.FAILED_FOR_S", 0.2)
+    monkeypatch.setattr("highway.alarms.silence.watch.DeviceWatch._run", fail)
+    web.answer = lambda asked: (503 if asked.path == "/dead" else 200, {})
+    sinks = {
+        "mail": notify(tmp_path, web, "mail", "dead"),
+        "night": notify(tmp_path, web, "night", only="urgent"),
+        "door": notify(tmp_path, web, "door", topics=["door/#"]),
+    }
+    port = free_port()
+    bridges = {"up": {"addresses": [f"127.0.0.1:{port}"], "topics": ["plant/# out 1"], "backoff": "100ms"}}
+    with Broker({"sinks": sinks, "bridges": bridges}) as broker:
+        wait_until(lambda: len(told(web, "mail")) == 3)
+        bridge, url, task = sorted(told(web, "mail"))
+        assert bridge.startswith("Bridge up is not connected: ")
+        assert url.startswith("Sink mail: line 2 (json): ")
+        assert task.startswith("The task 'watch the devices' has failed with an internal error (RuntimeError)")
+        shown = [item["text"] for item in request(broker.data_dir / "admin.sock", "/api/v1/status").json()["attention"]]
+        assert sorted(shown)[:2] == [bridge, url]
+        assert len(shown) == 3
+
+        web.answer = lambda _: (200, {})
+        with Broker({"listeners": {"local": {"port": port}}}):
+            wait_until(lambda: len(told(web, "dead")) == len(told(web, "mail")) == 5)
+    ends = sorted(sentence.partition(", after ")[0] for sentence in told(web, "mail")[3:5])
+    assert ends == ["Bridge up no longer fails", "Sink mail: line 2 (json) no longer fails"]
+    assert told(web, "dead")[:5] == told(web, "mail")[:5]
+    assert told(web, "night") == told(web, "door") == []
+    assert "secret" not in "".join(told(web, "mail"))
+    assert {name for name, _ in task_failures} == {"watch the devices"}
+    task_failures.clear()
+
+
+def failing_with(number):
+    def fail(*_, **__):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def publish(broker):
+    with RawClient.connected(broker.port, "sensor") as sensor:
+        sensor.send(packets.publish("cold/box", b"-20"))
+
+
+def test_a_full_disk_is_urgent_and_so_is_its_end(tmp_path, web, monkeypatch):
+    monkeypatch.setattr("highway.storage.maintenance.full_disk._PROBE_S", 0.05)
+    with Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}) as broker:
+        with monkeypatch.context() as disk:
+            disk.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.ENOSPC))
+            publish(broker)
+            wait_until(lambda: told(web, "night"))
+        wait_until(lambda: len(told(web, "night")) == 2)
+    beginning, end = told(web, "night")
+    assert beginning.startswith("The broker is read-only, so it accepts no messages and raises no alarms: ")
+    assert end.startswith("The broker accepts messages again, after ")
+
+
+def test_a_broker_whose_disk_fails_says_so_before_it_stops(tmp_path, web, monkeypatch):
+    monkeypatch.setattr("highway.server.troubles.LOOK_S", 3600)
+    broker = Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}).__enter__()
+    monkeypatch.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.EIO))
+    publish(broker)
+    wait_until(broker._run.ended.done)
+    with pytest.raises(DiskFailedError):
+        broker.__exit__()
+    (sentence,) = told(web, "night")
+    assert sentence.startswith("The broker has to stop, so it accepts no messages")
