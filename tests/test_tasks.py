@@ -189,19 +189,32 @@ def test_each_repeated_task_is_shown_and_goes_on_while_the_broker_stays_ready(mo
         assert f"internal error in the task '{name}'" in caplog.text
 
 
-def test_single_tasks_and_callbacks_are_shown_but_not_at_another_broker(monkeypatch):
+def fail_once_in_another(healthy):
+    """Return a `_measure_disk` that fails at the first sample of any other broker."""
+    failed = []
+
+    def measure(sampler, _):
+        if sampler._reloader.settings.data_dir != healthy.data_dir and not failed:
+            failed.append(sampler)
+            fail()
+
+    return measure
+
+
+def test_single_tasks_threads_and_callbacks_are_shown_but_not_at_another_broker(monkeypatch):
     async def fail_later(*_):
         fail()
 
     with Broker({"http": {"port": 0}}) as healthy, monkeypatch.context() as patch:
         get(healthy, "/api/v1/devices")  # it has loaded its own
         patch.setattr("highway.alarms.silence.watch.read_devices", fail)
+        patch.setattr("highway.server.http.sampler.Sampler._measure_disk", fail_once_in_another(healthy))
         patch.setattr("highway.server.http.tree._Reader._run", fail_later)
         patch.setattr("highway.broker.broker.MEMBERS_RETURN_S", 0)
         patch.setattr("highway.broker.connections.all_sessions.Sessions.relieve_absent_members", fail)
         with Broker({"http": {"port": 0}}) as broker:
             get(broker, "/api/v1/tree")
-            wait_for_failures(broker, ["load the devices", "topic tree", CALLBACKS], at_least=1)
+            wait_for_failures(broker, ["load the devices", "topic tree", "measure the disk", CALLBACKS], at_least=1)
             patch.undo()
             assert get(broker, "/api/v1/devices"), "the list is loaded again"
         assert get(healthy, "/readyz") == "ready\n"

@@ -35,3 +35,20 @@ def test_each_node_tells_of_an_outage_and_its_end_although_only_one_runs_the_sin
         server.start()
         wait_until(lambda: len(senders_of("accepts messages again")) == 2)
     assert len(set(senders_of("accepts messages again"))) == 2
+
+
+def test_the_tasks_of_a_node_start_again(server, monkeypatch, task_failures):
+    planted = {
+        "connection to the NATS servers": "highway.jetstream.connection.Connection._watch",
+        "retention": "highway.jetstream.retention.Reaper._check_regularly",
+        "watch the lease": "highway.broker.cluster.node.ClusterPeers._tick",
+        "watch the topics of the cluster": "highway.server.reloader.Reloader._watch_cluster",
+        "counters of the nodes": "highway.server.http.nodes.OtherNodes.keep_counting",
+    }
+    monkeypatch.setattr("highway.tasks.FIRST_PAUSE_S", 0.05)
+    for target in planted.values():
+        monkeypatch.setattr(target, lambda *_: 1 / 0)
+    with Broker({"storage": storage_of(server)}):
+        wait_until(lambda: all([name for name, _ in task_failures].count(one) > 1 for one in planted))
+    assert {name for name, _ in task_failures} == set(planted)
+    task_failures.clear()

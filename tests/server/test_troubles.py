@@ -181,6 +181,22 @@ def test_a_full_disk_is_urgent_and_so_is_its_end(tmp_path, web, monkeypatch):
     assert end.startswith("The broker accepts messages again, after ")
 
 
+def test_an_error_in_the_wait_for_disk_space_does_not_leave_the_broker_read_only(
+    tmp_path, web, monkeypatch, task_failures
+):
+    monkeypatch.setattr("highway.storage.maintenance.full_disk._PROBE_S", 0.05)
+    monkeypatch.setattr("highway.tasks.FIRST_PAUSE_S", 0.05)
+    with Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}) as broker:
+        with monkeypatch.context() as disk:
+            disk.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.ENOSPC))
+            disk.setattr("highway.storage.maintenance.full_disk.SpaceGuard._try", None)
+            publish(broker)
+            wait_until(lambda: len(task_failures) > 1)
+        wait_until(lambda: "accepts messages again" in "".join(told(web, "night")))
+    assert {name for name, _ in task_failures} == {"wait for disk space"}
+    task_failures.clear()
+
+
 def test_a_broker_whose_disk_fails_says_so_before_it_stops(tmp_path, web, monkeypatch):
     monkeypatch.setattr("highway.server.troubles.LOOK_S", 3600)
     broker = Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}).__enter__()
