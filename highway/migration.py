@@ -19,8 +19,10 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
+from highway.broker.history_logs import is_history_log
 from highway.callbacks import batch_at, result_of
 from highway.clock import SystemClock
+from highway.config.history import FRAME_BYTES
 from highway.errors import StorageError, TargetNotEmptyError
 from highway.server.engines import (
     MIGRATION,
@@ -170,13 +172,17 @@ async def _open_to_write(settings: Settings, names: Iterable[str]) -> AsyncItera
     """Open the target, with logs that delete nothing."""
     # After a kill, only logs with SAFE of the embedded engine continue directly after their last message.
     durability = Durability.SAFE if settings.storage.engine == "embedded" else Durability.BALANCED
-    logs = tuple(LogSettings(name, durability, retention_ms=None) for name in names)
+    logs = tuple(LogSettings(name, durability, retention_ms=None, flush_bytes=_frame_bytes(name)) for name in names)
     unlimited = replace(settings, logs=logs, storage=replace(settings.storage, max_bytes=None))
     engine = await open_storage(unlimited, asyncio.get_running_loop(), SystemClock())
     try:
         yield engine
     finally:
         await close_storage(engine)
+
+
+def _frame_bytes(log: str) -> int:
+    return FRAME_BYTES if is_history_log(log) else LogSettings(log).flush_bytes
 
 
 # Checks before anything is copied.
@@ -243,13 +249,13 @@ async def _read(engine: Engine, log: Log, offset: int, last_ms: int = 0) -> Asyn
         offset = found.end_offset
 
 
-def _batches(part: Columns) -> Iterator[RecordBatch]:
+def _batches(part: Columns, max_bytes: int) -> Iterator[RecordBatch]:
     """Encode messages. Those of a batch have consecutive offsets."""
     encoded: list[bytes] = []
     base = base_ms = last_ms = size = 0
     for offset, flags, time_ms, topic, properties, payload in zip(*part, strict=True):
         length = len(topic) + len(properties) + len(payload)
-        is_full = size + length > _BATCH_BYTES or len(encoded) == FRAME_RECORDS or time_ms - base_ms > MAX_DELTA_MS
+        is_full = size + length > max_bytes or len(encoded) == FRAME_RECORDS or time_ms - base_ms > MAX_DELTA_MS
         if encoded and (is_full or offset != base + len(encoded)):
             yield RecordBatch(base, len(encoded), base_ms, last_ms, b"".join(encoded))
             encoded = []
@@ -273,10 +279,11 @@ async def _copy_logs(old: Engine, new: Engine, show: Show, floors: Mapping[str, 
         for name, log in old.logs.items()
     }
     with show("copied", sum(max(0, log.high_watermark - starts[name]) for name, log in old.logs.items())) as advance:
-        for name, log in old.logs.items():
-            copy = new.logs[name]
+        # Histories come last. In a running cluster, they then have all that retention has deleted during the copy.
+        for name in sorted(old.logs, key=is_history_log):
+            log, copy = old.logs[name], new.logs[name]
             async for part in _read(old, log, starts[name], copy.last_ms):
-                for batch in _batches(part):
+                for batch in _batches(part, min(_BATCH_BYTES, copy.settings.flush_bytes)):
                     copy.append_batch(batch)
                 advance(len(part.offsets))
                 if new.is_behind:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from highway.broker.history_logs import is_history_log
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import (
     choose_data_directory,
@@ -18,6 +19,7 @@ from highway.cli.config_search import (
     warn_of_other_file,
 )
 from highway.cli.exits import CommandError, Exit
+from highway.cli.history_sizes import history_sizes
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, remark, wants_json
 from highway.cli.reload import print_plan
@@ -58,7 +60,8 @@ def check(file: Path | None, config_file: Path | None) -> int:
     """Check FILE, and print every problem as `file:line:column: key: what is wrong`.
 
     This also checks the files that it names: topic entries, conf.d/, passwords, certificates. Warnings are about
-    settings that are valid but probably a mistake, such as a topic entry that never applies.
+    settings that are valid but probably a mistake, such as a topic entry that never applies. For an entry with
+    `history`, it estimates the size.
     """
     try:
         source = _find(file, config_file)
@@ -73,11 +76,12 @@ def check(file: Path | None, config_file: Path | None) -> int:
     for warning in settings.warnings:
         remark(f"warning: {warning}")
     addresses = ", ".join(item.address for item in settings.file.listeners.values())
-    logs = ", ".join(log.name for log in settings.logs)
+    logs = ", ".join(log.name for log in settings.logs if not is_history_log(log.name))
     text = f"{source.path or 'built-in configuration'}: valid; listens on {addresses}; logs: {logs or 'none'}"
-    print_object(
-        {"valid": True, "problems": [], "warnings": settings.warnings}, [text, describe_unmatched(settings.file)]
-    )
+    fields: dict[str, object] = {"valid": True, "problems": [], "warnings": settings.warnings}
+    if sizes := history_sizes(settings):
+        fields["history"] = [one._asdict() for one in sizes]
+    print_object(fields, [text, describe_unmatched(settings.file), *map(str, sizes)])
     return Exit.SUCCESS
 
 

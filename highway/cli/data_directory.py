@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from highway.broker.extensions.replay_requests import From, FromKind
+from highway.broker.history_logs import is_history_log, message_log_of
 from highway.cli.admin_socket import WHERE, listed, missing_log_hint
 from highway.cli.cluster_copy import cluster_of
 from highway.cli.exits import CommandError, Exit
@@ -58,7 +59,8 @@ def view_of(directory: Path, logs: Sequence[str]) -> DirectoryView:
 
 def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tuple[str, str | None]:
     """Return the log and the topic filter that LOG|TOPIC and --topic mean. Raises ClickException without one log."""
-    logs = view.logs
+    # A history has the same topics as its log, but no messages.
+    logs = {log: stored for log, stored in view.logs.items() if log == name or not is_history_log(log)}
     if not is_topic(name, logs, topic_filter):
         return name, topic_filter
     lost: dict[str, list[Lost]] = {log: [] for log in logs}
@@ -69,6 +71,13 @@ def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tupl
     if len(holding) > 1:
         raise several_logs(name, holding, "this command reads one, and `highway query` reads all")
     return holding[0], name
+
+
+def refuse_history(name: str) -> None:
+    """Raise CommandError if a log holds a history, for a command that needs messages."""
+    if is_history_log(name):
+        advice = f"`highway query --log {message_log_of(name)}` reads them"
+        raise CommandError(f"{name} has blocks of readings, and no messages; {advice}", Exit.USAGE)
 
 
 def _has_topic(log: RecoveredLog, topic_filter: str, on_lost: Callable[[Lost], None]) -> bool:

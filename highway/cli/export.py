@@ -17,7 +17,14 @@ from highway.broker.extensions.replay_requests import FromKind
 from highway.broker.message import without_publisher
 from highway.cli.cluster_copy import readable_directory
 from highway.cli.config_search import broker_options
-from highway.cli.data_directory import choose_log, offsets_between, selected_messages, view_of, warn_of_missing_offsets
+from highway.cli.data_directory import (
+    choose_log,
+    offsets_between,
+    refuse_history,
+    selected_messages,
+    view_of,
+    warn_of_missing_offsets,
+)
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import log_or_topic_argument
 from highway.cli.output import json_option, print_object, progress, remark, wants_json
@@ -139,6 +146,7 @@ def export(
     if form == "parquet" and partial is None:
         raise click.UsageError("parquet can't go to standard output: name a file with -o")
     data_dir = options.pop("data_dir")
+    refuse_history(options["log"])
     view = _view_of_any_engine(data_dir, options["log"], options["start"])
     options["log"], options["topic"] = choose_log(view, options["log"], options["topic"])
     description = descriptions_of(data_dir).get(entry_of(options["log"]), UNDESCRIBED)

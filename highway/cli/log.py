@@ -7,12 +7,14 @@ from typing import Any
 
 import click
 
+from highway.broker.history_logs import history_log_of
 from highway.cli.config_search import broker_options
 from highway.cli.data_directory import (
     check_directory,
     choose_log,
     finding_fields,
     finding_lines,
+    refuse_history,
     stale_lines,
     verification_fields,
     view_of,
@@ -21,7 +23,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.export import export_records, range_options
 from highway.cli.inspect import inspect
 from highway.cli.nouns import Noun
-from highway.cli.output import json_option, number, print_object, print_objects, progress, wants_json
+from highway.cli.output import json_option, number, print_object, print_objects, progress, remark, wants_json
 from highway.cli.ownership import keeping_owner
 from highway.cli.status import topics
 from highway.cli.terminal import say, shown_data, shown_lines
@@ -219,8 +221,12 @@ def compact(names: tuple[str, ...], data_dir: Path, *, apply_it: bool) -> int:
     Without --apply nothing changes, and a broker may be running. With --apply, exit code 6 means that a broker has the
     directory open.
     """
-    check_directory(data_dir, names)
+    stored = view_of(data_dir, names).logs
     unique = list(dict.fromkeys(names))
+    for name in unique:
+        refuse_history(name)
+        if history_log_of(name) in stored:
+            remark(f"the history of log {name} stays, but won't get the deleted messages that it doesn't have yet")
     if not apply_it:
         found = offline_compaction.plan(data_dir, unique)
     else:

@@ -10,7 +10,7 @@ from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
-from highway.cli.output import json_option, number, print_objects, size
+from highway.cli.output import json_option, number, print_objects, remark, size
 from highway.cli.positions import POSITION
 from highway.cli.terminal import say
 
@@ -52,9 +52,14 @@ def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
 
     Without --apply, the command prints what it would delete and asks for confirmation; in a script it only prints. The
     offsets aren't used again: readers are notified of the gap.
+
+    The readings of the deleted messages stay in the history of LOG, if it has one. To delete old history, name the log
+    _history-LOG.
     """
     query = {"log": log, "before": before}
     planned = ask(data_dir, "GET", "retention", **query)
+    for history in (deletion["history"] for deletion in planned if "history" in deletion):
+        remark(f"their readings stay in the history; `highway retention trim {history}` deletes old history")
     if not planned or apply_it:
         done = ask(data_dir, "POST", "retention/trim", **query) if planned else []
         why = f"no segment ends before {before}, and the broker deletes only whole segments"

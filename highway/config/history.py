@@ -7,7 +7,7 @@ from highway.config.yaml_loader import Document
 from highway.storage.settings import DAY_MS, KIB, MIB, LogSettings
 
 DEFAULT_HISTORY_BYTES = 10 * 1024 * MIB
-_FRAME_BYTES = 16 * KIB  # a chart reads whole frames, and needs one block of each
+FRAME_BYTES = 16 * KIB  # a chart reads whole frames, and needs one block of each
 _SEGMENT_AGE_MS = 30 * DAY_MS  # with daily segments, reading a year takes four times as long
 _SEGMENTS_IN_LIMIT = 8  # so that the size limit takes a small part at a time
 
@@ -21,7 +21,7 @@ def history_settings(entry: TopicSection) -> LogSettings:
         retention_bytes=limit_bytes,
         segment_bytes=min(64 * MIB, limit_bytes // _SEGMENTS_IN_LIMIT),
         segment_age_ms=_SEGMENT_AGE_MS,
-        flush_bytes=_FRAME_BYTES,
+        flush_bytes=FRAME_BYTES,
         merges_frames=False,
         sync_interval_ms=entry.sync_interval,
         compression="none",  # each block is compressed already

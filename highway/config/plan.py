@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from highway.broker.history_logs import is_history_log, message_log_of
 from highway.broker.topic_tables import TopicMap
 from highway.config.access import HttpTokens
 from highway.config.schema import HttpSection, ListenerSection
@@ -130,11 +131,23 @@ class Plan:
         }
 
 
-def unnamed_logs_warning(names: Collection[str]) -> str:
-    """Return what to tell the operator about logs that hold messages and have no topic entry."""
+def unnamed_logs_warnings(names: Collection[str]) -> list[str]:
+    """Return what to tell the operator about logs that aren't empty, and have no topic entry or no `history`."""
+    histories = [message_log_of(name) for name in names if is_history_log(name)]
+    logs = [name for name in names if not is_history_log(name)]
+    warnings = []
+    if logs:
+        warnings.append(f"no topic entry for logs that hold messages: {_some(logs)}; is the list of topics complete?")
+    if histories:
+        warnings.append(
+            f"no `history` for logs that have one: {_some(histories)}; it is kept, but gets no new readings"
+        )
+    return warnings
+
+
+def _some(names: Collection[str]) -> str:
     more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
-    shown = ", ".join(sorted(names)[:_NAMES_SHOWN])
-    return f"no topic entry for logs that hold messages: {shown}{more}; is the list of topics complete?"
+    return ", ".join(sorted(names)[:_NAMES_SHOWN]) + more
 
 
 def weaker_logs(old: Settings, new: Settings) -> dict[str, LogSettings]:
@@ -182,7 +195,7 @@ def make_plan(
         *_token_changes(old.http_tokens, tokens),
     ]
     removed = {log.name for log in old.logs}.intersection(stored) - BUILT_IN_LOGS - {log.name for log in new.logs}
-    warnings = (*new.warnings, unnamed_logs_warning(removed)) if removed else new.warnings
+    warnings = (*new.warnings, *unnamed_logs_warnings(removed))
     if hidden_users := list(filter(new.auth.hides, stored_users)):
         warnings = (*warnings, new.auth.hidden_users_warning(hidden_users))
     return Plan(tuple(changes), (*warnings, *_credential_warnings(new)))
@@ -230,10 +243,17 @@ def _losses(
         if log.cleanup == "compact" and log.name in stored and log.name not in compacted:
             text = "compaction deletes stored messages that a newer one of their topic replaces"
             yield Change(f"topics.{log.name}", text, needs_consent=True, compacts=True)
+    with_history = {log.name for log in new.logs if log.is_held}
     for name, deletion in deletions.items():
         what = counted(deletion.segments, "segment") if deletion.segments else "what is in no segment yet"
+        key = f"topics.{name}"
         text = f"retention deletes {what}, offsets {deletion.from_offset}..{deletion.to_offset - 1}"
-        yield Change(f"topics.{name}", text, needs_consent=True, deletes=deletion)
+        if is_history_log(name):
+            key = f"topics.{message_log_of(name)}.history"
+            text = f"deletes the oldest readings, {counted(deletion.records, 'block')}"
+        elif name in with_history:
+            text += "; their readings stay in the history"
+        yield Change(key, text, needs_consent=True, deletes=deletion)
 
 
 def in_force(old: Settings, new: Settings) -> Settings:

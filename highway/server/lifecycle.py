@@ -13,7 +13,7 @@ from highway.broker.access.stored_users import StoredUsers
 from highway.clock import SystemClock
 from highway.config import Settings, Source
 from highway.config.last_run import descriptions_after, descriptions_of, record_run
-from highway.config.plan import unnamed_logs_warning
+from highway.config.plan import unnamed_logs_warnings
 from highway.config.topic_entries import BUILT_IN_LOGS
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
 from highway.history.histories import Histories
@@ -41,8 +41,8 @@ logger = logging.getLogger("highway.server")
 def _warn_of_unnamed_logs(storage: Engine, settings: Settings) -> None:
     """Warn of stored logs without a topic entry: the list of topics may be incomplete by mistake."""
     unnamed = logs_with_messages(storage) - BUILT_IN_LOGS - {log.name for log in settings.logs}
-    if unnamed:
-        logger.warning("configuration: %s", unnamed_logs_warning(unnamed))
+    for warning in unnamed_logs_warnings(unnamed):
+        logger.warning("configuration: %s", warning)
 
 
 async def _open_checked(

@@ -10,6 +10,7 @@ import shutil
 from dataclasses import replace
 from functools import partial
 
+from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
 from highway.callbacks import result_of
 from highway.config import Settings, Source
 from highway.config.last_run import Kept, LastRun, read_last_run
@@ -107,16 +108,25 @@ async def _losses(storage: Engine, shortened: list[LogSettings]) -> str:
 
 
 def _by_log(counts: dict[str, int]) -> str:
-    return ", ".join(f"{counted(count, 'message')} of the log {name}" for name, count in counts.items() if count)
+    return ", ".join(_records_of(name, count) for name, count in counts.items() if count)
+
+
+def _records_of(log: str, count: int) -> str:
+    if is_history_log(log):
+        return f"{counted(count, 'block')} of readings in the history of the log {message_log_of(log)}"
+    return f"{counted(count, 'message')} of the log {log}"
 
 
 def size_limit_of(settings: Settings) -> int:
     """Return the bytes that the size limits together allow. Without `max_bytes`, logs without a limit don't count."""
-    total = sum((log.retention_bytes or 0) * (log.max_logs if log.per_topic else 1) for log in settings.logs)
+    # The default limit of a history says nothing about the size that the operator expects.
+    unchosen = {history_log_of(entry.log) for entry in settings.file.topics if entry.history_bytes is None}
+    logs = [replace(log, retention_bytes=None) if log.name in unchosen else log for log in settings.logs]
+    total = sum((log.retention_bytes or 0) * (log.max_logs if log.per_topic else 1) for log in logs)
     max_bytes = settings.storage.max_bytes
     if max_bytes is None:
         return total
-    return max_bytes if any(log.retention_bytes is None for log in settings.logs) else min(total, max_bytes)
+    return max_bytes if any(log.retention_bytes is None for log in logs) else min(total, max_bytes)
 
 
 def _warn_of_small_disk(settings: Settings) -> None:

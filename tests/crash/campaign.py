@@ -25,6 +25,7 @@ import click
 
 from tests.crash.crash_broker import CrashBroker
 from tests.crash.gateway import Gateway
+from tests.crash.history_ledger import ENTRY, HistoryLedger
 from tests.crash.loop_disk import LoopDisk, loop_disk_missing
 from tests.crash.persistent_subscriber import PersistentSubscriber
 from tests.harness.broker_process import BrokerProcess, wait_until
@@ -87,6 +88,7 @@ class Campaign:
     kind = ""
     windows: dict[str, float | None]
     at_risk: tuple[str, ...] = ()  # the modes that may lose messages in such a crash
+    has_history = False  # whether there is an entry with `history`, too
 
     def __init__(
         self, directory: Path, seed: int, *, data: Path | None = None, storage: dict[str, str] | None = None
@@ -96,7 +98,7 @@ class Campaign:
         self.broker = CrashBroker(
             directory,
             data=data,
-            topics=_topics(),
+            topics=[*_topics(), ENTRY] if self.has_history else _topics(),
             storage={**STORAGE, **(storage or {})},
         )
         self.mix: tuple[str, ...] = ()  # the modes with traffic in this cycle
@@ -110,6 +112,7 @@ class Campaign:
         ]
         self.gateway = Gateway("safe/gateway", window=self.random.choice((1, 4)))
         self.checkers["safe"].unchecked_topics.add(self.gateway.topic)
+        self.history = HistoryLedger()
         self.cycles = 0
         self.crashed_at = 0.0
         self._waited_s = 0.0  # how long the broker had no processor before that
@@ -140,6 +143,8 @@ class Campaign:
             self._run_until_lost(mode)
         self._check_whole_logs()
         self.broker.kill()
+        if self.has_history:
+            self.history.check(self.broker.data)
 
     def _run_until_lost(self, mode: str) -> None:
         """Repeat cycles until a crash lost messages of this mode. Otherwise the campaign would prove nothing about it."""
@@ -234,6 +239,8 @@ class Campaign:
             Publisher(self.broker.port, topic, self.checkers, window=1, limit=self.random.choice((1, 3, 30)))
             for topic in rare_topics
         ]
+        if self.has_history and "safe" in self.mix:
+            busy.append(Publisher(self.broker.port, f"history/{self.cycles % 3}", self.history, window=window))
         return busy + rare
 
     def before_traffic(self) -> None:
@@ -266,6 +273,7 @@ class Campaign:
             f"{sum(result.lost_too_early for result in results)} lost against a promise, "
             f"{sum(result.wrong for result in results)} wrong, "
             f"{sum(result.reused for result in results)} reused offsets, "
+            f"{self.history.in_blocks} readings in the history, "
             f"longest recovery {self.broker.longest_start:.2f} s"
         )
 
@@ -278,7 +286,7 @@ class Campaign:
     @property
     def faults(self) -> list[str]:
         """The descriptions of the first faults in each log."""
-        return [fault for checker in self.checkers.values() for fault in checker.result.faults]
+        return [fault for checker in self.checkers.values() for fault in checker.result.faults] + self.history.faults
 
 
 class KillCampaign(Campaign):
@@ -287,6 +295,7 @@ class KillCampaign(Campaign):
     kind = "kill -9"
     windows = {"safe": None, "balanced": None, "fast": FLUSH_SECONDS + SLACK_SECONDS}  # noqa: RUF012
     at_risk = ("fast",)
+    has_history = True
 
     def crash(self) -> None:
         self.broker.kill()
@@ -302,6 +311,7 @@ class PowerCutCampaign(Campaign):
         "fast": FLUSH_SECONDS + SYNC_SECONDS + SLACK_SECONDS,
     }
     at_risk = ("balanced", "fast")
+    has_history = True
 
     def __init__(self, directory: Path, seed: int, disk: LoopDisk) -> None:
         super().__init__(directory, seed, data=disk.mount_point / "data")

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import aclosing
+from functools import partial
 
 from highway.broker import Broker
 from highway.broker.descriptions import Description
@@ -62,6 +63,7 @@ class Site(StorageHarness):
 
     def start(self):
         self.open(self._logs())
+        self.scheduler.call_soon = partial(self.scheduler.call_later, 0)
         self.broker = Broker(self._broker_settings(), self.storage, self.scheduler, self.clock, EveryoneAuthenticator())
         self.histories = Histories(self.broker)
         self.histories.use_entries()
@@ -91,14 +93,25 @@ class Site(StorageHarness):
             await self.turns(1)
         return task.result()
 
-    async def look(self):
-        """Let the writer look for work, as it does each second, and do it."""
+    async def look(self, turns=60):
+        """Let the writer look for work, as it does each second, and do some."""
         self.histories.wake()
-        await self.turns(60)
+        await self.turns(turns)
+
+    async def until(self, is_done):
+        for _ in range(5000):
+            await self.look(turns=10)
+            if is_done():
+                return
+        raise AssertionError(self.state)
 
     async def write_all(self):
         await self.look()
-        await self.finish(self.histories.write_below(LOG, self.log(LOG).high_watermark))
+        writing = asyncio.ensure_future(self.histories.write_below(LOG, self.log(LOG).high_watermark))
+        await self.until(lambda: not self.state["lag_records"])
+        self.histories.wake()
+        await self.turns(10)
+        writing.cancel()
 
     @property
     def state(self):

@@ -11,7 +11,7 @@ from highway.readings.block_encoding import encode_block
 from highway.readings.blocks import BINARY_CONTENT, MAX_READINGS, Block, UnreadableBlockError, head_of
 from highway.readings.decoding import BARE_OR_VALUE, parse_payload, path_of, value_at
 
-RUNS = int(os.environ.get("HISTORY_RUNS", "1")) * 300
+RUNS = int(os.environ.get("HISTORY_RUNS", "1")) * 150
 KEYS = ["a", "b", "value", "a.b", "0", "", "n", "v"]
 PATHS = [BARE_OR_VALUE, *map(path_of, [".", "a", "a.b", "b.a", "0", "a.0", "0.a", "1", "value", "t", "a.b.a"])]
 

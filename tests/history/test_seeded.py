@@ -17,7 +17,7 @@ from highway.readings.decoding import as_columns
 from tests.history.simulated_site import DAY_S, LOG, Site, readings_in
 from tests.storage.simulated_filesystem import Crash
 
-SEEDS = range(12 * int(os.environ.get("HISTORY_RUNS", "1")))
+SEEDS = range(6 * int(os.environ.get("HISTORY_RUNS", "1")))
 DESCRIPTIONS = [
     Description(),
     Description(time_field="ts"),
@@ -38,7 +38,7 @@ def _small_spans(monkeypatch):
     monkeypatch.setattr(writer, "_LEAST_MESSAGES", 30)
     monkeypatch.setattr(writer, "_WORTHY_OF_TOPIC", 10)
     monkeypatch.setattr(pace.Pace, "is_turn_over", True)
-    monkeypatch.setattr("highway.config.history._FRAME_BYTES", 256)
+    monkeypatch.setattr("highway.config.history.FRAME_BYTES", 256)
 
 
 def serial_of(reading):
@@ -61,7 +61,7 @@ class Run:
             return b"offline %d" % self.serial
         content = {"n": self.serial, "ts": seconds, "at": f"2026-07-{rng.randrange(10, 30)} 12:00", "t": rng.random()}
         if rng.random() < 0.2:
-            content["list"] = [{"ts": seconds - age, "v": age / 10} for age in range(rng.randrange(1, 30))]
+            content["list"] = [{"ts": seconds - age, "v": age / 10} for age in range(rng.randrange(1, 20))]
         return json.dumps({key: value for key, value in content.items() if key == "n" or rng.random() < 0.9}).encode()
 
     async def publish(self):

@@ -10,11 +10,13 @@ from pathlib import Path
 
 from aiohttp import web
 
+from highway.broker.extensions.replay_requests import FromKind, parse_from
+from highway.broker.history_logs import history_log_of, is_history_log
 from highway.callbacks import result_of
 from highway.config.plan import Plan
 from highway.config.yaml_output import shown_tree
 from highway.errors import CertificateError, ConfigError, HighwayError, ReloadRefusedError
-from highway.storage import Deletion
+from highway.storage import Deletion, Log
 
 from .api import Api
 from .authorisation import require_unix_socket
@@ -67,8 +69,8 @@ async def retention(api: Api, request: web.Request) -> web.Response:
     """Return what retention, or a trim up to `before`, would delete now."""
     if "before" in request.query:
         return await _delete_before(api, request, dry_run=True)
-    names = [request.query["log"]] if "log" in request.query else [*api.broker.logs.feeds]
-    logs = [api.feed(name).log.settings for name in names]
+    names = [request.query["log"]] if "log" in request.query else [*api.broker.core.storage.logs]
+    logs = [_log_named(api, name).settings for name in names]
     found: dict[str, Deletion] = await result_of(partial(api.broker.core.storage.plan_retention, logs))
     return web.json_response([found[name]._asdict() for name in names if name in found])
 
@@ -86,12 +88,33 @@ async def trim(api: Api, request: web.Request) -> web.Response:
     return await _delete_before(api, request, dry_run=False)
 
 
+def _log_named(api: Api, name: str) -> Log:
+    """Return a log of messages or of a history. Raises Problem if there is none."""
+    return api.broker.core.storage.logs.get(name) or api.feed(name).log
+
+
 async def _delete_before(api: Api, request: web.Request, *, dry_run: bool) -> web.Response:
-    feed = api.feed(request.query.get("log", ""))
-    offset = await api.offset(request, feed, request.query.get("before", ""), b"")
-    trim = partial(api.broker.core.storage.trim, feed.log.name, offset, dry_run=dry_run)
-    deletion: Deletion | None = await result_of(trim)
-    return web.json_response([] if deletion is None else [deletion._asdict()])
+    storage, before = api.broker.core.storage, request.query.get("before", "")
+    log = _log_named(api, request.query.get("log", ""))
+    if is_history_log(log.name):
+        offset = await _offset_in_history(api, log, before)
+    else:
+        offset = await api.offset(request, api.feed(log.name), before, b"")
+    if not dry_run:
+        await api.reloader.histories.write_below(log.name, offset)
+    deletion: Deletion | None = await result_of(partial(storage.trim, log.name, offset, dry_run=dry_run))
+    history = {"history": history_log_of(log.name)} if history_log_of(log.name) in storage.logs else {}
+    return web.json_response([] if deletion is None else [deletion._asdict() | history])
+
+
+async def _offset_in_history(api: Api, history: Log, text: str) -> int:
+    """Return the first block that was written at a time or later. Raises Problem or MqttError."""
+    position = parse_from(text.encode(), api.broker.core.clock.now_ms())
+    if position.kind is FromKind.LATEST:
+        return history.high_watermark
+    if position.kind is not FromKind.TIME:
+        raise Problem(400, "no time", f"before={text!r}: a history is deleted up to a time, or up to `latest`")
+    return await result_of(partial(history.offset_at, position.value))
 
 
 async def _answer(plan: Awaitable[Plan]) -> web.Response:

@@ -629,6 +629,7 @@ class Deletion(TypedDict):
     segments: int
     records: int
     bytes: int
+    history: NotRequired[str]  # of a trim: the log in which the readings of these messages stay
 
 
 class Change(TypedDict):

@@ -1,0 +1,41 @@
+"""The history of a topic entry in a cluster."""
+
+from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.commands import highway
+from tests.harness.publisher import publish_all
+from tests.history.stored_readings import stored_contents
+from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+
+ENTRY = {"topic": "plant/#", "log": "plant", "retention": "7d", "history": "3650d"}
+
+
+def test_one_node_writes_the_history_another_one_goes_on_and_a_migration_keeps_it(new_node, tmp_path):  # noqa: F811
+    def publish(node, numbers):
+        publish_all(node.port, "plant/1", [b"%d" % number for number in numbers], window=1000)
+
+    def lag(node):
+        return ask(node, "status")["history"][0]["lag_records"]
+
+    one = new_node(topics=[ENTRY]).start()
+    publish(one, range(4096))
+    wait_until(lambda: lag(one) == 0)
+
+    two = new_node(topics=[ENTRY]).start()
+    publish(two, range(4096, 4200))
+    assert two.run("retention", "trim", "plant", "--before", "4150", "--apply").code == 0  # the first node writes them
+    assert lag(two) == 0
+    one.stop()
+    publish(two, range(4200, 8296))
+    wait_until(lambda: lag(two) == 0)
+    publish(two, range(8296, 8300))
+    assert ask(two, "logs/plant")["log_start_offset"] > 0
+    assert [point["value"] for point in ask(two, "history?topic=plant/1&aggregate=sum")] == [sum(range(8300))]
+    two.stop()
+
+    (tmp_path / "single").mkdir()
+    single = BrokerProcess(tmp_path / "single", topics=[ENTRY])
+    ran = highway("migrate", "--from", two.config, "--to", single.config)
+    assert ran.code == 0, ran.err
+    with single:
+        assert ask(single, "status")["history"][0]["lost"] == 0
+    assert stored_contents(single.data, "plant") == (list(range(8296)), list(range(8296, 8300)))
