@@ -1,14 +1,15 @@
 """How much of the event loop the writer of history takes.
 
-    no client has sent anything for a second    turns of a millisecond, one after the other
-    clients are active                          short turns with a pause after each, so that most messages meet none
-    the writer is losing ground                 turns as long as those of everything else together
+    no client has sent anything for a second     turns of a millisecond, one after the other
+    clients are active                           short turns with a pause after each, so that most messages meet none
+    the writer would fall behind the publishers  turns as long as those of everything else together
 
 Without the last rule, a broker that is always busy would never write its history, and retention would wait for ever.
 """
 
 import asyncio
 import time
+from collections.abc import Callable
 
 from highway.broker.sys_topics import Counters
 
@@ -22,9 +23,9 @@ _ACTIVE_S = 1.0
 class Pace:
     """The turns of the writer during one span."""
 
-    def __init__(self, counters: Counters, *, is_losing_ground: bool) -> None:
+    def __init__(self, counters: Counters, must_hurry: Callable[[], bool]) -> None:
         self._counters = counters
-        self._is_losing_ground = is_losing_ground
+        self._must_hurry = must_hurry
         self._packets = counters.messages_received
         self._active_until = 0.0
         self._turn_ends = 0.0
@@ -39,7 +40,7 @@ class Pace:
         if self._packets != self._counters.messages_received:
             self._packets = self._counters.messages_received
             self._active_until = left_at + _ACTIVE_S
-        is_gentle = left_at < self._active_until and not self._is_losing_ground
+        is_gentle = left_at < self._active_until and not self._must_hurry()
         await asyncio.sleep(_PAUSE_S if is_gentle else 0)
         now = time.monotonic()
         fair_turn_s = min(max(_TURN_S, now - left_at), _LONGEST_TURN_S)

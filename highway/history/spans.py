@@ -7,6 +7,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from highway.broker.descriptions import Description
@@ -60,7 +61,7 @@ class SpanMessages:
 
     def add(self, messages: Columns, part: slice) -> None:
         """Add some messages of a batch."""
-        rows, known_topics = self._rows, set(filter(self._rows.__contains__, messages.topics[part]))
+        rows, topic_count = self._rows, len(self._rows)
         for row, topic in enumerate(messages.topics[part], len(self)):
             rows[topic].append(row)
         properties, payloads = messages.properties[part], messages.payloads[part]
@@ -70,7 +71,8 @@ class SpanMessages:
         self._payloads += payloads
         self._bytes += sum(map(len, payloads)) + _MESSAGE_BYTES * len(payloads)
         self._bytes += sum(len(one) + _PROPERTIES_BYTES for one in filter(None, properties))
-        self._bytes += sum(len(topic) + _TOPIC_BYTES for topic in set(messages.topics[part]) - known_topics)
+        new_topics = islice(reversed(rows), len(rows) - topic_count)
+        self._bytes += sum(len(topic) + _TOPIC_BYTES for topic in new_topics)
 
     def blocks(self, description: Description, wall_ms: Callable[[int], int]) -> Iterator[tuple[bytes, bytes] | None]:
         """Yield (topic, block), and None wherever the caller may pause. Afterwards, the span is empty."""
@@ -79,7 +81,7 @@ class SpanMessages:
             topic, rows = self._rows.popitem()
             readings = _Readings(description)
             for step in self._steps_of(topic, rows):
-                for part in selection.in_period(step):
+                for part in selection.readings_of(step):
                     for some in _in_steps(part):
                         if not readings.has_room_for(some):
                             yield topic, (yield from readings.block())

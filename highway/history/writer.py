@@ -35,6 +35,8 @@ logger = logging.getLogger("highway.history")
 _DAY_MS = 86_400_000
 # A span is written before its time is up if its topics have this many messages on average, and it has the second number.
 _WORTHY_OF_TOPIC, _LEAST_MESSAGES = 1024, 4096
+# After a burst, such as an import, no more will come soon. So fewer are enough, and charts needn't parse them for a day.
+_WORTHY_AFTER_BURST, _BURST_MS, _QUIET_S = 128, 600_000, 2.5
 _STEP_MESSAGES = 256
 _OFFSET_BYTES = 8
 _CLAIM = "=history"  # no bridge or sink can have this name
@@ -57,7 +59,8 @@ class Writer:
             None  # a position, and the commit time of the first message from there on
         )
         self._topic_count = 1  # of the last span
-        self._lag_at_last_span = MAX_MESSAGES
+        self._seen_end = 0  # of the log of messages
+        self._grown_at = 0.0  # when that last moved; monotonic
         self._coverage = Coverage()
         self.position = 0  # the messages from this offset on are in no block that counts
         self.wanted_end = 0  # the messages below it are written without waiting for more
@@ -115,6 +118,8 @@ class Writer:
             if found is not None and (self._mark is None or found.offset >= self._mark.offset):
                 self._mark = found
             self._followed_end = end
+        if self._seen_end != self.log.log_end_offset:
+            self._seen_end, self._grown_at = self.log.log_end_offset, self._core.clock.monotonic()
         self.look()
         position = max(self.position, self.log.log_start_offset)
         if self._oldest is None or self._oldest[0] != position:
@@ -151,7 +156,9 @@ class Writer:
 
     def _is_worthy(self, messages: int) -> bool:
         """Return whether so many messages make large blocks, which are small for each reading, and quick to read."""
-        return messages >= min(MAX_MESSAGES, max(_LEAST_MESSAGES, _WORTHY_OF_TOPIC * self._topic_count))
+        is_quiet = self._core.clock.monotonic() - self._grown_at >= _QUIET_S
+        of_topic = _WORTHY_AFTER_BURST if is_quiet and self.lag_ms < _BURST_MS else _WORTHY_OF_TOPIC
+        return messages >= min(MAX_MESSAGES, max(_LEAST_MESSAGES, of_topic * self._topic_count))
 
     async def write_if_due(self) -> bool:
         """Write the next span if it is time for that; return whether the history has advanced. Raises StorageError."""
@@ -194,8 +201,7 @@ class Writer:
         self.look()
         coverage, description = self._coverage, self._core.settings.description_of(self.log.name)
         is_urgent, lag = self._is_urgent(), self.lag_records
-        pace = Pace(self._core.counters, is_losing_ground=lag > max(MAX_MESSAGES, self._lag_at_last_span))
-        self._lag_at_last_span = lag
+        pace = self._new_pace(lag)
         start = coverage.messages.stop
         messages, offsets, lost = await self._gather(start, pace)
         self._topic_count = messages.topic_count
@@ -222,6 +228,13 @@ class Writer:
             logger.warning(
                 "history of log %s: %s lost before their readings were written", self.log.name, counted(lost, "message")
             )
+
+    def _new_pace(self, lag: int) -> Pace:
+        """Return the pace for a span. The writer gains on the publishers while they add much less than it writes."""
+        crowded_end = self.log.log_end_offset + min(lag, MAX_MESSAGES) // 4
+        return Pace(
+            self._core.counters, lambda: self.log.log_end_offset > crowded_end or self.wanted_end > self.position
+        )
 
     async def _gather(self, start: int, pace: Pace) -> tuple[SpanMessages, range, int]:
         """Return the messages of the span at `start`, their offsets, and how many were lost up to its end."""

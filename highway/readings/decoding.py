@@ -12,7 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice, repeat
+from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
 from pydantic_core import from_json
@@ -23,7 +23,7 @@ from highway.storage import Columns, Record
 
 from . import senml
 from .adjusting import adjusted
-from .times import to_time_ms, zone_named
+from .times import to_time_ms, to_times_ms, zone_named
 from .values import CONVERTERS, EXACT_IN_FLOAT, is_long_integer, is_missing, is_nan, to_level, to_number
 
 Rank: TypeAlias = tuple[bool, ...]
@@ -331,7 +331,7 @@ class Decoder:
             return times, []
         found = values_at(contents, described_path(Column("time", path_of(self.time_field)), description))
         form, zone = description.time_format, zone_named(description.time_zone)
-        chosen = list(map(to_time_ms, found, repeat(form), repeat(zone), times))
+        chosen = to_times_ms(found, form, zone, times)
         undated = [row for row, time_ms in enumerate(chosen) if time_ms is None] if None in chosen else []
         return _preferring(chosen, times), undated
 

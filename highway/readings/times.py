@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
+from itertools import repeat
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -49,6 +50,19 @@ def to_time_ms(value: Any, form: str | None = None, zone: tzinfo = UTC, arrival_
         if _FIRST_MS <= time_ms < _LAST_MS:
             return round(time_ms)
     return None
+
+
+def to_times_ms(
+    values: Sequence[Any], form: str | None, zone: tzinfo, arrivals_ms: Sequence[int]
+) -> Sequence[int | None]:
+    """Return `to_time_ms` of each value. Mostly all are integers in seconds, or all in milliseconds."""
+    if set(map(type, values)) == {int}:
+        lowest, highest = min(values), max(values)
+        if form in (None, "s") and lowest * 1000 >= _FIRST_MS and highest * 1000 < _LAST_MS:
+            return [seconds * 1000 for seconds in values]
+        if form in (None, "ms") and lowest >= _FIRST_MS and highest < _LAST_MS:
+            return values
+    return list(map(to_time_ms, values, repeat(form), repeat(zone), arrivals_ms))
 
 
 def _calendar_ms(text: str, form: str | None, zone: tzinfo, arrival_ms: int) -> float:

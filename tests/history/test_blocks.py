@@ -107,3 +107,10 @@ def test_a_block_that_cannot_be_read_raises_an_error():
         head_of(b"\2" + payload[1:])
     with pytest.raises(UnreadableBlockError, match="damaged"):
         Block(payload[:-3])
+
+
+@pytest.mark.parametrize("digits", [400, 4299, 4301, 20_000])
+def test_an_integer_of_any_length_is_no_obstacle(digits):
+    contents = [parse_payload(b'{"t":%s}' % (b"7" * digits)), {"t": 1.5}]
+
+    assert Block(encode_block([5, 6], contents)).contents() == contents

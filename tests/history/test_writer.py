@@ -81,6 +81,16 @@ async def test_a_few_readings_wait_for_a_day_and_many_do_not(site):
 
 
 @with_site()
+async def test_a_burst_is_written_when_it_has_ended(site):
+    publish(site, 5000, topics=20)
+    await site.look(turns=300)
+    assert site.state["lag_records"] == 5000
+
+    site.advance(3, step=3)
+    await site.until(lambda: not site.state["lag_records"])
+
+
+@with_site()
 async def test_retention_waits_for_the_writer_and_holds_up_no_other_log(site):
     site.storage.change_logs([LogSettings("other", retention_ms=DAY_S * 1000)])
     site.store("other", b"1")
