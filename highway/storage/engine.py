@@ -60,6 +60,8 @@ _DRAINED_TOGETHER = 32  # write several tails, because finding the largest of 10
 _STILL_THERE = 1 << 62  # instead of the number of a journal entry: the directory of a removed log still exists
 _VERIFY = ("off", "cache", "direct")  # the strictest one last
 _CLOSE_TIMEOUT_S = 60.0  # a close stops waiting for the disk after this time without progress
+_PACKING_AFTER_S, _PACKING_PAUSE_S = 1.0, 0.002
+_DONE = object()
 
 _logger = logging.getLogger(__name__)
 
@@ -140,6 +142,18 @@ class Storage:
         self._space = SpaceGuard(core, self._journal_files, self._checkpointer, self._reaper)
         self._listen_to_committer()
 
+    def _pack_state_later(self) -> None:
+        """Compress the keys of sessions when the broker has loaded them, a few in each turn."""
+        steps = self.meta.pack()
+
+        def step() -> None:
+            if next(steps, _DONE) is _DONE:
+                packing.cancel()
+
+        name = "compress the stored sessions"
+        packing = self.tasks.every(self._core.scheduler, name, _PACKING_PAUSE_S, step, first_in_s=_PACKING_AFTER_S)
+        self._resources.callback(packing.cancel)
+
     def _listen_to_committer(self) -> None:
         self._committer.on_fault = lambda error: self.on_fault(error)  # noqa: PLW0108  the server sets it later
         self._committer.on_committed = self._committed
@@ -206,6 +220,7 @@ class Storage:
             storage._resources = resources.pop_all()
         if call_soon is not None:
             storage._write_by_turns(call_soon, clock)
+        storage._pack_state_later()
         storage.report.seconds = clock.monotonic() - started
         storage._warn_of_clock()
         if not storage.report.new:

@@ -157,8 +157,8 @@ MUTANTS = (
     Mutant(
         "no sync of the directory of a replaced file",
         "highway/storage/disk/small_files.py",
-        "        raise\n    filesystem.sync_dir(path.parent)",
-        "        raise",
+        "        self._filesystem.sync_dir(self._path.parent)\n",
+        "",
     ),
     Mutant(
         "no sync of segments at a checkpoint",

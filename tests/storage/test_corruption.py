@@ -19,12 +19,12 @@ from highway.storage import Durability, LogSettings
 from highway.storage.checking import verification
 from highway.storage.checking.offline_repair import repair, to_repair
 from highway.storage.checking.verification import verify
-from highway.storage.checkpoint.meta import write_snapshot
 from highway.storage.disk.layout import DATA_FORMAT, parse_format
 from highway.storage.gaps import find_gap
 from highway.storage.journal.files import list_journal
 from tests.storage.damage_map import DirectoryMap
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
+from tests.storage.test_meta import write_snapshot
 
 FLIPS = int(os.environ.get("HIGHWAY_FLIPS", "164"))
 FAST, BALANCED, SAFE = Durability

@@ -1,22 +1,42 @@
 from __future__ import annotations
 
+import errno
+import marshal
 import random
+import struct
 import time
 import tracemalloc
+from operator import length_hint
 from pathlib import Path
 
 import pytest
+from crc32c import crc32c
 
 from highway.compression import compress
+from highway.coroutines import run
 from highway.errors import CorruptionError
 from highway.storage import DISK, Durability
-from highway.storage.checkpoint.meta import Meta, list_snapshots, parse_snapshot, write_snapshot
+from highway.storage.checkpoint import packed_values, snapshot
+from highway.storage.checkpoint.meta import Meta
+from highway.storage.checkpoint.snapshot import list_snapshots
 from highway.storage.disk.small_files import read_file, replace_file
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem
 
 ROOT = Path("/data")
 ITEMS = {b"a": b"1", b"": b"", b"session/x": b"y" * 300}
+
+
+def write_snapshot(filesystem, directory, items, entry):
+    async def at_once(work):
+        work()
+
+    run(snapshot.write_snapshot(filesystem, directory, items, entry, at_once))
+
+
+def parse_snapshot(data, path):
+    entry, meta = snapshot.parse_snapshot(data, path)
+    return entry, dict(meta)
 
 
 def test_items_are_found_by_prefix_and_may_change_during_the_iteration():
@@ -54,7 +74,11 @@ def test_the_compressed_keys_of_sessions_behave_like_a_dict(seed, monkeypatch):
     keys = [b"%b/%d" % (kind, number) for kind in (b"s", b"u", b"p", b"r") for number in range(150)]
     expected = {key: key * 2 for key in chance.sample(keys, 200)}
     meta, copies = Meta(expected), []
+    monkeypatch.setattr("highway.storage.checkpoint.packed_values._STEP_KEYS", 7)
+    packing = meta.pack()
     for step in range(3000):
+        if step % 50 == 49:
+            next(packing, None)
         key, value = chance.choice(keys), chance.choice([None, b"", chance.randbytes(40)])
         assert meta.get(key) == expected.get(key)
         meta.apply(key, value)
@@ -66,14 +90,17 @@ def test_the_compressed_keys_of_sessions_behave_like_a_dict(seed, monkeypatch):
         assert sorted(copy) == sorted(values.items())
 
 
-def test_the_keys_of_a_session_take_a_fraction_of_their_size(monkeypatch):
+@pytest.mark.parametrize("were_stored", [False, True])
+def test_the_keys_of_a_session_take_a_fraction_of_their_size(monkeypatch, were_stored):
     monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 50)  # as full as with 100,000 sessions
     row = b'{"owner":"s%d","expiry_ms":604800000,"expires_at_ms":%d,"next_packet_id":1,"protocol":4,"history":{}}'
     compress(row)  # makes the context of this thread
     tracemalloc.start()
     meta = Meta()
+    packing = () if were_stored else meta.pack()
     for number in range(5000):
         meta.apply(b"s/s%d" % number, row % (number, 1_800_000_000_000 + 37 * number))
+    list(packing or meta.pack())
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert used < 5000 * 60  # a dict takes 230 bytes for each
@@ -224,3 +251,46 @@ def test_a_snapshot_can_be_written_from_an_iterator():
     write_snapshot(filesystem, ROOT, Meta(ITEMS).items(), 42)
     ((_, path),) = list_snapshots(filesystem, ROOT)
     assert parse_snapshot(read_file(filesystem, path), "x") == (42, ITEMS)
+
+
+@pytest.mark.parametrize("size", [0, 1, 127, 128, 129, 1000])
+def test_a_snapshot_has_the_bytes_of_its_format_however_it_is_divided(monkeypatch, size):
+    monkeypatch.setattr(snapshot, "_PART_BYTES", 128)
+    filesystem, items = SimulatedFileSystem(ROOT), [(b"k%d" % number, bytes(number % 50)) for number in range(size)]
+    write_snapshot(filesystem, ROOT, iter(items), 42)
+    expected = b"HWMETA\r\n" + struct.pack(">IIQQ", 1, 0, 42, size)
+    expected += b"".join(struct.pack(">II", len(key), len(value)) + key + value for key, value in items)
+    expected += struct.pack(">I", crc32c(expected))
+    assert [read_file(filesystem, ROOT / name) for name in filesystem.listdir(ROOT)] == [expected] * 2
+
+
+def test_a_snapshot_encodes_one_part_in_each_turn_and_leaves_nothing_behind_if_the_disk_fails(monkeypatch):
+    monkeypatch.setattr(snapshot, "_PART_BYTES", 100)
+    filesystem, items, left_at_each_write = SimulatedFileSystem(ROOT), iter([(b"k", bytes(41))] * 10), []
+
+    async def in_pool(work):
+        left_at_each_write.append(length_hint(items))
+        if len(left_at_each_write) == 4:
+            raise OSError(errno.ENOSPC, "no space")
+        work()
+
+    with pytest.raises(OSError, match="no space"):
+        run(snapshot.write_snapshot(filesystem, ROOT, items, 42, in_pool))
+    assert left_at_each_write[:4] == [8, 6, 4, 2]
+    assert filesystem.listdir(ROOT) == []
+
+
+def test_a_start_compresses_the_keys_of_sessions_only_after_the_broker_has_read_them(monkeypatch):
+    harness, values = StorageHarness(), {b"s/%d" % number: b"row" for number in range(100)}
+    harness.open(["a"])
+    harness.storage.put(list(values.items()))
+    harness.settle()
+    harness.close()
+    compressed = []
+    monkeypatch.setattr(packed_values, "compress", lambda data: compressed.append(data) or compress(data))
+    storage = harness.reopen()
+    assert (dict(storage.meta.items(b"s/")), compressed) == (values, [])
+    for _ in range(5):
+        harness.advance(1)
+    assert sorted(key for page in compressed for key in marshal.loads(page)) == sorted(values)
+    assert dict(storage.meta.items(b"s/")) == values

@@ -8,7 +8,7 @@ import pytest
 from highway.errors import CorruptionError, DataDirectoryError, StorageError
 from highway.storage import Durability, LogSettings
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
-from highway.storage.checkpoint.meta import list_snapshots
+from highway.storage.checkpoint.snapshot import list_snapshots
 from highway.storage.gaps import find_gap
 from highway.storage.journal.files import list_journal
 from highway.storage.recovery.quarantine import Quarantine

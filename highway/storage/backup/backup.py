@@ -43,7 +43,7 @@ from highway.storage.checkpoint.checkpoint import (
     encode_checkpoint,
     encode_log_state,
 )
-from highway.storage.checkpoint.meta import COPY_SUFFIX, snapshot_path
+from highway.storage.checkpoint.snapshot import COPY_SUFFIX, snapshot_path
 from highway.storage.disk.file_copies import Copied, checksum_of, read_on
 from highway.storage.disk.filesystem import DISK, FileSystem, opened
 from highway.storage.disk.layout import Layout, content_of

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from highway.errors import CorruptionError
-from highway.storage.checkpoint.meta import parse_snapshot
+from highway.storage.checkpoint.snapshot import parse_snapshot
 from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.layout import Layout, parse_format
 from highway.storage.disk.small_files import file_size, read_file

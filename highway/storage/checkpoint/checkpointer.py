@@ -10,7 +10,7 @@ One checkpoint is written at a time, in these steps:
    kept. On a full disk, the checkpoint covers the entries that the journal has written, and there is no new snapshot.
 5. Recycle the journal files that neither checkpoint slot needs, and call the waiting callbacks.
 
-Only the loop thread uses this module; the work itself runs in the pool.
+Only the loop thread uses this module; the work on files runs in the pool.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -28,7 +28,8 @@ from highway.storage.recovery.recovery import Recovery
 from highway.storage.segment.segment import Segment
 
 from .checkpoint import Checkpoint, LogState, encode_log_state
-from .meta import Meta, write_snapshot
+from .meta import Meta
+from .snapshot import write_snapshot
 from .stopped_logs import carry_forward
 
 _QUIET_CHECKPOINTS = 3  # number of checkpoints for which the tail of a quiet log may stay in memory
@@ -214,7 +215,11 @@ class Checkpointer:
     async def _write_snapshot(self, entry: int, meta: Meta) -> None:
         """Write a snapshot of Meta. Without it, a checkpoint still allows retention and frees journal files."""
         core = self._core
-        if await self._try(partial(write_snapshot, core.filesystem, core.layout.meta, meta, entry), "write a snapshot"):
+        try:
+            await write_snapshot(core.filesystem, core.layout.meta, meta, entry, core.pool.call)
+        except Exception as error:  # noqa: BLE001 - the committer reports it
+            self._committer.report(storage_error(error, "can't write a snapshot"))
+        else:
             self._snapshot_entry = entry
             self._snapshot_position = self._committer.frame_of(entry)[0]
 

@@ -8,8 +8,9 @@ The keys are divided among pages by their hash. A page has a compressed dict, an
 
 import marshal
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from zlib import crc32  # unlike `hash`, it gives each run the same order of keys
 
 from highway.compression import compress, decompressor
@@ -19,6 +20,7 @@ _PAGES = 1024
 # A page is compressed again after this many changed keys, plus a share of its size. So a change has a constant cost.
 _FEW_CHANGES = 8
 _KEYS_FOR_A_CHANGE = 16
+_STEP_KEYS = 1000
 _MARSHAL_VERSION = 2  # later ones look for repeated objects, which takes time and finds none
 
 
@@ -49,19 +51,37 @@ class _Page:
 class PackedValues:
     """The methods of a dict that `Meta` needs. The keys have no particular order."""
 
-    def __init__(self, items: Iterable[tuple[bytes, bytes]] = ()) -> None:
+    def __init__(self, loose: dict[bytes, bytes]) -> None:
+        """Own the dict `loose`, whose keys stay in it until they change or `pack_in_steps` reaches them."""
+        self._loose = loose
         self._pages: defaultdict[int, _Page] = defaultdict(_Page)
-        by_page: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
-        for key, value in items:
-            by_page[crc32(key) % _PAGES][key] = value
-        for number, page_values in by_page.items():
-            self._pages[number].pack(page_values)
+
+    def pack_in_steps(self) -> Iterator[None]:
+        """Compress the loose keys, and yield after about a millisecond of work. Keys may change meanwhile."""
+        while self._loose:
+            for _ in range(min(len(self._loose), _STEP_KEYS)):
+                key, value = self._loose.popitem()
+                self._pages[crc32(key) % _PAGES].changes[key] = value
+            yield
+        self._loose = {}  # an empty dict keeps its table
+
+        step_keys = 0
+        for page in list(self._pages.values()):
+            step_keys += len(page.changes)
+            page.pack(page.unpack())
+            if step_keys >= _STEP_KEYS:
+                step_keys = 0
+                yield
 
     def get(self, key: bytes) -> bytes | None:
+        if key in self._loose:
+            return self._loose[key]
         page = self._pages[crc32(key) % _PAGES]
         return page.changes[key] if key in page.changes else page.unpack().get(key)
 
     def __setitem__(self, key: bytes, value: bytes | None) -> None:
+        if self._loose:
+            self._loose.pop(key, None)
         page = self._pages[crc32(key) % _PAGES]
         page.changes[key] = value
         if len(page.changes) > page.max_changes:
@@ -73,11 +93,11 @@ class PackedValues:
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all keys and values, a page at a time. They must not change meanwhile."""
-        for page in self._pages.values():
-            yield from page.unpack().items()
+        pages = (page.unpack().items() for page in self._pages.values())
+        return chain(self._loose.items(), chain.from_iterable(pages))
 
     def copy(self) -> "PackedValues":
-        other = PackedValues()
+        other = PackedValues(self._loose.copy())
         for number, page in self._pages.items():
             other._pages[number] = _Page(page.packed, page.changes.copy(), page.max_changes)
         return other

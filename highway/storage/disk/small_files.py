@@ -46,19 +46,52 @@ def replace_file(filesystem: FileSystem, path: Path, data: bytes | Iterator[byte
 
     Large content can be given in parts, so that it is never in memory as a whole.
     """
-    temporary = path.with_name(path.name + ".tmp")
-    if filesystem.exists(temporary):
-        filesystem.unlink(temporary)
+    file = NewFile(filesystem, path)
     try:
-        with opened(filesystem, temporary, create=True) as fd:
-            position = 0
-            for part in data if isinstance(data, Iterator) else [data]:
-                filesystem.pwrite(fd, part, position)
-                position += len(part)
-            filesystem.fsync(fd)
-        filesystem.rename(temporary, path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            filesystem.unlink(temporary)  # it takes space, and the disk may be full
+        position = 0
+        for part in data if isinstance(data, Iterator) else [data]:
+            file.write(part, position)
+            position += len(part)
+        file.commit()
+    except Exception:
+        file.discard()
         raise
-    filesystem.sync_dir(path.parent)
+
+
+class NewFile:
+    """A temporary file that replaces the file `path` at `commit`. After an error, the caller must call `discard`."""
+
+    def __init__(self, filesystem: FileSystem, path: Path) -> None:
+        self._filesystem = filesystem
+        self._path = path
+        self._temporary = path.with_name(path.name + ".tmp")
+        self._fd: int | None = None
+
+    def _open(self) -> int:
+        if self._fd is None:
+            if self._filesystem.exists(self._temporary):
+                self._filesystem.unlink(self._temporary)
+            self._fd = self._filesystem.open(self._temporary, create=True)
+        return self._fd
+
+    def _close(self) -> None:
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            self._filesystem.close(fd)
+
+    def write(self, data: bytes, position: int) -> None:
+        self._filesystem.pwrite(self._open(), data, position)
+
+    def commit(self) -> None:
+        """Give the content its name, durably."""
+        self._filesystem.fsync(self._open())
+        self._close()
+        self._filesystem.rename(self._temporary, self._path)
+        self._filesystem.sync_dir(self._path.parent)
+
+    def discard(self) -> None:
+        """Delete the temporary file, if there is one. It takes space, and the disk may be full."""
+        with contextlib.suppress(OSError):
+            self._close()
+        with contextlib.suppress(OSError):
+            self._filesystem.unlink(self._temporary)

@@ -27,7 +27,8 @@ from pathlib import Path
 from highway.clock import Clock
 from highway.errors import CorruptionError, DataDirectoryError
 from highway.storage.checkpoint.checkpoint import Checkpoint, CheckpointSlots, LogState
-from highway.storage.checkpoint.meta import Meta, list_snapshots, load_snapshot
+from highway.storage.checkpoint.meta import Meta
+from highway.storage.checkpoint.snapshot import list_snapshots, load_snapshot
 from highway.storage.disk.filesystem import FileSystem, is_full, opened, read_salvaged
 from highway.storage.disk.layout import DATA_FORMAT, Layout, parse_format, remove_directories, write_format
 from highway.storage.disk.small_files import delete_file, read_file
@@ -244,12 +245,11 @@ class Recovery:
         failed: list[CorruptionError] = []
         for _, path in reversed(list_snapshots(self._filesystem, self._layout.meta)):
             try:
-                self.meta_entry, values = load_snapshot(self._filesystem, path)
+                self.meta_entry, self.meta = load_snapshot(self._filesystem, path)
             except CorruptionError as error:
                 _logger.error("%s", error)
                 failed.append(error)
                 continue
-            self.meta = Meta(values)
             break
         if self.meta_entry < expected:
             self.report.damaged += failed or [CorruptionError(str(self._layout.meta), 0, "the snapshot is missing")]
