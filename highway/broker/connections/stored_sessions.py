@@ -98,9 +98,15 @@ def _subscription_rows(
     for key, value in items:
         by_client[key[2:].partition(b"\0")[0].decode()].append(value)
     for client_id, owner in sessions.items():
-        rows = map(parse_row, by_client.get(client_id, ()))
-        for row in sorted(rows, key=lambda row: (row.get("begun_ms", 0), row.get("place", 0), row["name"])):
+        rows = list(map(parse_row, by_client.get(client_id, ())))
+        if len(rows) > 1:
+            rows.sort(key=_age_of)
+        for row in rows:
             yield owner, row
+
+
+def _age_of(row: dict[str, Any]) -> tuple[int, int, str]:
+    return row.get("begun_ms", 0), row.get("place", 0), row["name"]
 
 
 def _load_cursors(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:

@@ -73,7 +73,11 @@ class Meta:
 
     def apply(self, key: bytes, value: bytes | None) -> None:
         """Set `key`, or delete it if `value` is None. Only for Storage, which also writes the change to the journal."""
-        self.update([(key, value)])
+        kind = self._kinds[key[:KIND_BYTES]]
+        if value is None:
+            kind.pop(key, None)
+        else:
+            kind[key] = value
 
     def update(self, puts: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Make several changes in order, like `apply`."""
