@@ -12,7 +12,7 @@ from highway.storage import RecordBatch
 
 from .blocks import UnreadableBlockError
 
-MARK_TOPIC = b"$highway/span"  # no client can publish to it
+MARK_TOPIC = b"$log/history"  # no client can publish below $log/, so no block has this topic
 MARK_FILTERS = frozenset([MARK_TOPIC])  # for the topic index
 _VERSION = 1
 

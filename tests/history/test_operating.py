@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from highway.broker.access.authorisation import is_all_reserved
+from highway.readings.marks import MARK_TOPIC
 from highway.storage import LogSettings
 from highway.storage.disk.filesystem import DISK
 from tests.harness.access import SiteBroker
@@ -39,13 +41,17 @@ def broker(tmp_path_factory):
 
 def test_no_client_and_no_route_for_messages_sees_the_history(broker):
     with broker.client("curious") as client:
-        client.subscribe(("$replay/-1/#", 0), ("$replay/earliest/$highway/span", 0))
+        client.subscribe(("$replay/-1/#", 0))
         assert client.message().payload == b"%d" % (COUNT - 1)
         client.publish("last", b"1", qos=0)
         assert client.message().topic.endswith("last")
     assert [log["log"] for log in get(broker, "topics").json()] == ["site", "other"]
     assert get(broker, "logs/_history-site").status == 404
     assert {row["topic"] for row in get(broker, "devices").json()["devices"]} == {"site/1", "last"}
+
+
+def test_no_client_can_forge_a_mark():
+    assert is_all_reserved(MARK_TOPIC)
 
 
 def test_commands_for_messages_pass_over_the_history(broker):
