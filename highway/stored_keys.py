@@ -94,6 +94,7 @@ HISTORY_MARK = _add(b"H/", "copy of the last mark in the history of log {}")
 # Bridges and sinks: `forwarding.positions`.
 FORWARDING_POSITION = _add(b"b/", "position of bridge or sink {}")
 FORWARDING_REFUSALS = _add(b"B/", "refused or notified messages of bridge or sink {}")
+NOTIFICATIONS = _add(b"H/", "reminder or held notification of sink {}")  # `sinks.unsent`
 
 # `bridge`
 BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # `bookmarks`, `set_aside`

@@ -5,7 +5,7 @@ Every node of a cluster has all of it. The list of the API and the reminders of 
 Owner: the event loop.
 """
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from itertools import chain
 
 from highway.broker import Broker
@@ -31,7 +31,7 @@ class Board:
         self._on_values = on_values
         self._of_silence = Alarms(broker.core, broker.dispatcher)
 
-    async def open(self, topic_filter: bytes = b"#") -> AsyncIterator[Alarm]:
+    async def open(self, topic_filter: bytes = b"#") -> AsyncGenerator[Alarm, None]:
         """Yield the open alarms of some sensors, a few in each turn of the event loop."""
         if has_wildcard(topic_filter):
             sensors = list(dict.fromkeys(chain(self._on_values, self._of_silence.raised())))

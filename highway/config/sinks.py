@@ -141,6 +141,8 @@ class NotifySection(Section):
     pause: Backoff = (10_000, 300_000)
     """Pause after a notification: the first and the longest. It doubles while messages keep coming. The messages of
     a pause become one summary."""
+    remind: Annotated[int | None, duration("1s", "30d", unlimited=True)] = None
+    """Send the open alarms again in this interval, such as `1h`, until they end or are acknowledged."""
     only: Literal["urgent"] | None = None
     """With `urgent`, send only the alarms of rules with `urgent: true`, and urgent trouble of the broker."""
 

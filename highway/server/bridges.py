@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from highway.alarms.board import Board
 from highway.bridge.bridge import Bridge
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
@@ -25,6 +26,8 @@ logger = logging.getLogger("highway.bridge")
 
 class Bridges:
     """The bridges and sinks of the configuration, by name."""
+
+    board: Board  # for the sinks that notify; set it before `configure`
 
     def __init__(self, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
         """`data_name` is a short name for the stored data of the broker. An isolated broker starts none of them."""
@@ -88,7 +91,7 @@ class Bridges:
         if section.parquet is not None:
             return ParquetSink(self._broker, name, section, client_id)
         if section.notify is not None:
-            return NotifySink(self._broker, name, section, client_id, self.urls[name])
+            return NotifySink(self._broker, name, section, client_id, self.urls[name], self.board)
         if section.http is not None:
             return DatabaseSink(self._broker, name, section, client_id, HttpTarget(section))
         if section.influxdb is not None:

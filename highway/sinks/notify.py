@@ -1,7 +1,7 @@
 """Tell people of messages, at each URL of a file.
 
-Each URL has its own summary of the messages that it hasn't got, and its own pauses, so one that fails affects no other.
-A summary holds the sink's position at its first message, so a restart loses nothing. The URLs that are ahead of that
+Each URL is a `Recipient` with the messages that it hasn't got, and its own pauses, so one that fails affects no other.
+These messages hold the sink's position at the first of them, so a restart loses nothing. The URLs that are ahead of that
 position have *marks*, so a restart doesn't repeat to them what another URL still waits for.
 
 Owner: the event loop.
@@ -12,90 +12,41 @@ import json
 import time
 from collections.abc import Sequence
 
+from highway.alarms.alarm import Alarm
+from highway.alarms.board import Board
+from highway.alarms.messages import message_of
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import SCAN_RECORDS, Reader
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.storage import Record
 from highway.stored_keys import FORWARDING_REFUSALS
 
-from .sentences import Sentence, Summary, sentence_of
+from .recipients import Recipient
+from .sentences import line_of
 from .sink import Sink
-from .urls import Url, Urls
-
-QUIET_S = 1.5  # without a new message, so that a burst is over; the broker looks for silent sensors once a second
-
-
-class _Unsent:
-    """Messages that a URL hasn't got. They hold the positions of their readers."""
-
-    def __init__(self) -> None:
-        self.summary = Summary()
-        self.ends: dict[Reader, int] = {}  # behind the last message of each reader
-        self.first_at = self.last_at = 0.0  # when messages were added
-
-    def add(self, reader: Reader, sentences: Sequence[tuple[int, Sentence]]) -> None:
-        """Add the sentences of a reader's messages, each with its offset."""
-        self.last_at = time.monotonic()
-        if not self.ends:
-            self.first_at = self.last_at
-        reader.hold(self, sentences[0][0])
-        self.ends[reader] = sentences[-1][0] + 1
-        for _, sentence in sentences:
-            self.summary.add(sentence)
-
-    def release(self) -> None:
-        for reader in self.ends:
-            reader.release(self)
-
-
-class Pace:
-    """When a URL gets its next notification: soon after a quiet time, and ever more rarely while messages keep coming."""
-
-    def __init__(self, first_ms: int, longest_ms: int) -> None:
-        self._first_s, self._longest_s = first_ms / 1000, longest_ms / 1000
-        self._pause_s = 0.0
-        self._pause_ends = -float("inf")
-
-    def due_at(self, first_at: float, last_at: float) -> float:
-        """Return when to send messages that have come between two times."""
-        gathered_at = min(last_at + QUIET_S, first_at + self._first_s)
-        return max(gathered_at, self._pause_ends)
-
-    def note_sent(self, first_at: float, now: float) -> None:
-        """Begin the pause after a notification whose first message came at `first_at`."""
-        was_quiet = first_at > self._pause_ends + self._pause_s
-        self._pause_s = self._first_s if was_quiet else min(2 * self._pause_s, self._longest_s)
-        self._pause_ends = now + self._pause_s
-
-
-class _Recipient:
-    """One URL."""
-
-    def __init__(self, url: Url, section: SinkSection) -> None:
-        assert section.notify is not None
-        self.url = url
-        self.key = url.key
-        self.pace = Pace(*section.notify.pause)
-        self.unsent = _Unsent()
-        self.later: _Unsent | None = None  # during an attempt: those of `unsent` that have come since it began
-
-    def is_due(self) -> bool:
-        due_at = max(self.url.retry_at, self.pace.due_at(self.unsent.first_at, self.unsent.last_at))
-        return bool(self.unsent.ends) and self.later is None and time.monotonic() >= due_at
+from .unsent import Change, Read, forget_other_urls
+from .urls import Urls
 
 
 class NotifySink(Sink):
     """Sends sentences and summaries to people."""
 
-    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, urls: Urls) -> None:
+    def __init__(
+        self, broker: Broker, name: str, section: SinkSection, client_id: str, urls: Urls, board: Board
+    ) -> None:
         """The caller closes `urls`."""
         assert section.notify is not None
         super().__init__(broker, name, section, client_id, section.notify.urls.file)
         self._urls = urls
+        self._notify = section.notify
+        self._board = board
+        for topic_filter in self.positions.topic_filters:
+            board.gateways.expect(topic_filter)  # so that reminders also have the alarms from before the sink
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
         self.max_lag_s += section.notify.pause[1] / 1000
-        self._recipients: list[_Recipient] = []
+        self._recipients: list[Recipient] = []
         self._uncounted = 0  # messages that were read, and that `acknowledged` doesn't include yet
         self._marks_key = FORWARDING_REFUSALS + name.encode()
         # By URL and log: the URL has got the messages below this offset.
@@ -116,67 +67,69 @@ class NotifySink(Sink):
         if not urls:  # their file hasn't been read yet
             await self._sleep(self._tick_s / 10)
             return
-        self._recipients = [_Recipient(url, self.section) for url in urls]
-        self._marks = {one.key: self._marks.get(one.key, {}) for one in self._recipients}
+        core, keys = self._broker.core, [url.key for url in urls]
+        forget_other_urls(core, self.name, keys)
+        self._recipients = [Recipient(core, self._board, url, self._notify, self._wants) for url in urls]
+        self._marks = {key: self._marks.get(key, {}) for key in keys}
         self._uncounted = 0
-        attempts: set[asyncio.Task[None]] = set()
+        attempts: dict[Recipient, asyncio.Task[None]] = {}
         try:
             while self._is_wanted() and urls is self._urls.current:
                 await self.positions.look_for_logs()
                 self.state, self.error = "connected", ""
                 await self._read()
-                for recipient in filter(_Recipient.is_due, self._recipients):
-                    attempts.add(asyncio.create_task(self._send(recipient), name=f"sink {self.name}: attempt"))
+                mutes = self._board.mutes.all()
+                for recipient in self._recipients:
+                    if recipient not in attempts and recipient.is_due(mutes):
+                        name = f"sink {self.name}: attempt"
+                        attempts[recipient] = asyncio.create_task(self._send(recipient), name=name)
                 await self._sleep(0 if self.positions.ready else self._tick_s)
-                for task in [task for task in attempts if task.done()]:
-                    attempts.remove(task)
-                    task.result()  # raises an internal error
+                for recipient in [recipient for recipient, task in attempts.items() if task.done()]:
+                    attempts.pop(recipient).result()  # raises an internal error
         finally:
             self._recipients = []
-            for task in attempts:
+            for task in attempts.values():
                 task.cancel()
 
     async def _read(self) -> None:
-        """Add the new messages to the summaries, for a second at most."""
+        """Add the new messages to those of each URL, for a second at most."""
         ends_at = time.monotonic() + TICK_S
         while self.positions.ready and time.monotonic() < ends_at:
             reader = next(iter(self.positions.ready))
             if records := await self.positions.read(reader, SCAN_RECORDS):
                 self.positions.notify(reader)
-                wanted = [record for record in records if self.sends(record[TOPIC])]
-                self._add(reader, [(one[OFFSET], sentence_of(one[TOPIC], one[PAYLOAD])) for one in wanted])
+                wanted = (record for record in records if self.sends(record[TOPIC]))
+                self._add(reader, list(filter(None, map(self._understand, wanted))))
             await asyncio.sleep(0)
 
-    def _add(self, reader: Reader, sentences: Sequence[tuple[int, Sentence]]) -> None:
-        self._uncounted += len(sentences)
+    def _understand(self, record: Record) -> Read | None:
+        """Return what a message on one of the sink's topics says; None if `only` leaves it out."""
+        message = message_of(self._broker.core, record)
+        if message is None:
+            return None if self._notify.only else Read(record[OFFSET], line_of(record[TOPIC], record[PAYLOAD]), None)
+        self._board.gateways.expect(record[TOPIC])
+        return Read(record[OFFSET], "", Change.of(message)) if self._wants(message.alarm) else None
+
+    def _wants(self, alarm: Alarm) -> bool:
+        return (alarm.urgent or not self._notify.only) and self.sends(alarm.topic_name)
+
+    def _add(self, reader: Reader, messages: Sequence[Read]) -> None:
+        self._uncounted += len(messages)
         for recipient in self._recipients:
-            mark = self._marks[recipient.key].get(reader.track.source.name, 0)
-            if new := [(offset, sentence) for offset, sentence in sentences if offset >= mark]:
+            mark = self._marks[recipient.url.key].get(reader.track.source.name, 0)
+            if new := [message for message in messages if message.offset >= mark]:
                 recipient.unsent.add(reader, new)
-                if recipient.later is not None:
-                    recipient.later.add(reader, new)
 
-    async def _send(self, recipient: _Recipient) -> None:
-        """Make one attempt to send a recipient's summary."""
-        ends = dict(recipient.unsent.ends)
-        later = recipient.later = _Unsent()
-        try:
-            is_sent = await recipient.url.send(recipient.unsent.summary.texts())
-        finally:
-            recipient.later = None
-        if is_sent:
-            recipient.pace.note_sent(recipient.unsent.first_at, time.monotonic())
-            recipient.unsent.release()
-            recipient.unsent = later
-            self._note_sent(recipient, ends)
-        else:
-            later.release()
-
-    def _note_sent(self, recipient: _Recipient, ends: dict[Reader, int]) -> None:
-        self._marks[recipient.key] |= {reader.track.source.name: end for reader, end in ends.items()}
+    async def _send(self, recipient: Recipient) -> None:
+        """Make one attempt, and store how far the URL has come."""
+        done = await recipient.attempt()
+        if done is None or not done.count:
+            return
+        ends = {reader.track.source.name: offsets.stop for reader, offsets in done.offsets.items()}
+        self._marks[recipient.url.key] |= ends
         self.positions.store()  # first, because the marks that the positions have reached are dropped
         self._store_marks()
-        waiting = max(one.unsent.summary.count for one in self._recipients)
+        waiting = max(one.waiting for one in self._recipients)
         self.counters.acknowledged += self._uncounted - waiting
         self._uncounted = waiting
 

@@ -1,64 +1,69 @@
-"""What a person reads: a sentence for each message, and a summary of many."""
+"""What a person reads: a sentence for each alarm and each other message."""
 
 import json
-from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
 
-from highway.broker.access.authorisation import ALARMS
+from highway.alarms.alarm import OK, UNWATCHED, Alarm
 from highway.log_lines import printable
 
-MAX_LISTED = 20  # messages of each kind in a summary
 MAX_PAYLOAD_CHARS = 1000
 _MAX_NAME_CHARS = 200  # of a topic, a field or a value
-_MAX_ALARM_BYTES = 256 * 1024  # it has a topic, which may take 64 KiB
 
-# By the state of an alarm: its kind in a summary, and its sentence.
+# All of these are by the state of an alarm.
+KINDS = {
+    "above": "above a limit",
+    "below": "below a limit",
+    "equals": "at an alarm value",
+    "missing": "without a value",
+    "silent": "silent",
+}
 _SILENCE = {
-    "silent": ("silent", "{sensor} is silent: its last message was at {last}."),
-    "ok": ("sending again", "{sensor} sends again ({time})."),
-    "unwatched": ("no longer watched", "{sensor} was silent, and is no longer watched ({time})."),
+    "silent": "{sensor} is silent: its last message was at {since}.",
+    "ok": "{sensor} sends again ({time}).",
+    "unwatched": "{sensor} was silent, and is no longer watched ({time}).",
 }
 _VALUES = {
-    "above": ("above a limit", "{sensor}: {field} is {value}, above the limit of {limit} ({time})."),
-    "below": ("below a limit", "{sensor}: {field} is {value}, below the limit of {limit} ({time})."),
-    "equals": ("at an alarm value", "{sensor}: {field} is {value}, which raises an alarm ({time})."),
-    "ok": ("back to normal", "{sensor}: {field} is back to normal at {value} ({time})."),
-    "unwatched": ("no longer watched", "{sensor}: {field} had an alarm, and is no longer watched ({time})."),
+    "above": "{sensor}: {field} is {value}, above the limit of {limit} ({time}).",
+    "below": "{sensor}: {field} is {value}, below the limit of {limit} ({time}).",
+    "equals": "{sensor}: {field} is {value}, which raises an alarm ({time}).",
+    "missing": "{sensor}: {field} is missing, with no valid value since {since}.",
+    "ok": "{sensor}: {field} is back to normal at {value} ({time}).",
+    "unwatched": "{sensor}: {field} had an alarm, and is no longer watched ({time}).",
 }
-_NO_ALARM = "other"
+# Only the value that began an alarm is known, and it may be days old.
+_LASTING_VALUES = _VALUES | {
+    "above": "{sensor}: {field} has been above the limit of {limit} since {since}.",
+    "below": "{sensor}: {field} has been below the limit of {limit} since {since}.",
+    "equals": "{sensor}: {field} has been {value} since {since}.",
+}
 
 
-class Sentence(NamedTuple):
-    """One line about a message."""
-
-    kind: str
-    text: str
+def sentence_of(alarm: Alarm) -> str:
+    """Return what the message of an alarm says."""
+    return _sentence(alarm, _VALUES if alarm.field else _SILENCE)
 
 
-def sentence_of(topic_name: bytes, payload: bytes) -> Sentence:
-    """Return what an alarm says, or else the topic and the payload."""
-    # The alarms of a gateway have its prefix, as in site7/$highway/alarms/cold/box.
-    prefix, marker, sensor = topic_name.partition(ALARMS)
-    if marker and len(payload) <= _MAX_ALARM_BYTES:
-        # Below a prefix, any client may have published anything.
-        with suppress(ValueError, LookupError, TypeError, OverflowError, OSError, RecursionError):
-            return _alarm(_name(prefix + sensor), json.loads(payload))
-    return Sentence(_NO_ALARM, f"{_name(topic_name)}: {_payload(payload)}")
+def lasting_sentence(alarm: Alarm) -> str:
+    """Return what a reminder says of an open alarm."""
+    return _sentence(alarm, _LASTING_VALUES if alarm.field else _SILENCE)
 
 
-def _alarm(sensor: str, alarm: dict[str, Any]) -> Sentence:
-    time = _time(alarm["time_ms"])
-    if "field" not in alarm:
-        kind, form = _SILENCE[alarm["state"]]
-        return Sentence(kind, form.format(sensor=sensor, time=time, last=_time(alarm["last_ms"])))
-    has_lost_its_rule = alarm["state"] == "ok" and alarm["value"] is None
-    kind, form = _VALUES["unwatched" if has_lost_its_rule else alarm["state"]]
-    field, unit = _line(str(alarm["field"]), _MAX_NAME_CHARS), alarm.get("unit") or ""
-    value, limit = (_quantity(alarm.get(key), unit) for key in ("value", "limit"))
-    return Sentence(kind, form.format(sensor=sensor, field=field, value=value, limit=limit, time=time))
+def line_of(topic_name: bytes, payload: bytes) -> str:
+    """Return the topic and the payload of a message that is no alarm."""
+    return f"{_name(topic_name)}: {_payload(payload)}"
+
+
+def _sentence(alarm: Alarm, forms: dict[str, str]) -> str:
+    has_lost_its_rule = alarm.field and alarm.state == OK and alarm.value is None
+    return forms[UNWATCHED if has_lost_its_rule else alarm.state].format(
+        sensor=_name(alarm.sensor),
+        field=_line(alarm.field, _MAX_NAME_CHARS),
+        value=_quantity(alarm.value, alarm.unit or ""),
+        limit=_quantity(alarm.limit, alarm.unit or ""),
+        time=_time(alarm.time_ms),
+        since=_time(alarm.since_ms),
+    )
 
 
 def _time(milliseconds: int) -> str:
@@ -98,40 +103,3 @@ def about_the_broker(sentences: Sequence[str]) -> list[str]:
     lines = [_line(sentence, MAX_PAYLOAD_CHARS) for sentence in sentences]
     shorter = ([*lines[left_out:], f"Not listed: {left_out:,} earlier."] for left_out in range(1, len(lines)))
     return ["\n".join(form) for form in (lines, *shorter)]
-
-
-class Summary:
-    """Any number of sentences, in little memory: their number and the newest ones, by kind.
-
-    So a single warm freezer is still listed among 500 silent sensors.
-    """
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._counts: Counter[str] = Counter()
-        self._newest: dict[str, deque[tuple[int, str]]] = defaultdict(lambda: deque(maxlen=MAX_LISTED))
-
-    def add(self, sentence: Sentence) -> None:
-        self.count += 1
-        self._counts[sentence.kind] += 1
-        self._newest[sentence.kind].append((self.count, sentence.text))
-
-    def texts(self) -> list[str]:
-        """Return the summary in ever shorter forms, for services that take little. A single sentence stays as it is."""
-        longest = max(map(len, self._newest.values()))
-        return [self._text(listed) for listed in range(longest, 0, -1)]
-
-    def _text(self, listed: int) -> str:
-        lines = [text for _, text in sorted(one for kind in self._newest.values() for one in list(kind)[-listed:])]
-        if self.count == 1:
-            return lines[0]
-        if self.count > len(lines):
-            lines.append(f"Not listed: {self.count - len(lines):,} more.")
-        return "\n".join([self._headline(), "", *lines])
-
-    def _headline(self) -> str:
-        if self._counts.keys() == {_NO_ALARM}:
-            return f"{self.count:,} messages"
-        noun = "messages" if _NO_ALARM in self._counts else "alarms"
-        kinds = ", ".join(f"{count:,} {kind}" for kind, count in self._counts.items())
-        return f"{self.count:,} {noun}: {kinds}"

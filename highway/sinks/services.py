@@ -1,9 +1,11 @@
 """Send a text to one URL with the library Apprise, so that the text stays text and the URL stays secret."""
 
 import asyncio
+import json
 import logging
 import re
 import threading
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
@@ -18,7 +20,17 @@ T = TypeVar("T")
 
 _TITLE = "Highway"  # Apprise escapes titles for some services only, so this has no text of a message
 _MAX_SUBJECT_CHARS = 150
-_MAX_BODY_CHARS = 3000  # ntfy makes a file of more than 4,096 bytes, and Telegram counts the title too
+# Apprise gives limits in characters, but some services count bytes, as WeCom does. A text that fits in bytes fits both.
+_MAX_BODY_BYTES = 3000  # ntfy makes a file of more than 4,096 bytes, and Telegram counts the title too
+# For ntfy, Apprise makes a file of more than 8,000 bytes of JSON, in which a character beyond ASCII takes 6 or 12.
+_MAX_JSON_BYTES = 7000
+# The answer to a text that is too long has no status of its own: ntfy and Telegram say 400, and mail servers 552.
+_STATUS = re.compile(r"(?:error=|Exception: \()(\d{3})")  # ntfy's own codes begin with the status
+_MAY_BE_TOO_LONG = {"400", "413", "414", "422", "431", "552"}
+_NOT_TOO_LONG = {"401", "403", "404", "429"}
+_SHORTEST_BYTES = 140  # an SMS
+# Any other answer mostly says that the service is down, and a short text must not be the one that it takes when it is back.
+_DOUBTFUL_FAILURES, _DOUBTFUL_BYTES = 3, 500
 _MAX_REASON_CHARS = 300
 # Apprise passes mentions on: @all, <@123>, <!channel>. A space without width breaks them, and links with a label too.
 _INSIDE_MARKUP = re.compile(r"(?<=[@<])(?=\S)|(?<=\])(?=\()")
@@ -30,6 +42,14 @@ _MIN_SECRET_CHARS = 4
 _LOADING = threading.Lock()  # Apprise imports its services at the first URL
 
 
+class _NotTakenError(TargetError):
+    """No recipient of a URL has got a text. `said` has Apprise's lines about that, which may show secrets."""
+
+    def __init__(self, detail: str, said: str) -> None:
+        super().__init__(detail)
+        self.said = said
+
+
 class Service:
     """One line of the file with URLs. It sends one text at a time."""
 
@@ -38,6 +58,7 @@ class Service:
         self._url = url
         self._timeout_s = timeout_ms / 1000
         self._plugin: Any = None
+        self._failures = 0  # attempts in a row
 
     async def load(self) -> None:
         """Let Apprise check the URL, which sends nothing. Raises TargetError."""
@@ -46,17 +67,44 @@ class Service:
     async def send(self, texts: Sequence[str]) -> str:
         """Send the first of the texts that fits, or the beginning of the last. Raises TargetError.
 
-        If the URL has several recipients and only some have got the text, return why; otherwise "".
+        If the service refuses it, send one of half the size, and so on. If the URL has several recipients and only some have got the text, return why; otherwise "".
         """
         return await _in_own_thread(lambda: self._send(texts))
 
     def _send(self, texts: Sequence[str]) -> str:
         if self._plugin is None:
             self._plugin = self._load()
-        plugin = self._plugin
+        room = self._room()
+        while True:
+            text = self._fitting(texts, room)
+            try:
+                partial_failure = self._notify(text)
+            except _NotTakenError as error:
+                size, shortest = self._size(text), self._shortest_after(error.said)
+                if shortest is None or min(size, room) <= shortest:
+                    self._failures += 1
+                    raise
+                room = max(min(size, room) // 2, shortest)
+            else:
+                self._failures = 0
+                return partial_failure
+
+    def _shortest_after(self, said: str) -> int | None:
+        """Return down to which size shorter texts are worth a try after a failure; None if they aren't."""
+        statuses = set(_STATUS.findall(said))
+        if statuses & _MAY_BE_TOO_LONG:
+            return _SHORTEST_BYTES
+        has_answered = _CAUSE not in said
+        if has_answered and not statuses & _NOT_TOO_LONG and self._failures >= _DOUBTFUL_FAILURES:
+            return _DOUBTFUL_BYTES
+        return None
+
+    def _notify(self, text: str) -> str:
+        """Send a text once; return why some recipients lack it, or "". Raises _NotTakenError."""
         import apprise  # noqa: PLC0415  optional
 
-        title, body = self._fitting(texts)
+        plugin = self._plugin
+        title = text.partition("\n")[0][:_MAX_SUBJECT_CHARS] if self._is_mail else _TITLE
         reached = []
 
         def mark_delivered(key: object, per_message: bool = False) -> None:  # noqa: FBT001, FBT002  as in Apprise
@@ -66,7 +114,9 @@ class Service:
 
         plugin.mark_delivered = mark_delivered  # Apprise's result doesn't tell a partial failure from a complete one
         sender = apprise.Apprise(plugin, asset=plugin.asset)
-        with sender.notify(body, title, body_format=apprise.NotifyFormat.TEXT, log_level=logging.DEBUG) as result:
+        with sender.notify(
+            self._body(text), title, body_format=apprise.NotifyFormat.TEXT, log_level=logging.DEBUG
+        ) as result:
             if result:
                 return ""
             said = [one.message for one in result.logs() if _explains(one.level, one.message)]
@@ -75,7 +125,7 @@ class Service:
         reason = self._without_secrets("; ".join(dict.fromkeys(causes)))
         if reached or any(line.startswith(_REFUSED_COPY) for line in said):
             return f"not all recipients were reached: {reason}"
-        raise TargetError(reason or "the service has not taken the text")
+        raise _NotTakenError(reason or "the service has not taken the text", "\n".join(said))
 
     def _load(self) -> Any:
         """Return Apprise's object for the URL. Raises TargetError."""
@@ -112,21 +162,46 @@ class Service:
             setattr(plugin, limit, self._timeout_s)
         return plugin
 
-    def _fitting(self, texts: Sequence[str]) -> tuple[str, str]:
-        """Return the title and the body for this service."""
+    @property
+    def _is_mail(self) -> bool:
+        return bool(self._plugin.service_name == "E-Mail")
+
+    def _room(self) -> int:
+        """Return the size of the longest text that the service is known to take."""
+        limit = self._plugin.body_maxlen or _MAX_BODY_BYTES
+        return int(limit if self._is_mail else min(limit, _MAX_BODY_BYTES) - len(_TITLE) - 2)
+
+    def _fitting(self, texts: Sequence[str], room: int) -> str:
+        """Return the first of the texts whose size is at most `room`, or the beginning of the last."""
+        # Only few of the texts are short enough to be worth the escaping.
+        found = next((text for text in texts if len(text) <= room and self._size(text) <= room), None)
+        if found is not None:
+            return found
+        last = texts[-1]
+        too_long = bisect_left(range(len(last)), True, key=lambda chars: self._size(f"{last[:chars]}…") > room)
+        return f"{last[: max(1, too_long - 1)]}…"
+
+    def _size(self, text: str) -> int:
+        """Return the bytes that a text takes at the service. Apprise cuts a text after it has escaped it."""
         from apprise import NotifyFormat, conversion  # noqa: PLC0415  optional
 
-        plugin = self._plugin
-        if plugin.service_name == "E-Mail":
-            return texts[0].partition("\n")[0][:_MAX_SUBJECT_CHARS], texts[0]
-        bodies = [_INSIDE_MARKUP.sub("\u200b", text) for text in texts]
+        if self._is_mail:
+            return len(text.encode())
+        wanted = self._plugin.resolve_format(NotifyFormat.TEXT)
+        sent = conversion.convert_between(NotifyFormat.TEXT, wanted, self._body(text))
+        share_of_json = len(json.dumps(sent)) / _MAX_JSON_BYTES
+        return max(len(sent.encode()), int(share_of_json * _MAX_BODY_BYTES))
+
+    def _body(self, text: str) -> str:
+        """Return a text so that the service shows it as it is."""
+        from apprise import NotifyFormat, conversion  # noqa: PLC0415  optional
+
+        if self._is_mail:
+            return text
+        plugin, body = self._plugin, _INSIDE_MARKUP.sub("\u200b", text)
         if plugin.service_name in _ALWAYS_MARKDOWN and plugin.resolve_format(NotifyFormat.TEXT) == NotifyFormat.TEXT:
-            bodies = [conversion.convert_between(NotifyFormat.TEXT, NotifyFormat.MARKDOWN, body) for body in bodies]
-        room = min(plugin.body_maxlen or _MAX_BODY_CHARS, _MAX_BODY_CHARS) - len(_TITLE) - 2
-        wanted = plugin.resolve_format(NotifyFormat.TEXT)
-        # Apprise cuts the text after it has escaped it.
-        fitting = (body for body in bodies if len(conversion.convert_between(NotifyFormat.TEXT, wanted, body)) <= room)
-        return _TITLE, next(fitting, bodies[-1])
+            return str(conversion.convert_between(NotifyFormat.TEXT, NotifyFormat.MARKDOWN, body))
+        return body
 
     def _without_secrets(self, text: str) -> str:
         """Return a text without any part of the URL. Even a host or a topic may be the secret of a service."""

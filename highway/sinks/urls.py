@@ -56,7 +56,7 @@ class Url:
         self.service = Service(line, url, section.timeout)
         self.failure: FailingUrl | None = None  # of the last attempt
         self.retry_at = 0.0
-        self._sink_name = sink_name
+        self.sink_name = sink_name
         self._backoff = Backoff(*section.backoff)
         self._sending = asyncio.Lock()
 
@@ -85,7 +85,7 @@ class Url:
         name = self.service.name
         self.failure = _failure_after(self.failure, name, f"{name}: {error}") if error else None
         if error:
-            logger.warning("sink %s: %s: %s", self._sink_name, name, error)
+            logger.warning("sink %s: %s: %s", self.sink_name, name, error)
 
 
 def _failure_after(earlier: FailingUrl | None, name: str, description: str) -> FailingUrl:

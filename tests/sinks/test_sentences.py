@@ -6,8 +6,10 @@ import time
 
 import pytest
 
-from highway.sinks.notify import Pace
-from highway.sinks.sentences import MAX_LISTED, Summary, sentence_of
+from highway.alarms.alarm import parse_alarm
+from highway.sinks.pace import Pace
+from highway.sinks.sentences import lasting_sentence, line_of, sentence_of
+from highway.sinks.summaries import MAX_LISTED, MAX_OPEN_LINES, Summary
 
 TOPIC = b"$highway/alarms/cold/box"
 TIMES = {"time_ms": 1797570180000, "last_ms": 1797570000000}
@@ -25,7 +27,7 @@ def _in_berlin():
 
 
 def alarm(topic=TOPIC, **fields):
-    return sentence_of(topic, json.dumps(fields).encode())
+    return parse_alarm(topic, json.dumps(fields).encode())
 
 
 @pytest.mark.parametrize(
@@ -38,6 +40,10 @@ def alarm(topic=TOPIC, **fields):
         ({**TEMP, "state": "below", "value": -16}, f"cold/box: temp is -16 °C, below the limit of -15 °C {AT}"),
         ({**TEMP, "state": "ok", "value": -20.0}, f"cold/box: temp is back to normal at -20 °C {AT}"),
         ({**TEMP, "state": "ok", "value": 12345678901.0}, f"cold/box: temp is back to normal at 12345678901 °C {AT}"),
+        (
+            {**TEMP, "state": "missing", "value": None, "limit": None, "since_ms": TIMES["last_ms"]},
+            "cold/box: temp is missing, with no valid value since 2026-12-18 06:00:00 CET.",
+        ),
         ({**TEMP, "state": "ok", "value": None}, f"cold/box: temp had an alarm, and is no longer watched {AT}"),
         (
             {**TIMES, "state": "equals", "field": "leak", "value": True, "limit": True},
@@ -46,8 +52,8 @@ def alarm(topic=TOPIC, **fields):
     ],
 )
 def test_an_alarm_is_one_sentence_also_from_a_gateway(fields, text):
-    assert alarm(**fields).text == text
-    assert alarm(b"site7/" + TOPIC, **fields).text == f"site7/{text}"
+    assert sentence_of(alarm(**fields)) == text
+    assert sentence_of(alarm(b"site7/" + TOPIC, **fields)) == f"site7/{text}"
 
 
 @pytest.mark.parametrize(
@@ -63,19 +69,66 @@ def test_an_alarm_is_one_sentence_also_from_a_gateway(fields, text):
     ids=range(9),
 )
 def test_anything_else_is_its_topic_and_payload_in_one_line(payload, text):
-    assert sentence_of(b"a/" + TOPIC, payload).text == f"a/{TOPIC.decode()}: {text}"
+    assert parse_alarm(b"a/" + TOPIC, payload) is None
+    assert line_of(b"a/" + TOPIC, payload) == f"a/{TOPIC.decode()}: {text}"
 
 
-def test_a_summary_counts_all_and_lists_a_rare_kind_in_each_of_its_forms():
-    summary, warm = Summary(), alarm(**TEMP, state="above", value=-8)
-    summary.add(warm)
-    assert summary.texts() == [warm.text]
+@pytest.mark.parametrize(
+    "odd", [{"field": 7}, {"value": [1]}, {"unit": {}}, {"since_ms": 10**18}, {"state": "silent"}, {"field": "\ud800"}]
+)
+def test_a_message_with_an_odd_member_is_no_alarm(odd):
+    assert alarm(**{**TEMP, "state": "above", "value": 1, **odd}) is None
+
+
+WARM = alarm(**TEMP, state="above", value=-8)
+COLD_AGAIN = alarm(**TEMP, state="ok", value=-20)
+
+
+def test_a_summary_counts_all_and_lists_a_rare_kind_in_each_form_with_two_lines():
+    summary = Summary()
     for number in range(500):
-        summary.add(alarm(TOPIC + b"%d" % number, **TIMES, state="silent"))
-    texts = [text.splitlines() for text in summary.texts()]
-    assert all(lines[:3] == ["501 alarms: 1 above a limit, 500 silent", "", warm.text] for lines in texts)
-    assert all(lines[-2].startswith("cold/box499 is silent") for lines in texts)
-    assert (texts[0][-1], texts[-1][-1]) == (f"Not listed: {500 - MAX_LISTED} more.", "Not listed: 499 more.")
+        summary.add_begun(alarm(TOPIC + b"%d" % number, **TIMES, state="silent"))
+    summary.add_begun(WARM)
+    summary.add_ended(COLD_AGAIN)
+    texts = [text.splitlines() for text in summary.texts()[:-2]]
+    assert {lines[0] for lines in texts} == {"501 alarms: 500 silent, 1 above a limit; 1 ended"}
+    assert {lines[3] for lines in texts} == {sentence_of(WARM)}
+    assert "back to normal" not in "".join(texts[0])
+    assert texts[0][-1] == f"Not listed: {502 - MAX_OPEN_LINES} more, {501 - MAX_OPEN_LINES} of them open."
+
+
+def test_what_is_open_comes_first_and_goes_last():
+    summary, urgent = Summary(), WARM._replace(topic_name=TOPIC + b"2", urgent=True)
+    summary.add_messages(1, ["bell: ring"])
+    for _ in range(25):
+        summary.add_ended(COLD_AGAIN, WARM)
+    summary.add_begun(WARM)
+    summary.add_lasting(urgent)
+    summary.others_open = 2
+    texts = summary.texts()
+    assert texts[0].splitlines() == [
+        "1 alarm: 1 above a limit; 3 other alarms still open; 25 ended; 1 message",
+        "",
+        "cold/box2: temp has been above the limit of -15 °C since 2026-12-18 06:03:00 CET.",
+        sentence_of(WARM),
+        *[f"{sentence_of(COLD_AGAIN)} Before that, {sentence_of(WARM)}"] * MAX_LISTED,
+        "bell: ring",
+        "Not listed: 5 more.",
+    ]
+    assert all(sentence_of(WARM) + "\n" in text for text in texts[:-2])
+    assert texts[-1] == f"{lasting_sentence(urgent)} (+27)"
+
+
+@pytest.mark.parametrize(
+    ("others_open", "begun", "ended"),
+    [(0, "{}", "{}"), (1, "{}\n\n1 other alarm still open.", "1 alarm still open; 1 ended\n\n{}")],
+)
+def test_a_single_change_is_its_sentence_and_says_what_else_is_open(others_open, begun, ended):
+    for add, change, form in (Summary.add_begun, WARM, begun), (Summary.add_ended, COLD_AGAIN, ended):
+        summary = Summary()
+        summary.others_open = others_open
+        add(summary, change)
+        assert summary.texts()[0] == form.format(sentence_of(change))
 
 
 def notifications(arrivals):

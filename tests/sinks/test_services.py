@@ -9,9 +9,10 @@ import sys
 
 import pytest
 
-from highway.sinks.sentences import Sentence, Summary
+from highway.alarms.alarm import Alarm
 from highway.sinks.services import Service
 from highway.sinks.sink import TargetError
+from highway.sinks.summaries import Summary
 from tests.harness.broker_process import free_port
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
 
@@ -77,12 +78,45 @@ def test_chat_services_show_no_markup_and_mention_nobody(web):
     assert not any(b"github" in request.body for request in web.taken)
 
 
+def texts_about(count, sensor):
+    summary = Summary()
+    for number in range(count):
+        summary.add_begun(Alarm(f"$highway/alarms/{number}/{sensor}".encode(), "", "silent", 0, 0))
+    return summary.texts()
+
+
+@pytest.mark.parametrize("sensor", ["cellar" * 20, "теплица" * 20, "🧊" * 150, '"' * 190])
+def test_a_text_for_ntfy_fits_in_bytes_and_as_json(web, sensor):
+    for texts in (texts_about(50, sensor), [sensor * 99]):
+        text = posted(web, f"ntfy://{web.address}/alarms?mode=private", *texts)["message"]
+        assert 1000 < len(text.encode()) <= 4096
+        assert len(web.requests[-1].body) <= 8000
+
+
+@pytest.mark.parametrize(("status", "most", "attempts"), [(400, 300, 1), (413, 900, 1), (500, 900, 4)])
+def test_a_refused_text_is_sent_again_shorter(web, status, most, attempts):
+    web.answer = lambda request: (status if len(json.loads(request.body)["message"]) > most else 200, {})
+    service, texts = Service(1, f"json://{web.address}/", 10_000), texts_about(50, "cellar")
+    for _ in range(attempts - 1):
+        with pytest.raises(TargetError):
+            asyncio.run(service.send(texts))
+    assert len(web.requests) == attempts - 1, "a service that is down gets no shorter text"
+    asyncio.run(service.send(texts))
+    (text,) = (json.loads(request.body)["message"] for request in web.taken)
+    assert text in texts
+    assert len(text) > most / 3
+
+
+def test_a_service_that_refuses_every_text_gets_few(web):
+    web.answer = lambda _: (400, {})
+    with pytest.raises(TargetError, match="400"):
+        send(f"json://{web.address}/", *texts_about(50, "cellar"))
+    assert len(web.requests) <= 6
+
+
 @pytest.mark.parametrize(("url", "key", "limit"), [(DISCORD, "content", 2000), (TELEGRAM, "text", 4096)])
 def test_a_long_text_is_one_message_that_the_service_takes(web, url, key, limit):
-    summary = Summary()
-    for number in range(500):
-        summary.add(Sentence("silent", f"sensor {number} is silent" + " and so on" * 15))
-    text = posted(web, url, *summary.texts())[key]
+    text = posted(web, url, *texts_about(500, "and so on " * 15))[key]
     assert len(text) <= limit
     assert "500 alarms" in text
     assert "Not listed" in text

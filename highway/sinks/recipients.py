@@ -1,0 +1,197 @@
+"""Decide what one URL gets next, and when.
+
+A notification has these sources:
+
+- The messages that the sink has read. Of each subject, only the state after the last one counts.
+- The changes that were held back, because their sensor was muted or changed often, once that is over.
+- The open alarms of the board, as a reminder or at the end of a mute.
+
+Each attempt puts it together anew, so a URL that has failed for a night gets the state of the morning.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+
+from highway.alarms.alarm import Alarm, Subject
+from highway.alarms.board import Board
+from highway.alarms.duty import STEP_ALARMS, in_steps
+from highway.alarms.mutes import Mute, MutedSensors
+from highway.broker.core import Core
+from highway.config.sinks import NotifySection
+
+from .pace import Pace, Repeats
+from .summaries import MAX_COUNTED, Summary
+from .unsent import Change, Remembered, Reminded, Unsent
+from .urls import Url
+
+_NEVER = float("inf")
+
+
+@dataclass
+class _Draft:
+    """A notification, and what follows once the URL has it."""
+
+    now_ms: int  # Unix time
+    muted: MutedSensors
+    ended_mutes: list[Mute]
+    is_reminder: bool
+    summary: Summary = field(default_factory=Summary)
+    sent: dict[Subject, Change] = field(default_factory=dict)
+    held: dict[Subject, Change | None] = field(default_factory=dict)  # None for one that is dropped
+    review_at_ms: float = _NEVER  # when the first repeat may be sent
+    leaves_out_reminders: bool = False  # an alarm that needs reminders is not in it
+
+
+class Recipient:
+    """One URL of a sink, with what it has yet to get."""
+
+    def __init__(
+        self, core: Core, board: Board, url: Url, notify: NotifySection, wants: Callable[[Alarm], bool]
+    ) -> None:
+        """`wants` returns whether the sink sends an alarm at all."""
+        self.url = url
+        self.unsent = Unsent()
+        self._attempted: Unsent | None = None  # during an attempt; `unsent` then has the later messages
+        self._clock = core.clock
+        self._board = board
+        self._wants = wants
+        self._remind_ms = notify.remind
+        self._pace = Pace(*notify.pause)
+        self._repeats = Repeats()
+        now_ms = self._clock.now_ms()
+        ended = [mute.until_ms for mute in board.mutes.all() if mute.until_ms <= now_ms]
+        self._remembered = Remembered(core, url.sink_name, url.key, Reminded(now_ms, ended))
+        # `Repeats` is only in memory, so after a start, only a mute still holds a change back.
+        self._review_at_ms = 0 if self._remembered.held else _NEVER
+
+    @property
+    def waiting(self) -> int:
+        """The number of messages that hold the position of the sink."""
+        return self.unsent.count + (0 if self._attempted is None else self._attempted.count)
+
+    def is_due(self, mutes: Sequence[Mute]) -> bool:
+        """Return whether it is time for an attempt. `mutes` are the stored ones."""
+        now, unsent = time.monotonic(), self.unsent
+        if now < self.url.retry_at:
+            return False
+        has_news = unsent.count > 0 and now >= self._pace.due_at(unsent.first_at, unsent.last_at)
+        now_ms = self._clock.now_ms()
+        return has_news or self._is_review_due() or self._is_reminder_due(now_ms) or self._has_mute_ended(mutes, now_ms)
+
+    def _monotonic_ms(self) -> int:
+        return int(self._clock.monotonic() * 1000)
+
+    def _is_review_due(self) -> bool:
+        return self._monotonic_ms() >= self._review_at_ms
+
+    def _is_reminder_due(self, now_ms: int) -> bool:
+        # A clock that is set back must not put off the reminder.
+        return self._remind_ms is not None and not 0 <= now_ms - self._remembered.reminded.time_ms < self._remind_ms
+
+    def _has_mute_ended(self, mutes: Sequence[Mute], now_ms: int) -> bool:
+        return bool(self._newly_ended([mute for mute in mutes if mute.until_ms <= now_ms]))
+
+    def _newly_ended(self, ended: Sequence[Mute]) -> list[Mute]:
+        known = set(self._remembered.reminded.mutes_until_ms)
+        return [mute for mute in ended if mute.until_ms not in known]
+
+    async def attempt(self) -> Unsent | None:
+        """Try once to send all that is due; return the messages that are done with, or None if it has failed."""
+        messages = self._attempted = self.unsent
+        self.unsent = Unsent()
+        try:
+            draft = await self._draft(messages)
+            if draft.summary and not await self.url.send(draft.summary.texts()):
+                messages.take(self.unsent)
+                self.unsent = messages
+                return None
+            await self._note_sent(draft)
+            if messages.other_count or not draft.sent.keys().isdisjoint(messages.changes):
+                # Reminders and changes that are held back must not delay the next alarm.
+                self._pace.note_sent(messages.first_at, time.monotonic())
+            messages.release()
+            return messages
+        finally:
+            self._attempted = None
+
+    async def _draft(self, messages: Unsent) -> _Draft:
+        now_ms, mutes = self._clock.now_ms(), self._board.mutes.all()
+        muted = MutedSensors(mute for mute in mutes if mute.until_ms > now_ms)
+        ended_mutes = [mute for mute in mutes if mute.until_ms <= now_ms]
+        draft = _Draft(now_ms, muted, ended_mutes, self._is_reminder_due(now_ms))
+        newly_ended = self._newly_ended(ended_mutes)
+
+        held = self._remembered.held
+        if newly_ended or self._is_review_due():
+            changes = dict(held)
+        else:
+            changes, draft.review_at_ms = {}, self._review_at_ms
+        async for subject, change in in_steps(messages.changes.items()):
+            if not self._board.gateways.is_outdated(subject, change.order):
+                changes[subject] = change.joined(held.get(subject))
+        async for subject, change in in_steps(changes.items()):
+            self._add_change(draft, subject, change)
+        draft.summary.add_messages(messages.other_count, messages.other_lines)
+        if draft.summary or draft.is_reminder or newly_ended:
+            await self._add_open_alarms(draft, newly_ended)
+        return draft
+
+    def _add_change(self, draft: _Draft, subject: Subject, change: Change) -> None:
+        latest, monotonic_ms = change.latest, self._monotonic_ms()
+        if draft.muted.until_ms(change.last.sensor):
+            # The board will have it too. But its alarms of gateways may be behind just when the mute ends.
+            draft.held[subject] = change if latest.open else None
+        elif (until_ms := self._repeats.held_until_ms(subject, latest)) > monotonic_ms:
+            draft.held[subject] = change
+            draft.review_at_ms = min(draft.review_at_ms, until_ms)
+        else:
+            draft.sent[subject] = change
+            for alarm in latest.open:
+                draft.summary.add_begun(alarm, begins_hold=self._repeats.begins_hold(subject, latest, monotonic_ms))
+            if not latest.open:
+                draft.summary.add_ended(change.last, change.last_begun)
+
+    async def _add_open_alarms(self, draft: _Draft, newly_ended: Sequence[Mute]) -> None:
+        """List the open alarms that are due again, and count the others."""
+        summary, was_muted = draft.summary, MutedSensors(newly_ended)
+        only_counts = not draft.is_reminder and not newly_ended
+        async with aclosing(self._board.open()) as alarms:
+            async for alarm in alarms:
+                if not self._wants(alarm) or _is_covered(alarm, draft.sent.get(alarm.subject)):
+                    continue
+                is_muted = draft.muted.until_ms(alarm.sensor) > 0
+                needs_reminders = not is_muted and self._board.acknowledgements.time_of(alarm) is None
+                is_unmuted = not is_muted and was_muted.until_ms(alarm.sensor) > 0
+                if is_unmuted or (draft.is_reminder and needs_reminders):
+                    summary.add_lasting(alarm)
+                    continue
+                summary.others_open = min(summary.others_open + 1, MAX_COUNTED + 1)
+                is_cut_short = only_counts and summary.others_open > MAX_COUNTED  # or a new alarm would wait for it
+                draft.leaves_out_reminders |= needs_reminders or is_cut_short
+                if is_cut_short:
+                    break
+
+    async def _note_sent(self, draft: _Draft) -> None:
+        monotonic_ms, subjects = self._monotonic_ms(), [*draft.sent, *draft.held]
+        self._repeats.forget_quiet(monotonic_ms)
+        for start in range(0, len(subjects), STEP_ALARMS):
+            step = subjects[start : start + STEP_ALARMS]
+            self._remembered.hold({subject: draft.held.get(subject) for subject in step})
+            for subject in filter(draft.sent.__contains__, step):
+                self._repeats.note_sent(subject, draft.sent[subject].latest, monotonic_ms)
+            await asyncio.sleep(0)
+        self._review_at_ms = draft.review_at_ms
+        # A notification with all open alarms is as good as a reminder, so the first one comes `remind` after an alarm.
+        is_like_reminder = draft.is_reminder or (bool(draft.summary) and not draft.leaves_out_reminders)
+        time_ms = draft.now_ms if is_like_reminder and self._remind_ms else self._remembered.reminded.time_ms
+        self._remembered.note_reminded(Reminded(time_ms, [mute.until_ms for mute in draft.ended_mutes]))
+
+
+def _is_covered(alarm: Alarm, sent: Change | None) -> bool:
+    """Return whether a change in the same notification speaks for an alarm of the board, which may be older or newer."""
+    return sent is not None and (sent.latest.main is not None or alarm.state == sent.last.state)

@@ -1,0 +1,119 @@
+"""One notification: first what is open, then what has ended, then other messages. Shorter forms are cut from the end."""
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable
+from itertools import chain, zip_longest
+
+from highway.alarms.alarm import Alarm
+from highway.log_lines import counted
+
+from .sentences import KINDS, lasting_sentence, sentence_of
+
+MAX_OPEN_LINES = 100
+MAX_LISTED = 20  # of the ended alarms, and of other messages: the newest
+MAX_COUNTED = 1000  # open alarms that a notification is not about
+_HOLDING = " It changes often, so its next changes are held back."
+
+
+class Summary:
+    """Any number of alarms and messages, in little memory."""
+
+    def __init__(self) -> None:
+        self.others_open = 0  # alarms that only the headline counts, up to one more than MAX_COUNTED
+        self._begun: Counter[str] = Counter()  # by state
+        self._lasting = self._ended = self._messages = 0
+        # By rank and state. The states take turns, so a single warm freezer is still listed among 500 silent sensors.
+        self._open_lines: dict[tuple[bool, bool], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+        self._last_ended: deque[tuple[Alarm, Alarm | None]] = deque(maxlen=MAX_LISTED)
+        self._message_lines: deque[str] = deque(maxlen=MAX_LISTED)
+
+    def __len__(self) -> int:
+        return self._begun.total() + self._lasting + self._ended + self._messages
+
+    def add_begun(self, alarm: Alarm, *, begins_hold: bool = False) -> None:
+        """Add an open alarm that is news."""
+        self._begun[alarm.state] += 1
+        lines = self._open_lines[not alarm.urgent, False][alarm.state]
+        if len(lines) < MAX_OPEN_LINES:
+            lines.append(sentence_of(alarm) + (_HOLDING if begins_hold else ""))
+
+    def add_lasting(self, alarm: Alarm) -> None:
+        """Add an open alarm as a reminder."""
+        self._lasting += 1
+        lines = self._open_lines[not alarm.urgent, True][alarm.state]
+        if len(lines) < MAX_OPEN_LINES:
+            lines.append(lasting_sentence(alarm))
+
+    def add_ended(self, end: Alarm, unsent_beginning: Alarm | None = None) -> None:
+        """Add an all-clear."""
+        self._ended += 1
+        self._last_ended.append((end, unsent_beginning))
+
+    def add_messages(self, count: int, newest_lines: Iterable[str]) -> None:
+        """Add messages that are no alarms."""
+        self._messages += count
+        self._message_lines += newest_lines
+
+    def texts(self) -> list[str]:
+        """Return the summary in ever shorter forms, for services that take little. It must not be empty."""
+        open_lines = [line for rank in sorted(self._open_lines) for line in _in_turns(self._open_lines[rank].values())]
+        ended_lines = [_ended_line(*pair) for pair in self._last_ended]
+        if len(self) == 1 and (open_lines or not self.others_open):
+            (line,) = chain(open_lines, ended_lines, self._message_lines)
+            return self._single(line)
+        del open_lines[MAX_OPEN_LINES:]
+        parts = [open_lines, ended_lines, list(self._message_lines)]
+        if len(open_lines) < self._open:
+            parts = [open_lines]  # nothing takes the place of an open alarm
+        forms = [_first_lines(parts, count) for count in range(sum(map(len, parts)), 0, -1)]
+        # For a service that takes only a line, a sensor's name is worth more than the headline.
+        one_line = f"{forms[-1][0]} (+{len(self) - 1:,})" if len(self) > 1 else forms[-1][0]
+        return [*map(self._text, forms), one_line]
+
+    @property
+    def _open(self) -> int:
+        return self._begun.total() + self._lasting
+
+    def _single(self, line: str) -> list[str]:
+        if self._lasting:
+            line = f"Still open: {line}"
+        return [f"{line}\n\n{self._still_open(0, 'other alarm')}.", line] if self.others_open else [line]
+
+    def _text(self, lines: list[str]) -> str:
+        unlisted, unlisted_open = len(self) - len(lines), self._open - len(lines)
+        of_them = f", {unlisted_open:,} of them open" if unlisted_open > 0 else ""
+        last = [f"Not listed: {unlisted:,} more{of_them}."] if unlisted else []
+        return "\n".join([self._headline(), "", *lines, *last])
+
+    def _headline(self) -> str:
+        parts = []
+        if self._begun:
+            kinds = ", ".join(f"{count:,} {KINDS[state]}" for state, count in self._begun.most_common())
+            parts.append(f"{counted(self._begun.total(), 'alarm')}: {kinds}")
+        if self._lasting or self.others_open:
+            parts.append(self._still_open(self._lasting, "other alarm" if parts else "alarm"))
+        if self._ended:
+            parts.append(f"{self._ended:,} ended")
+        if self._messages:
+            parts.append(counted(self._messages, "message"))
+        return "; ".join(parts)
+
+    def _still_open(self, listed: int, noun: str) -> str:
+        at_least = " or more" if self.others_open > MAX_COUNTED else ""
+        return f"{counted(listed + self.others_open, noun)}{at_least} still open"
+
+
+def _in_turns(groups: Iterable[list[str]]) -> Iterable[str]:
+    return filter(None, chain.from_iterable(zip_longest(*groups)))
+
+
+def _ended_line(end: Alarm, beginning: Alarm | None) -> str:
+    return sentence_of(end) if beginning is None else f"{sentence_of(end)} Before that, {sentence_of(beginning)}"
+
+
+def _first_lines(parts: list[list[str]], count: int) -> list[str]:
+    """Return `count` lines: those of the open alarms first, and then the newest of each other part."""
+    lines = parts[0][:count]
+    for part in parts[1:]:
+        lines += part[max(0, len(part) - (count - len(lines))) :]
+    return lines

@@ -1,0 +1,169 @@
+"""What a URL hasn't got yet: the messages that the sink has read, and the changes that it holds back.
+
+Messages hold the position of the sink, so a restart reads them again. A change may be held back for days, so it is
+stored instead, and the position goes on.
+
+    H/<sink> NUL <URL's key> NUL                            JSON: `Reminded`
+    H/<sink> NUL <URL's key> NUL <topic> NUL <field>        JSON: a `Change` that is held back
+
+Owner: the event loop.
+"""
+
+import time
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from pydantic_core import from_json, to_json
+
+from highway.alarms.alarm import Alarm, Latest, Subject
+from highway.alarms.messages import AlarmMessage, Order
+from highway.broker.core import Core, Puts
+from highway.forwarding.readers import Reader
+from highway.stored_keys import NOTIFICATIONS
+
+from .sentences import sentence_of
+from .summaries import MAX_LISTED
+
+# Below the prefix of a gateway, a client may invent any number of alarms. Further ones count as other messages.
+MAX_SUBJECTS = 500_000
+
+
+class Change(NamedTuple):
+    """All messages of one subject that a URL hasn't got."""
+
+    order: Order  # of the last one
+    latest: Latest
+    last_begun: Alarm | None  # the last one that said that an alarm is open
+
+    @classmethod
+    def of(cls, message: AlarmMessage) -> "Change":
+        order, alarm = message
+        return cls(order, Latest.of(alarm), alarm if alarm.is_open else None)
+
+    @classmethod
+    def decode(cls, stored: bytes) -> "Change":
+        order, latest, begun = from_json(stored)
+        return cls(Order(*order), Latest.from_stored(latest), begun and Alarm.from_stored(begun))
+
+    @property
+    def last(self) -> Alarm:
+        last = self.latest.missing or self.latest.main
+        assert last is not None
+        return last
+
+    def joined(self, earlier: "Change | None") -> "Change":
+        """Return the sum of this change and one that was read before it."""
+        if earlier is None:
+            return self
+        first, second = (earlier, self) if earlier.order <= self.order else (self, earlier)
+        return Change(second.order, first.latest.then(second.latest), second.last_begun or first.last_begun)
+
+
+class Read(NamedTuple):
+    """A message that the sink has read."""
+
+    offset: int
+    line: str  # "" for an alarm
+    change: Change | None
+
+
+class Unsent:
+    """Messages that a URL hasn't got. They hold the positions of their readers."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.changes: dict[Subject, Change] = {}
+        self.other_count = 0
+        self.other_lines: deque[str] = deque(maxlen=MAX_LISTED)
+        self.offsets: dict[Reader, range] = {}  # from the first to the last message of each reader
+        self.first_at = self.last_at = 0.0  # when messages were added
+
+    def add(self, reader: Reader, messages: Sequence[Read]) -> None:
+        """Add the next messages of a reader."""
+        self._hold(reader, range(messages[0].offset, messages[-1].offset + 1))
+        self.count += len(messages)
+        for _, line, change in messages:
+            if change is not None and self._has_room_for(subject := change.last.subject):
+                self.changes[subject] = change.joined(self.changes.pop(subject, None))  # the newest stays the last
+            else:
+                self.other_count += 1
+                self.other_lines.append(line if change is None else sentence_of(change.last))
+
+    def _has_room_for(self, subject: Subject) -> bool:
+        return len(self.changes) < MAX_SUBJECTS or subject in self.changes
+
+    def _hold(self, reader: Reader, offsets: range) -> None:
+        self.last_at = time.monotonic()
+        if not self.offsets:
+            self.first_at = self.last_at
+        reader.hold(self, offsets.start)
+        self.offsets[reader] = range(self.offsets.get(reader, offsets).start, offsets.stop)
+
+    def take(self, later: "Unsent") -> None:
+        """Add the messages that have come during an attempt that has failed."""
+        for reader, offsets in later.offsets.items():
+            self._hold(reader, offsets)
+        later.release()
+        self.count += later.count
+        self.other_count += later.other_count
+        self.other_lines += later.other_lines
+        for subject, change in later.changes.items():
+            self.changes[subject] = change.joined(self.changes.pop(subject, None))
+
+    def release(self) -> None:
+        """Let the positions go on."""
+        for reader in self.offsets:
+            reader.release(self)
+
+
+class Reminded(NamedTuple):
+    """Which open alarms a URL has got again. The times are Unix times."""
+
+    time_ms: int  # the next reminder counts from here
+    mutes_until_ms: list[int]  # of the stored mutes that have ended, and whose open alarms were sent
+
+
+class Remembered:
+    """What is stored for one URL of one sink."""
+
+    def __init__(self, core: Core, sink_name: str, url_key: str, at_first: Reminded) -> None:
+        """Load it; a new URL begins with `at_first`."""
+        self._core = core
+        self._key = b"%b%b\0" % (_prefix_of(sink_name), url_key.encode())
+        stored = dict(core.storage.meta.items(self._key))
+        reminded = stored.pop(self._key, None)
+        self.reminded = at_first if reminded is None else Reminded(*from_json(reminded))
+        self.held = {change.last.subject: change for change in map(Change.decode, stored.values())}
+        if reminded is None:
+            core.store([(self._key, to_json(at_first))])
+
+    def note_reminded(self, reminded: Reminded) -> None:
+        if reminded != self.reminded:
+            self.reminded = reminded
+            self._core.store([(self._key, to_json(reminded))])
+
+    def hold(self, changes: Mapping[Subject, Change | None]) -> None:
+        """Hold back some changes; None says that a subject has none any more."""
+        puts: Puts = []
+        for subject, change in changes.items():
+            if change == self.held.get(subject):
+                continue
+            key = b"%b%b\0%b" % (self._key, subject[0], subject[1].encode())
+            puts.append((key, change and to_json(change)))
+            if change is None:
+                del self.held[subject]
+            else:
+                self.held[subject] = change
+        self._core.store(puts)
+
+
+def _prefix_of(sink_name: str) -> bytes:
+    return b"%b%b\0" % (NOTIFICATIONS, sink_name.encode())
+
+
+def forget_other_urls(core: Core, sink_name: str, url_keys: Collection[str]) -> None:
+    """Delete what is stored for the URLs that a sink no longer has."""
+    prefix = _prefix_of(sink_name)
+    kept = tuple(b"%b%b\0" % (prefix, key.encode()) for key in url_keys)
+    core.store([(key, None) for key, _ in core.storage.meta.items(prefix) if not key.startswith(kept)])
