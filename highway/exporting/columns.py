@@ -18,7 +18,6 @@ from highway.readings.decoding import (
     Column,
     described_path,
     fields_of,
-    parse_payload,
     path_of,
     units_of,
     value_at,
@@ -51,7 +50,7 @@ class TableColumns:
         self._fixed_names = fixed_names
 
     def find(
-        self, chosen: Sequence[Column], sample: Iterable[tuple[Description, bytes]], others: Iterable[Description]
+        self, chosen: Sequence[Column], sample: Iterable[tuple[Description, Any]], others: Iterable[Description]
     ) -> None:
         """Add the `chosen` columns, the described fields, and the other fields of the sample. Raises SqlError.
 
@@ -70,14 +69,13 @@ class TableColumns:
                 self.columns.append(column._replace(kind=kind))
 
     def _examples(
-        self, chosen: list[Column], sample: Iterable[tuple[Description, bytes]]
+        self, chosen: list[Column], sample: Iterable[tuple[Description, Any]]
     ) -> tuple[dict[Column, list[Any]], list[Description]]:
         """Return the values of each field in the sample, and the descriptions of its messages."""
         examples: defaultdict[Column, list[Any]] = defaultdict(list)
         descriptions: dict[Description, None] = {}
-        for description, payload in sample:
+        for description, content in sample:
             descriptions[description] = None
-            content = parse_payload(payload)
             if description.readings == SENML:
                 for field, unit in units_of(content, description).items():
                     self._sent_units[field].add(unit)

@@ -7,6 +7,7 @@ takes longer than anything that DuckDB does with it, so the table has only the c
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 import duckdb
@@ -14,7 +15,8 @@ import pyarrow as pa
 
 from highway.broker.descriptions import Description
 from highway.errors import HighwayError
-from highway.readings.decoding import COMMIT_TIME, Column, Decoder
+from highway.readings.decoding import COMMIT_TIME, Column, Decoder, described_path
+from highway.readings.runs import BlockPart
 from highway.readings.selection import Part
 from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 
@@ -23,6 +25,7 @@ from .parquet import ARROW_TYPES, text_or_none
 from .statements import TABLE, Uses
 
 _RESULT_ROWS = 2048
+_BATCH_BLOCKS = 32  # a call of Arrow takes as long as a small block
 
 
 def _texts(items: Sequence[bytes]) -> pa.Array:
@@ -52,6 +55,7 @@ _MESSAGE_COLUMNS: dict[str, tuple[pa.DataType, Callable[[Part], Any]]] = {
     "qos": (pa.int8(), lambda part: [flags & FLAG_QOS_MASK for flags in part.messages.flags]),
     "retain": (pa.bool_(), lambda part: [bool(flags & FLAG_RETAIN) for flags in part.messages.flags]),
 }
+_IN_BLOCKS = ("topic", "log")  # the others are NULL for a reading whose message is deleted
 FIXED_NAMES = ("time", *_MESSAGE_COLUMNS)
 
 
@@ -61,11 +65,11 @@ class Source(Protocol):
     descriptions: dict[str, Description]  # by log
     has_period: bool  # they are selected by their time
 
-    def read(self) -> Iterator[Part]:
-        """Yield all of them."""
+    def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
+        """Yield all of them. With `prefers_messages`, only those without a message come from blocks."""
 
-    def sample(self) -> Iterable[tuple[Description, bytes]]:
-        """Yield the payloads in which to look for fields."""
+    def sample(self) -> Iterable[tuple[Description, Any]]:
+        """Yield the parsed payloads in which to look for fields."""
 
 
 class _Table:
@@ -99,17 +103,66 @@ class _Table:
     def _batches(self) -> Iterator[pa.RecordBatch]:
         decoder = self._decoder = Decoder([*self._columns, *self._found.unseen])
         try:
-            for part in self._source.read():
-                decoder.description = part.description.timed_by(self._time_field)
-                times, values = decoder.decode(part.messages)
-                for column, found in zip(decoder.columns, values, strict=True):
-                    self._found.check(column, found)
-                fixed = [_MESSAGE_COLUMNS[name][1](part) for name in self._fixed]
-                fields = values[: len(self._columns)]
-                yield pa.record_batch([_times(times), *fixed, *fields], schema=self._schema)
+            parts = self._source.read(prefers_messages=self._needs_messages())
+            for alike in _gathered(parts):
+                yield self._of_messages(alike, decoder) if isinstance(alike, Part) else self._of_blocks(alike, decoder)
         except (HighwayError, OSError, KeyboardInterrupt) as error:
             self.error = error
             raise
+
+    def _needs_messages(self) -> bool:
+        descriptions = self._source.descriptions.values()
+        paths = {described_path(column, description) for column in self._columns for description in descriptions}
+        return (COMMIT_TIME,) in paths or any(name not in _IN_BLOCKS for name in self._fixed)
+
+    def _of_messages(self, part: Part, decoder: Decoder) -> pa.RecordBatch:
+        decoder.description = part.description.timed_by(self._time_field)
+        times, values = decoder.decode(part.messages)
+        return self._batch(times, [_MESSAGE_COLUMNS[name][1](part) for name in self._fixed], values)
+
+    def _of_blocks(self, parts: list[BlockPart], decoder: Decoder) -> pa.RecordBatch:
+        """Return the readings of some blocks of one log."""
+        decoder.description = parts[0].description
+        runs = [part.run for part in parts]
+        times = list(chain.from_iterable(run.times for run in runs))
+        if undated := sum(run.undated for run in runs):
+            decoder.unconverted["time"] += undated
+        no_values = [None] * len(times)
+        paths = [described_path(column, decoder.description) for column in decoder.columns]
+        found = [
+            no_values if path == (COMMIT_TIME,) else list(chain.from_iterable(run.values(path) for run in runs))
+            for path in paths
+        ]
+        fixed = [_fixed_column(name, parts, len(times)) for name in self._fixed]
+        return self._batch(times, fixed, decoder.convert(found, no_values))
+
+    def _batch(self, times: Sequence[int], fixed: list[Any], values: list[Sequence[Any]]) -> pa.RecordBatch:
+        """Return the rows of some readings. `values` has those of each column of the decoder."""
+        for column, found in zip(self._decoder.columns, values, strict=True):
+            self._found.check(column, found)
+        return pa.record_batch([_times(times), *fixed, *values[: len(self._columns)]], schema=self._schema)
+
+
+def _gathered(parts: Iterable[Part | BlockPart]) -> Iterator[Part | list[BlockPart]]:
+    """Yield the parts in their order, with consecutive blocks of one log in lists."""
+    blocks: list[BlockPart] = []
+    for part in parts:
+        if blocks and (isinstance(part, Part) or part.log != blocks[0].log or len(blocks) >= _BATCH_BLOCKS):
+            yield blocks
+            blocks = []
+        if isinstance(part, Part):
+            yield part
+        else:
+            blocks.append(part)
+    if blocks:
+        yield blocks
+
+
+def _fixed_column(name: str, parts: list[BlockPart], count: int) -> pa.Array:
+    """Return one of _MESSAGE_COLUMNS for the `count` readings of some blocks of one log."""
+    if name == "topic":
+        return pa.concat_arrays([pa.repeat(part.topic.decode(), len(part.run.times)) for part in parts])
+    return pa.repeat(parts[0].log, count) if name == "log" else pa.nulls(count, _MESSAGE_COLUMNS[name][0])
 
 
 class Result(NamedTuple):

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from highway.broker.descriptions import Description
 from highway.storage import Columns
 
-from .blocks import MAX_READINGS, Block
+from .blocks import MAX_READINGS, Block, head_of
 from .decoding import Decoder, FieldPath, parse_payloads, values_at
 from .selection import Period
 
@@ -46,11 +46,17 @@ class Run(NamedTuple):
     first_row: int = 0  # of the source
 
     @classmethod
-    def of_block(cls, block: Block) -> "Run":
-        first_ms, step_ms, differences, _ = block.stored_times()
-        if step_ms > 0 and differences.tobytes() == bytes(len(differences) * differences.itemsize):
-            return cls(range(first_ms, block.head.last_ms + 1, step_ms), block)  # a sensor that keeps its interval
-        return cls(block.times(), block)
+    def in_block(cls, payload: bytes, period: Period) -> "Run | None":
+        """Return the readings of a stored block that are within a period, if any. Raises UnreadableBlockError."""
+        head = head_of(payload)
+        if not period.overlaps(head.first_ms, head.last_ms):
+            return None
+        block = Block(payload)
+        _, step_ms, differences, _ = block.stored_times()
+        keeps_interval = step_ms > 0 and differences.tobytes() == bytes(len(differences) * differences.itemsize)
+        times = range(head.first_ms, head.last_ms + 1, step_ms) if keeps_interval else block.times()
+        run = cls(times, block).within(*period)
+        return run if run.times else None
 
     @property
     def rows(self) -> slice:
@@ -68,6 +74,14 @@ class Run(NamedTuple):
             return self
         return Run(self.times[start:end], self.source, self.first_row + start)
 
+    def select(self, rows: Sequence[int]) -> "Run":
+        """Return the readings at some ascending indexes."""
+        if len(rows) == len(self.times):
+            return self
+        contents, numbers = self.contents(), range(self.first_row, self.rows.stop)
+        is_undated = [bool(self.source.undated_among(slice(numbers[row], numbers[row] + 1))) for row in rows]
+        return Run([self.times[row] for row in rows], Parsed([contents[row] for row in rows], is_undated))
+
     def values(self, path: FieldPath) -> Sequence[Any]:
         """Return the value of a field in each reading, as it was sent."""
         return self.source.values(path)[self.rows]
@@ -75,6 +89,15 @@ class Run(NamedTuple):
     def contents(self) -> list[Any]:
         """Return the parsed payloads."""
         return self.source.contents(most=self.rows.stop)[self.first_row :]
+
+
+class BlockPart(NamedTuple):
+    """Readings of a log that come from its history."""
+
+    log: str
+    description: Description
+    topic: bytes
+    run: Run
 
 
 class RunMaker:

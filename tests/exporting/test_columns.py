@@ -8,7 +8,7 @@ from highway.broker.descriptions import UNDESCRIBED, DescribedField, Description
 from highway.exporting.columns import SqlError
 from highway.exporting.rows import parse_columns
 from highway.exporting.sql import run_query
-from highway.readings.decoding import as_columns
+from highway.readings.decoding import as_columns, parse_payload
 from highway.readings.selection import Part
 
 
@@ -18,8 +18,10 @@ def ask(statement, logs, *, sampled=None, fields=()):
         Part("log", description, as_columns([(0, 0, 0, b"a", b"", payload.encode()) for payload in payloads]))
         for description, payloads in (logs if isinstance(logs, dict) else {UNDESCRIBED: logs}).items()
     ]
-    sample = [(part.description, payload) for part in parts for payload in part.messages.payloads][:sampled]
-    source = SimpleNamespace(descriptions={}, has_period=False, read=lambda: iter(parts), sample=lambda: sample)
+    sample = [(part.description, parse_payload(payload)) for part in parts for payload in part.messages.payloads][
+        :sampled
+    ]
+    source = SimpleNamespace(descriptions={}, has_period=False, read=lambda **_: iter(parts), sample=lambda: sample)
     with run_query(statement, source, parse_columns(fields), 1 << 28) as result:
         return [row for batch in result.batches for row in batch], "\n".join(result.take_warnings())
 

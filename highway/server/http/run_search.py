@@ -14,7 +14,7 @@ from highway.broker.history_logs import history_log_of, is_history_log, message_
 from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of, scan
 from highway.history.running import read_coverage
-from highway.readings.blocks import Block, UnreadableBlockError, head_of
+from highway.readings.blocks import Block, UnreadableBlockError
 from highway.readings.coverage import Coverage, Extent
 from highway.readings.decoding import as_columns
 from highway.readings.last_values import Recent
@@ -127,15 +127,11 @@ class RunSearch:
     def _run_in(self, payload: bytes, history: Log, offset: int) -> Run | None:
         """Return the readings of a block that are within the period, if there are any."""
         try:
-            head = head_of(payload)
-            if not self._period.overlaps(head.first_ms, head.last_ms):
-                return None
-            run = Run.of_block(Block(payload)).within(*self._period)
+            return Run.in_block(payload, self._period)
         except UnreadableBlockError as error:
             logger.error("log %s: offset %d is left out of a chart: %s", history.name, offset, error)
             self.damaged += 1
             return None
-        return run if run.times else None
 
     async def _in_messages(
         self, log: Log, offsets: range, description: Description
