@@ -1,0 +1,194 @@
+"""Charts and queries find the readings of a history wherever its messages have gone."""
+
+import asyncio
+import json
+from urllib.parse import urlencode
+
+import pytest
+
+from highway.cli.exits import Exit
+from highway.readings import block_encoding
+from highway.server.http import run_search
+from tests.harness.access import SiteBroker
+from tests.harness.broker_process import wait_until
+from tests.harness.commands import highway
+from tests.harness.http import request
+from tests.harness.publisher import publish_all
+from tests.history.answers import chart, copy_files, query
+from tests.history.simulated_site import DAY_S, HISTORY, LOG, Site
+
+FIRST_S = 1_735_689_600  # 2025-01-01
+ENTRY = {"topic": "meter/#", "log": "meter", "time_field": "ts"}
+KEPT = ENTRY | {"history": "3650d", "retention": "1s"}
+TOTAL = "select count(*), max(kwh) from readings"
+
+
+def hourly(hours):
+    return [json.dumps({"ts": FIRST_S + hour * 3600, "kwh": 100 + hour / 2, "volt": 230}).encode() for hour in hours]
+
+
+def get(broker, path, **query):
+    return request(broker.data / "admin.sock", f"/api/v1/{path}?{urlencode(query)}").json()
+
+
+def daily_use(broker):
+    return [point["value"] for point in get(broker, "history", topic="meter/1", step="1d", aggregate="increase")]
+
+
+def test_readings_outlive_their_messages_their_key_and_their_entry(tmp_path):
+    with SiteBroker(tmp_path, topics=[KEPT], storage={"reaper_interval": "100ms"}) as broker:
+        publish_all(broker.port, "meter/1", hourly(range(48)))
+        wait_until(lambda: not get(broker, "history", topic="meter/1", time_field="$commit_ms"))
+        (series,) = get(broker, "series", topic="meter/1", points="all")["series"]
+        assert (series["field"], series["fields"], len(series["points"])) == ("kwh", ["kwh", "volt"], 48)
+        assert daily_use(broker) == [11.5, 12]
+        assert query(broker.data, TOTAL) == ([(48, 123.5)], "")
+        assert query(broker.data, "select count(kwh) from readings", "--from", "1h")[0] == [(0,)]
+        assert "--log meter" in broker.run("query", TOTAL, "--log", "_history-meter").err
+
+        broker.reload(topics=[ENTRY])
+        publish_all(broker.port, "meter/1", hourly(range(48, 72)))
+        assert daily_use(broker) == [11.5, 12, 12]
+        assert broker.run("backup", "create", tmp_path / "backup").code == 0
+        assert query(tmp_path / "backup", TOTAL) == ([(72, 135.5)], "")
+
+        broker.reload(topics=[ENTRY | {"log": "moved"}])
+        publish_all(broker.port, "meter/1", hourly(range(72, 96)))
+        broker.restart()
+        assert daily_use(broker) == [11.5, 12, 12, 12]
+    assert query(broker.data, TOTAL, "--topic", "meter/1") == ([(96, 147.5)], "")
+
+
+def with_site(test):
+    """Run a coroutine with a simulated site, whose first span has the days of three meters."""
+
+    def run(tmp_path):
+        async def whole():
+            site = Site().start()
+            site.copy = tmp_path / "copy"  # for queries
+            for number in range(3):
+                site.store(LOG, *hourly(range(24)), topic=b"meter/%d" % number)
+            try:
+                await test(site)
+            finally:
+                await site.stop_writers()
+
+        asyncio.run(whole())
+
+    return run
+
+
+async def counts(site, **asked):
+    answer = await chart(site, topic="meter/+", aggregate="count", **asked)
+    return {series["topic"]: series["messages"] for series in answer["series"]}, answer["damaged"]
+
+
+ALL = {"meter/0": 24, "meter/1": 24, "meter/2": 24}
+
+
+@pytest.fixture(autouse=True)
+def _a_frame_for_each_block(monkeypatch):
+    monkeypatch.setattr("highway.config.history._FRAME_BYTES", 1)
+
+
+def damage_block(site, topic):
+    """Flip a bit in the block of a topic, while the broker is stopped."""
+    site.close()
+    logs = site.directory / "logs"
+    (folder,) = [logs / name for name in site.filesystem.listdir(logs) if "history" in name]
+    (segment,) = [folder / name for name in site.filesystem.listdir(folder) if name.endswith(".log")]
+    data = bytearray(site.filesystem.content(segment))
+    data[data.index(topic) + 40] ^= 1
+    site.filesystem.overwrite(segment, bytes(data))
+
+
+@with_site
+async def test_a_damaged_block_is_loud_and_spares_the_others(site):
+    await site.write_all()
+    site.pass_time(5 * DAY_S)
+    await site.stop_writers()
+    damage_block(site, b"meter/1")
+    ran = highway("query", TOTAL, "--format", "csv", "--data-dir", copy_files(site, site.copy))
+    assert (ran.code, ran.out.split()[-1]) == (Exit.DAMAGED, b"48,111.5")
+    assert f"log {HISTORY}: offsets" in ran.err
+
+    site.start()
+    for _ in "found", "known":
+        assert await counts(site) == ({"meter/0": 24, "meter/2": 24}, 1)
+    site.checkpoint()
+    rows, complaint = query(copy_files(site, site.copy), TOTAL)
+    assert rows == [(48, 111.5)]
+    assert "damaged blocks: 1" in complaint
+
+
+@with_site
+async def test_messages_stand_in_for_a_damaged_block(site):
+    await site.write_all()
+    await site.stop_writers()
+    damage_block(site, b"meter/1")
+    site.start()
+    await site.stop_writers()
+    assert await counts(site) == (ALL, 0)
+
+
+@with_site
+async def test_a_block_of_a_later_version_is_left_out_with_a_word(site):
+    await site.write_all()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(block_encoding, "VERSION", 2)
+        site.store(LOG, *hourly(range(24)), topic=b"meter/3")
+        await site.write_all()
+    assert await counts(site) == (ALL, 1)
+    ran = highway("query", TOTAL, "--data-dir", copy_files(site, site.copy))
+    assert (ran.code, b"72" in ran.out, "unknown format" in ran.err) == (Exit.DAMAGED, True, True)
+
+
+@with_site
+async def test_a_chart_begins_again_if_retention_moves_its_messages_to_blocks(site):
+    await site.look()
+    read_coverage = run_search.read_coverage
+
+    async def overtaken(*arguments):
+        coverage = await read_coverage(*arguments)
+        if site.contents(LOG):
+            await site.write_all()
+            site.pass_time(5 * DAY_S)
+        return coverage
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(run_search, "read_coverage", overtaken)
+        assert await counts(site) == (ALL, 0)
+    assert not site.contents(LOG)
+
+
+@with_site
+async def test_blocks_show_no_reading_that_is_not_visible_yet(site):
+    await site.write_all()
+    site.store(LOG, *hourly(range(24, 48)), topic=b"meter/1")
+    await site.write_all()
+    site.broker.logs.feeds[LOG].visible_end = 80  # as after a new `delay`
+    assert await counts(site) == (ALL | {"meter/1": 32}, 0)
+
+
+@with_site
+async def test_a_range_by_offset_or_count_has_only_messages(site):
+    await site.write_all()
+    assert await counts(site, **{"from": "-5"}) == ({"meter/2": 5}, 0)
+    assert await counts(site, until="30") == ({"meter/0": 24, "meter/1": 6}, 0)
+    assert query(copy_files(site, site.copy), TOTAL, "--from", "70")[0] == [(2, 111.5)]
+
+
+@with_site
+async def test_the_default_field_and_the_columns_are_found_without_messages(site):
+    await site.write_all()
+    site.store(LOG, *[b'{"ts": %d, "watt": 5, "kwh": 1}' % (FIRST_S + DAY_S)] * 20, topic=b"meter/1")
+    await site.write_all()
+    first_day = {"topic": "meter/1", "until": f"@{(FIRST_S + DAY_S) * 1000}"}
+    answers = []
+    for _ in "with messages", "without":
+        (series,) = (await chart(site, **first_day))["series"]
+        columns, _ = query(copy_files(site, site.copy), "describe readings")
+        answers.append((series["field"], columns))
+        site.pass_time(5 * DAY_S)
+    assert answers[0][0] == "watt"
+    assert answers[0] == answers[1]
