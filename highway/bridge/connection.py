@@ -112,7 +112,8 @@ class Connection:
         self._readable = asyncio.Event()
         self._readable.set()
         self._fault = ""  # why this side has ended the connection
-        writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
+        if not writer.is_closing():  # uvloop raises RuntimeError for a closed socket; `packets` reports the loss
+            writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
 
     async def _receive(self) -> AsyncIterator[Packet]:
         """Yield the packets of the other broker. Raises ConnectionFailedError when the connection ends."""

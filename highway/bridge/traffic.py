@@ -31,7 +31,7 @@ class Traffic:
     def _acknowledged_by_tcp(self) -> int | None:
         tcp = self._transport.get_extra_info("socket")
         if sys.platform == "linux" and tcp is not None:
-            with suppress(OSError, struct.error):
+            with suppress(OSError, ValueError, struct.error):  # uvloop raises ValueError for a closed socket
                 info = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.size)
                 return int(_BYTES_ACKED.unpack(info)[0]) or None  # some sandboxes leave it at 0; the SYN counts as 1
         return None

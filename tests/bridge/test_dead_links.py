@@ -5,6 +5,7 @@ import socket
 from types import SimpleNamespace
 
 import pytest
+import uvloop
 
 from highway.bridge.connection import Connection, ConnectionFailedError
 from highway.bridge.dead_links import Watchdog
@@ -114,6 +115,31 @@ def test_bytes_count_as_delivered_when_the_other_end_has_them():
             far.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_closed_early", [False, True], ids=["in use", "before the login"])
+def test_a_closed_socket_is_a_lost_connection_and_no_internal_error(is_closed_early):
+    """The broker runs on uvloop, whose closed sockets raise other errors than those of asyncio."""
+
+    async def close(writer):
+        writer.transport.abort()
+        await writer.wait_closed()
+
+    async def run():
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            reader, writer = await asyncio.open_connection(*server.getsockname())
+            if is_closed_early:
+                await close(writer)
+            connection = Connection(V5, reader, writer, None)
+            await close(writer)
+            connection.ping()
+            Watchdog(TIMEOUT_S).check(connection, SimpleNamespace(inflight={}, progress_at=0), 0)
+            await connection.drain()
+            with pytest.raises(ConnectionFailedError, match="connection lost"):
+                await anext(connection.packets)
+            connection.close()
+
+    uvloop.run(run())
 
 
 def test_each_attempt_to_connect_that_timed_out_gives_the_next_one_more_time():
