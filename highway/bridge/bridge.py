@@ -191,7 +191,7 @@ class Bridge(Forwarder):
             new_task(connection.keep_alive(keep_alive_s), name=f"bridge {self.name}: ping"),
         ]
         try:
-            await self._begin(connection, peer)
+            await self._begin(connection, peer, inbound)
             tasks.append(new_task(self._send(connection, outbound), name=f"bridge {self.name}: send"))
             await self._watch(tasks, connection, outbound, inbound)
         except ConnectionFailedError as error:
@@ -254,10 +254,10 @@ class Bridge(Forwarder):
                 packet.properties.session_expiry_interval = NEVER_EXPIRES
         return packet
 
-    async def _begin(self, connection: Connection, peer: Peer) -> None:
+    async def _begin(self, connection: Connection, peer: Peer, inbound: Inbound | None = None) -> None:
         """Subscribe on a new connection, and prepare the positions."""
         positions = self.positions
-        self._subscriptions.begin(connection, peer, is_known=self.address in positions.memory.peers)
+        self._subscriptions.begin(connection, peer, inbound, is_known=self.address in positions.memory.peers)
         self._check_ages(peer)
         await positions.look_for_logs()
         await self._unrecorded.adopt(self.section.addresses)

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 from websockets.client import ClientProtocol as WebSocketProtocol
 from websockets.exceptions import InvalidStatus
@@ -105,6 +105,7 @@ class Connection:
         self.round_trip_s = 0.0  # from the CONNECT to the CONNACK
         self.traffic = Traffic(writer.transport)
         self._pings_answered = asyncio.Event()
+        self._after_pings: dict[int, Callable[[], None]] = {}  # by the value of `answered_pings` that they wait for
         self.packets = self._receive()
         self._reader = reader
         self._writer = writer
@@ -173,6 +174,13 @@ class Connection:
         self.unanswered_pings = max(0, self.unanswered_pings - 1)
         if not self.unanswered_pings:
             self._pings_answered.set()
+        if then := self._after_pings.pop(self.answered_pings, None):
+            then()
+
+    def after_round_trip(self, then: Callable[[], None]) -> None:
+        """Ping, and call `then` between the packets that come before the answer and those that follow it."""
+        self.ping()
+        self._after_pings[self.answered_pings + self.unanswered_pings] = then
 
     async def pings_answered(self) -> None:
         """Wait until the other broker has answered all pings. Another task must read `packets`."""

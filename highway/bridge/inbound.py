@@ -8,7 +8,7 @@ Owner: the event loop.
 """
 
 import logging
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -41,15 +41,16 @@ from highway.mqtt.topics import matches
 from highway.storage import Durability
 
 from .connection import Connection, words
+from .fetched_values import FetchedValues
 from .handshake import Peer
 from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
+from .retained_copies import RemoteQueue, RetainedCopies
 from .set_aside import SetAside
 from .upgrades import was_stored_before_upgrade
 
 logger = logging.getLogger("highway.bridge")
 
 MAX_GENERATION_CHARS = 32  # so that the producer id is valid, whatever the other broker sends
-MAX_REMEMBERED_RETAINED = 1000
 # Two clocks may differ by 200 in a million. Counting time slowly, the bridge never takes a message for older than it is.
 SLOWEST_CLOCK = 0.9998
 
@@ -163,7 +164,9 @@ class Inbound:
         self._is_overtaken = is_overtaken
         self._is_known = is_known
         self._due: deque[_Due] = deque()  # in the order of arrival, which is that of the answers: [MQTT-4.6.0-2]
-        self._last_retained: OrderedDict[bytes, str] = OrderedDict()  # digests of payloads, by topic name
+        self._values = FetchedValues(broker.core, name, section)
+        self._queue = RemoteQueue(connection, self.when_stored)
+        self.copies = RetainedCopies(self._queue, has_session=remote.has_session)
         self._awaits_resending = False  # a message couldn't be stored, so no later one may be acknowledged
         self._has_warned_of_filter = False
         self._clock_ms, self._clock_at = remote.clock_ms or 0, broker.core.clock.monotonic()
@@ -189,6 +192,7 @@ class Inbound:
 
     def publish(self, packet: PublishPacket) -> None:
         """Publish a message of the other broker here."""
+        self._queue.note_message(packet)
         if packet.qos and (self.stopped is not None or self._awaits_resending):
             return  # it is resent
         due = _Due(partial(self._acknowledge, packet.packet_id))
@@ -202,6 +206,15 @@ class Inbound:
             self.client.publish(command, partial(self._answered, command, due))
         except ProtocolError as error:
             self._refused(command, due, str(error))
+        else:
+            if packet.retain:
+                self._note_value(command)
+
+    def _note_value(self, command: Command) -> None:
+        """Remember a message that had RETAIN, so that its copy is no news."""
+        if self.client.is_open and self._broker.core.storage.fault is None:  # otherwise it isn't stored
+            self._values.arrived(command.topic_name, command.payload)
+            self.when_stored(partial(self._values.stored, command))
 
     def _translate(self, packet: PublishPacket) -> Command | None:
         """Return a message in the form in which it is published here; None if it isn't wanted."""
@@ -216,7 +229,7 @@ class Inbound:
         block, trail = split_trail(block)
         longer = self._extend(trail, origin, packet.topic_name, topic_name)
         age_ms = self._age_ms(origin, age)
-        if longer is None or (origin is None and self._is_retained_here(topic_name, packet)):
+        if longer is None or (self._is_copy(packet, origin) and self._is_old(topic_name, packet.payload)):
             return None
         # The other broker has taken only the time until it sent the message from its expiry interval.
         unexpired = remaining(block, 0, lambda _: 0 if age is None else age_ms - age.age_ms)
@@ -233,15 +246,19 @@ class Inbound:
             packet.topic_name, topic_name, block, own_identity, packet.payload, qos, retain, age_ms, has_qos_0
         )
 
-    def _is_retained_here(self, topic_name: bytes, packet: PublishPacket) -> bool:
-        """Return whether a SUBSCRIBE has brought a value that this broker has. That is no news, however old it is."""
-        if not packet.retain or not self._remote.has_bookmarks:
-            return False
-        digest = _digest(packet.payload)
-        if self._last_retained.get(topic_name, digest) != digest:
-            return False  # another value has arrived, which may not be visible yet
-        own = self._broker.core.retained.get(topic_name)
-        return own is not None and own.payload == packet.payload
+    def _is_copy(self, packet: PublishPacket, origin: Origin | None) -> bool:
+        """Return whether a SUBSCRIBE has brought a retained message."""
+        if self._remote.has_bookmarks:
+            return packet.retain and origin is None
+        return self.copies.take(packet)
+
+    def _is_old(self, topic_name: bytes, payload: bytes) -> bool:
+        """Return whether a copy has a value that has crossed the bridge already. That is no news, whatever its age."""
+        if not payload:
+            return False  # a deletion that `retained_refresh` has found
+        if self._is_overtaken(topic_name) and self._is_known(topic_name, payload):
+            return True  # it crossed before the value here changed
+        return self._values.is_last(topic_name, payload)
 
     def _count_if_foreign(self, topic_name: bytes) -> None:
         """Count a message that the session had for an earlier filter, or for the gateway that this one is a copy of."""
@@ -290,8 +307,6 @@ class Inbound:
                 sequence=origin.sequence,
             ):
                 return None
-            if packet.retain:
-                self._note_retained(topic_name, packet.payload)
             # Another bridge may store the same message under another name.
             topic = _digest(packet.topic_name + b"\0" + topic_name)
             return identity(f"{origin.generation[:MAX_GENERATION_CHARS]}/{topic}", origin.sequence)
@@ -299,15 +314,7 @@ class Inbound:
             return b""
         if packet.retain and self._is_needless_copy(topic_name, packet.payload):
             return None
-        if packet.retain:
-            self._note_retained(topic_name, packet.payload)  # an overlapping filter brings it again
         return identity(RESTORING, 0)  # a retained message, which this broker may have already
-
-    def _note_retained(self, topic_name: bytes, payload: bytes) -> None:
-        self._last_retained[topic_name] = _digest(payload)
-        self._last_retained.move_to_end(topic_name)
-        if len(self._last_retained) > MAX_REMEMBERED_RETAINED:
-            self._last_retained.popitem(last=False)
 
     def _is_needless_copy(self, topic_name: bytes, payload: bytes) -> bool:
         """Return whether the retained message that a SUBSCRIBE has brought is out of date, or has just arrived.
@@ -316,7 +323,7 @@ class Inbound:
         """
         if payload and self._is_known(topic_name, payload):
             return True  # the other broker has changed nothing, so a different value here is the newer one
-        return self._is_overtaken(topic_name) or self._last_retained.get(topic_name) == _digest(payload)
+        return self._is_overtaken(topic_name) or self._values.has_just_arrived(topic_name, payload)
 
     # Answers.
 
@@ -380,6 +387,7 @@ class Inbound:
             self._due.popleft().then()
 
     def _acknowledge(self, packet_id: int) -> None:
+        self._queue.note_acknowledgement()
         self._connection.write(PubackPacket([packet_id]).encode(self._connection.version))
 
     def end(self) -> None:

@@ -82,6 +82,7 @@ class Subscriptions:
         # Of the present connection. Times are monotonic.
         self._peer = Peer()
         self._obsolete: set[str] = set()  # filters
+        self._fetching: set[str] = set()  # filters whose SUBACK will be followed by retained messages
         self._moved: set[str] = set()  # filters whose bookmark is missing, or behind their messages
         self._received_at = self._renewed_at = 0.0
         self._renewals = self._new_renewals()
@@ -91,9 +92,10 @@ class Subscriptions:
         interval_s = min(IDLE_RENEWAL_S, self._section.keepalive / 1000)
         return TokenBucket(Rate(1, max(1, int(interval_s))), time.monotonic(), QUICK_RENEWALS)
 
-    def begin(self, connection: Connection, peer: Peer, *, is_known: bool) -> None:
+    def begin(self, connection: Connection, peer: Peer, inbound: Inbound | None, *, is_known: bool) -> None:
         """Subscribe on a new connection. `is_known` tells whether the bridge has been connected to this address before."""
         self._peer, self._unanswered, self._moved = peer, {}, set()
+        self._fetching = set()
         self._received_at = self._renewed_at = time.monotonic()
         self._renewals = self._new_renewals()
         self._has_counted_loss = False
@@ -118,7 +120,29 @@ class Subscriptions:
             connection.write(notices.encode(connection.version))
         for topic_filter in self.wanted:
             if topic_filter not in self._confirmed and self._closings.get(topic_filter, 0) < MAX_CLOSED:
-                self._subscribe(connection, topic_filter)
+                self._subscribe_first(connection, topic_filter, inbound)
+
+    def _subscribe_first(self, connection: Connection, topic_filter: str, inbound: Inbound | None) -> None:
+        """Subscribe to a filter for the first time on this connection."""
+        subscribe = partial(self._subscribe, connection, topic_filter)
+        is_in_session = self._peer.has_session and topic_filter in self._positions.memory.subscriptions
+        if inbound is not None and is_in_session and self._brings_unmarked_copies(connection, topic_filter):
+            # They would mix with the messages that have waited. Meanwhile, the old subscription brings the new ones.
+            inbound.copies.after_backlog(subscribe)
+        else:
+            subscribe()
+
+    def _has_fetched(self, topic_filter: str) -> bool:
+        """Return whether the retained messages of a filter have come. They come once, and not after every outage."""
+        # The session doesn't tell, because a new gateway may find that of an old one.
+        fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
+        return topic_filter in fetched
+
+    def _brings_unmarked_copies(self, connection: Connection, topic_filter: str) -> bool:
+        """Return whether a SUBSCRIBE would bring retained messages that look like new ones."""
+        if self._peer.highway:
+            return False
+        return connection.version != V5 or not self._peer.has_session or not self._has_fetched(topic_filter)
 
     def _forget(self) -> None:
         """Begin like a new bridge, which has missed nothing."""
@@ -238,9 +262,9 @@ class Subscriptions:
         if has_wildcard(name) and not peer.has_wildcards:
             self._refuse(topic_filter, words(ReasonCode.WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED))
             return
-        # Retained messages come once, and not after every outage. A new gateway may find the session of an old one.
-        fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
-        handling = _IF_NEW if topic_filter in fetched and not wants_retained else _ALWAYS
+        if self._brings_unmarked_copies(connection, topic_filter):
+            self._fetching.add(topic_filter)
+        handling = _IF_NEW if self._has_fetched(topic_filter) and not wants_retained else _ALWAYS
         qos = self.wanted[topic_filter]
         if peer.has_version_3 and not self._section.clean_session:
             qos = 1  # a command that isn't acknowledged could be lost on the link
@@ -290,9 +314,12 @@ class Subscriptions:
         else:
             if self._peer.has_bookmarks and inbound is not None:
                 self._take_bookmark(packet, topic_filter, inbound)
+            if topic_filter in self._fetching and inbound is not None:
+                inbound.copies.expect(topic_filter.encode())
             self.refused.pop(topic_filter, None)
             self._confirmed.add(topic_filter)
             memory.subscriptions = sorted({*memory.subscriptions, topic_filter})
+        self._fetching.discard(topic_filter)
         self._positions.store_memory()
 
     def _take_bookmark(self, packet: SubackPacket, topic_filter: str, inbound: Inbound) -> None:

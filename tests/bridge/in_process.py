@@ -119,6 +119,8 @@ class Fetching:
         link: Any = self
         self.inbound = bridge._new_inbound(link, self.peer)
         self.write = self._unwritten.append
+        self._round_trips: list[Any] = []
+        self.after_round_trip = self._round_trips.append
 
     def _take(self) -> list[Any]:
         data = b"".join(packets.packet(first_byte, body) for first_byte, body in self._client.take())
@@ -132,7 +134,7 @@ class Fetching:
 
     async def begin(self) -> None:
         link: Any = self
-        await settled(self._gateway, self._bridge._begin(link, self.peer))
+        await settled(self._gateway, self._bridge._begin(link, self.peer, self.inbound))
         await self.flow()
 
     async def flow(self) -> None:
@@ -141,7 +143,11 @@ class Fetching:
         for _ in range(8):
             self._client.send(b"".join(self._unwritten))
             self._unwritten.clear()
+            answers = list(self._round_trips)
+            self._round_trips.clear()
             await self._bridge._receive(link, link, self.inbound)
+            for answer in answers:
+                answer()
             self._gateway.settle()
             self._bridge._subscriptions.tick(link)
 

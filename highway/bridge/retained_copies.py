@@ -1,0 +1,141 @@
+"""Tell the retained messages that a SUBSCRIBE brings ("copies") from new messages, if the other broker doesn't.
+
+A bridge asks for the RETAIN flag as it was published, so a copy looks like a new reading with the same value. Only its
+place tells it: after the SUBACK, each retained topic of the filter comes once, before its new messages. This holds if
+no older message waits in the session, and only until the other broker has sent all that it had. In doubt a message
+counts as new, because a repetition does less harm than a loss.
+
+Owner: the event loop.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from highway.mqtt import PublishPacket
+from highway.mqtt.topics import matches
+
+from .connection import Connection
+
+FEW_MESSAGES = 20  # the window of mosquitto. With a larger one, a backlog leaves more unacknowledged most of the time
+ROOMY_ROUNDS = 10  # in a row, on a link that is never quiet
+MAX_ROUNDS = 1000
+
+
+class Patience(NamedTuple):
+    """How sure the bridge wants to be that a queue is empty."""
+
+    pause_s: float  # between round trips, because a broker may answer a ping while it reads messages from its disk
+    quiet_rounds: int  # in a row
+
+
+# An early end of the backlog could cost a reading. An early end of the copies only repeats one.
+FOR_BACKLOG = Patience(pause_s=0.1, quiet_rounds=4)
+FOR_COPIES = Patience(pause_s=0, quiet_rounds=1)
+
+
+@dataclass(slots=True)
+class _Wait:
+    then: Callable[[bool], None]
+    patience: Patience
+    received: int  # at the end of the last round
+    rounds: int = 0
+    quiet_rounds: int = 0
+    roomy_rounds: int = 0
+
+
+class RemoteQueue:
+    """The messages that wait for one connection at the other broker.
+
+    MQTT can't ask for their number. But a broker sends what its window allows, and answers a ping behind that. So the
+    queue is empty if round trips bring no message, or if they leave room in the window.
+    """
+
+    def __init__(self, connection: Connection, when_acknowledged: Callable[[Callable[[], None]], None]) -> None:
+        """`when_acknowledged` calls back once all messages so far are acknowledged."""
+        self.received = 0  # messages
+        self._connection = connection
+        self._when_acknowledged = when_acknowledged
+        self._to_acknowledge = self._acknowledged = 0  # messages with QoS 1
+        self._window = 1  # the most that the other broker has had unacknowledged at a ping
+
+    def note_message(self, packet: PublishPacket) -> None:
+        self.received += 1
+        if packet.qos:
+            self._to_acknowledge += 1
+
+    def note_acknowledgement(self) -> None:
+        self._acknowledged += 1
+
+    def when_empty(self, patience: Patience, then: Callable[[bool], None]) -> None:
+        """Call `then` with True once the queue is empty, or with False after MAX_ROUNDS; never if the connection ends."""
+        self._ping(_Wait(then, patience, self.received))
+
+    def _ping(self, wait: _Wait) -> None:
+        self._connection.after_round_trip(partial(self._answered, wait, self._acknowledged))
+
+    def _answered(self, wait: _Wait, acknowledged_before: int) -> None:
+        unacknowledged = self._to_acknowledge - acknowledged_before  # as the other broker saw it at the ping
+        self._window = max(self._window, unacknowledged)
+        was_quiet = not unacknowledged and self.received == wait.received
+        had_room = unacknowledged < min(self._window, FEW_MESSAGES)
+        wait.received = self.received
+        wait.rounds += 1
+        wait.quiet_rounds = wait.quiet_rounds + 1 if was_quiet else 0
+        wait.roomy_rounds = wait.roomy_rounds + 1 if had_room else 0
+        is_empty = wait.quiet_rounds >= wait.patience.quiet_rounds or wait.roomy_rounds >= ROOMY_ROUNDS
+        if is_empty or wait.rounds >= MAX_ROUNDS:
+            wait.then(is_empty)
+        else:
+            self._when_acknowledged(partial(self._pause, wait))
+
+    def _pause(self, wait: _Wait) -> None:
+        asyncio.get_running_loop().call_later(wait.patience.pause_s, self._ping, wait)
+
+
+class RetainedCopies:
+    """The copies that one connection still expects."""
+
+    def __init__(self, queue: RemoteQueue, *, has_session: bool) -> None:
+        self._queue = queue
+        self._may_have_backlog = has_session
+        self._postponed: list[Callable[[], None]] = []
+        self._expected: list[
+            tuple[bytes, set[bytes]]
+        ] = []  # the filter of each SUBSCRIBE, and the topics that have come
+
+    def after_backlog(self, subscribe: Callable[[], None]) -> None:
+        """Call `subscribe` once the messages have arrived that have waited in the session, or if that can't be told."""
+        if not self._postponed:
+            self._queue.when_empty(FOR_BACKLOG, self._end_backlog)
+        self._postponed.append(subscribe)
+
+    def _end_backlog(self, is_empty: bool) -> None:  # noqa: FBT001  a callback
+        if is_empty:
+            self._may_have_backlog = False
+        postponed, self._postponed = self._postponed, []
+        for subscribe in postponed:
+            subscribe()
+
+    def expect(self, topic_filter: bytes) -> None:
+        """Note the SUBACK of a subscription that brings copies."""
+        if self._may_have_backlog and self._queue.received:
+            return  # the first message of a topic may be one that has waited
+        self._may_have_backlog = False
+        self._expected.append((topic_filter, set()))
+        self._queue.when_empty(FOR_COPIES, self._end_oldest)
+
+    def _end_oldest(self, _is_empty: bool) -> None:  # noqa: FBT001  a callback
+        del self._expected[0]
+
+    def take(self, packet: PublishPacket) -> bool:
+        """Return whether a message is a copy, which is then no longer expected."""
+        if not packet.retain:
+            return False
+        for topic_filter, arrived in self._expected:
+            if packet.topic_name not in arrived and matches(topic_filter, packet.topic_name):
+                arrived.add(packet.topic_name)
+                return True
+        return False

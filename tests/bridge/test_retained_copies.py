@@ -1,0 +1,165 @@
+"""The retained message that a SUBSCRIBE brings again is no new reading, and no new reading is taken for one."""
+
+import asyncio
+import os
+import random
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from highway.bridge.retained_copies import FOR_BACKLOG, MAX_ROUNDS, ROOMY_ROUNDS, RemoteQueue
+from highway.mqtt import PublishPacket, publish_first_byte
+from tests.bridge.peers import running
+from tests.bridge.test_gateway import stored
+from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.fault_proxy import FaultProxy
+from tests.harness.raw_client import RawClient
+
+SEED = int(os.environ.get("SEED", "0"))
+BACKLOG = int(os.environ.get("BACKLOG", "70"))  # more than the window of mosquitto
+
+
+class Site:
+    """A gateway that fetches `plant/#` from a source. `expected` is the history that each topic must have."""
+
+    def __init__(self, port, proxy, new_gateway, **settings):
+        self.port, self.proxy = port, proxy
+        self.expected = {}
+        self._marks = 0
+        self._start = lambda: new_gateway(proxy.port, **{"topics": ["plant/# in 1"], "resubscribe": True, **settings})
+
+    def start(self):
+        self.gateway = self._start()
+        self.check()
+
+    def read(self, topic, *payloads, qos=1):
+        """Publish retained readings, which all must arrive."""
+        self.expected.setdefault(topic, []).extend(payloads)
+        with RawClient.connected(self.port, "sensor") as sensor:
+            for payload in payloads:
+                sensor.publish(topic, payload, qos=qos, retain=True)
+            sensor.ping()
+
+    def cut(self):
+        self.proxy.refuse()
+        self.gateway.wait_for(lambda status: status["state"] != "connected")
+
+    def mark(self, *, qos):
+        self._marks += 1
+        topic = f"plant/mark/{self._marks}"
+        self.read(topic, b"1", qos=qos)
+        return topic
+
+    def wait_for(self, topic):
+        wait_until(lambda: stored(self.gateway.process, topic))
+
+    def reconnect(self):
+        """End an outage. No broker queues the mark for the bridge at QoS 0 but Highway, so it shows the SUBSCRIBE."""
+        mark = self.mark(qos=0)
+        self.proxy.flow()
+        self.wait_for(mark)
+        self.check()
+
+    def check(self):
+        for _ in range(2):  # the second one follows all copies, also if the first was one
+            self.wait_for(self.mark(qos=1))
+        assert {topic: stored(self.gateway.process, topic) for topic in self.expected} == self.expected
+
+
+@pytest.fixture
+def new_site(tmp_path, new_gateway):
+    with ExitStack() as stack:
+
+        def new_site(make, **settings):
+            if make == "highway":
+                port = stack.enter_context(BrokerProcess(tmp_path)).port
+            else:
+                port = free_port()
+                stack.enter_context(running(make, tmp_path, port))
+            return Site(port, stack.enter_context(FaultProxy(port)), new_gateway, **settings)
+
+        yield new_site
+
+
+@pytest.mark.parametrize(
+    ("make", "protocol", "retain"),
+    [("mosquitto", "3.1.1", "keep"), ("mosquitto", 5, "drop"), ("highway", "3.1.1", "keep"), ("highway", 5, "drop")],
+)
+def test_each_reading_is_stored_once_over_outages_and_a_restart(new_site, make, protocol, retain):
+    site = new_site(make, protocol=protocol, retain=retain)
+    for topic in ("dead", "steady", "changed", "cleared", "removed here", "busy"):
+        site.read(f"plant/{topic}", b"1")
+    site.start()
+    with site.gateway.process.client("operator") as operator:
+        operator.publish("plant/removed here", b"", retain=True)
+    site.expected["plant/removed here"].append(b"")
+
+    site.cut()
+    site.read("plant/busy", *random.Random(SEED).choices([b"1", b"2"], k=BACKLOG))
+    site.read("plant/steady", b"1", b"1", b"2")
+    site.read("plant/changed", b"2", qos=0)
+    site.read("plant/cleared", b"")
+    site.reconnect()
+
+    site.read("plant/cleared", b"1")
+    site.read("plant/steady", b"2")
+    site.check()
+    site.cut()
+    site.gateway.process.stop()
+    site.gateway.process.start()
+    site.reconnect()
+    site.read("plant/dead", b"1")
+    site.check()
+
+
+@pytest.mark.parametrize("protocol", ["3.1.1", 5])
+def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_again(tmp_path, new_gateway, protocol):
+    port = free_port()
+    with FaultProxy(port) as proxy:
+        overlapping = ["plant/# in 1", "+/dead in 1"]
+        site = Site(port, proxy, new_gateway, protocol=protocol, resubscribe=False, client_id="gw", topics=overlapping)
+        with running("mosquitto", tmp_path, port):
+            site.read("plant/dead", b"1")
+            site.read("plant/changed", b"1")
+            site.start()
+            site.cut()
+            RawClient.connected(port, "gw").disconnect()  # with a clean session
+            site.read("plant/changed", b"2")
+            site.reconnect()
+            site.cut()
+        with running("mosquitto", tmp_path, port):  # it has lost its retained messages too
+            site.reconnect()
+            site.read("plant/changed", b"2")
+            site.check()
+
+
+@pytest.mark.parametrize(
+    ("rounds", "is_empty"),
+    [
+        ([0] * 4, True),
+        ([20] * 30 + [0] * 4, True),
+        ([1000, 0] * 30 + [0] * 3, True),
+        ([20] * 30 + [3] * ROOMY_ROUNDS, True),
+        ([1000] + [500] * (MAX_ROUNDS - 1), False),
+    ],
+    ids=["idle", "backlog", "pings overtake the backlog", "never quiet", "never caught up"],
+)
+def test_the_wait_for_a_backlog_ends_with_the_last_of_these_rounds(rounds, is_empty):
+    """Each number is that of the messages in one round trip."""
+
+    async def run():
+        pings, results = asyncio.Queue(), []
+        queue = RemoteQueue(SimpleNamespace(after_round_trip=pings.put_nowait), lambda then: then())
+        queue.when_empty(FOR_BACKLOG._replace(pause_s=0), results.append)
+        packet = PublishPacket(b"t", publish_first_byte(1), b"", packet_id=1)
+        for messages in rounds:
+            assert results == []
+            answer = await pings.get()
+            for _ in range(messages):
+                queue.note_message(packet)
+                queue.note_acknowledgement()
+            answer()
+        return results
+
+    assert asyncio.run(run()) == [is_empty]
