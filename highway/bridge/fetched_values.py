@@ -1,6 +1,6 @@
 """Know the last retained value that a bridge has fetched on each topic. Owner: the event loop.
 
-    S/<bridge> NUL <topic here>     a digest of the payload, and `r` if the bridge has retained it
+    v/<bridge> NUL <topic here>     a digest of the payload, and `r` if the bridge has retained it
 
 The retained message of this broker doesn't always tell it: `retain: drop` keeps none, and a client may replace or
 delete it.
