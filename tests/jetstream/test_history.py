@@ -30,6 +30,8 @@ def test_one_node_writes_the_history_another_one_goes_on_and_a_migration_keeps_i
     publish(two, range(8296, 8300))
     assert ask(two, "logs/plant")["log_start_offset"] > 0
     assert [point["value"] for point in ask(two, "history?topic=plant/1&aggregate=sum")] == [sum(range(8300))]
+    ran = highway("query", "select sum(value) as sum from readings", "--log=plant", "--format=csv", "-c", two.config)
+    assert ran.out.split() == [b"sum", b"%.1f" % sum(range(8300))], ran.err
     two.stop()
 
     (tmp_path / "single").mkdir()
