@@ -89,7 +89,7 @@ ACKNOWLEDGEMENT = _add(b"Q/", "acknowledgement of an alarm")  # `alarms.acknowle
 MUTE = _add(b"M/", "mute of alarms")  # `alarms.mutes`
 
 # `history.writer`
-HISTORY_MARK = _add(b"H/", "copy of the last mark in the history of log {}")
+HISTORY_MARK = _add(b"z/", "copy of the last mark in the history of log {}")
 
 # Bridges and sinks: `forwarding.positions`.
 FORWARDING_POSITION = _add(b"b/", "position of bridge or sink {}")
