@@ -33,7 +33,7 @@ class HistorySize(NamedTuple):
         text += f"five numbers a minute, and the limit of {limit} holds {number(self.limit_bytes // self.sensor_bytes)}"
         if self.estimated_bytes is None:
             return text
-        text += f"; at the rate of the stored messages, they take about {size(self.estimated_bytes)}"
+        text += f"; at the rate of the stored messages, they take about {size(self.estimated_bytes)} or more"
         return f"{text}: raise history_bytes" if self.estimated_bytes > self.limit_bytes else text
 
 

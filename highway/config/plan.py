@@ -252,7 +252,7 @@ def _losses(
             key = f"topics.{message_log_of(name)}.history"
             text = f"deletes the oldest readings, {counted(deletion.records, 'block')}"
         elif name in with_history:
-            text += "; their readings stay in the history"
+            text += "; the history keeps the readings that it has"
         yield Change(key, text, needs_consent=True, deletes=deletion)
 
 

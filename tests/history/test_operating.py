@@ -129,4 +129,4 @@ def test_the_check_estimates_the_size_also_from_the_stored_messages(tmp_path):
     harness.clock.advance(3600)
     harness.store("site", *[b"1"] * 5999)
     harness.close()
-    assert check(tmp_path, entry).out.endswith(b"they take about 2.0 GiB: raise history_bytes\n")
+    assert check(tmp_path, entry).out.endswith(b"they take about 2.0 GiB or more: raise history_bytes\n")

@@ -300,3 +300,19 @@ def test_many_topics_long_texts_and_new_keys_fill_a_span_by_their_bytes(monkeypa
         peak_bytes = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
         assert peak_bytes < 2 << 20
+
+
+@with_site()
+async def test_a_history_and_a_retention_of_a_second_delete_everything_within_two_minutes(site):
+    await fill_history(site)
+    publish(site, 10)
+    site.history_keys["history"], site.log_keys["retention_ms"] = "1s", 1000
+    site.reload()
+
+    for _ in range(60):
+        site.advance(2, step=1)
+        await site.look(turns=10)
+
+    assert await counts(site) == (0, 0)
+    assert [site.log(name).totals().records for name in (LOG, HISTORY)] == [0, 0]
+    assert site.state["bytes"] < 1000
