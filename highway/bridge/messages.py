@@ -10,6 +10,8 @@ from typing import NamedTuple, TypeAlias
 from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import (
     FLAG_COPIED_TRAIL,
+    FLAG_WILL,
+    IS_WILL,
     NO_TRAIL,
     RESTORING,
     Trail,
@@ -144,8 +146,11 @@ class Encoder:
         time = self._core.storage.time
         publisher, properties = split_publisher(flags, stored)
         properties, trail = split_trail(properties)
-        if flags & FLAG_COPIED_TRAIL:
-            trail = NO_TRAIL
+        if flags >= FLAG_COPIED_TRAIL:  # one comparison for the two highest flags, which are rare
+            if flags & FLAG_COPIED_TRAIL:
+                trail = NO_TRAIL
+            if flags & FLAG_WILL and self._peer.highway:
+                properties += IS_WILL
         unexpired = remaining(properties, commit_ms, time.age_ms)  # 5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]
         original_ms = trail.original_ms or time.original_ms(commit_ms)
         longer = Trail(trail.hops + 1, original_ms, is_reversed=not self._peer.highway)

@@ -9,7 +9,7 @@ Times are Unix milliseconds. Owner: the event loop.
 import struct
 from array import array
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -134,6 +134,7 @@ class Devices:
         self._bundles_ms = 0  # when the last one arrived
         self._bundled_bytes = 0
         self._taken_bytes = 0  # of those that `take_bundles` has not yielded completely
+        self._dated_watcher: Callable[[str, int], None] | None = None
 
     @property
     def resolution_s(self) -> float:
@@ -217,15 +218,22 @@ class Devices:
             device.client_id, device.count, device.packed_intervals = client_id, 0, b""
             device.span_ms = _SAMPLE_MS
 
+    def watch_dated(self, watcher: Callable[[str, int], None] | None) -> None:
+        """Call `watcher` with the client id and the time that `note_dated` gets."""
+        self._dated_watcher = watcher
+
     def note_dated(
         self, topic_name: bytes, client_id: str, time_ms: int, count: int = 1, user: str | None = None
     ) -> None:
         """Note `count` messages up to a time, unless a newer one is known: a gateway may send its backlog last."""
+        if self._dated_watcher:
+            self._dated_watcher(client_id, time_ms)
         known = self.topics.get(topic_name)
         if known is not None:
             if known.last_ms > time_ms:
                 return
-            known.count += count - 1
+            if count > 1:
+                known.count += count - 1
         self.note_messages((known or Device(topic_name),), client_id, time_ms, user)
 
     @property

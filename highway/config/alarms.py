@@ -6,14 +6,18 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, PlainValidator, WithJsonSchema, model_validator
 
-from highway.config.sections import Section, duration
+from highway.config.sections import Section, Unit, duration
+from highway.config.units import format_duration, parse_duration
 from highway.readings.values import CONVERTERS, to_number
 
 MAX_TEXT_CHARS = 200  # of a value in an alarm
+NEVER_MS = 1 << 53  # as `missing_after`
 
 
 def describe_alarm(alarm: Mapping[str, Any]) -> str:
     """Return the rule of an open alarm in the words of the configuration, such as `temp above -15 °C`."""
+    if alarm["state"] == "missing":
+        return f"{alarm['field']} missing"
     limit = json.dumps(alarm["limit"], ensure_ascii=False).removesuffix(".0")
     return " ".join(filter(None, (alarm["field"], alarm["state"], limit, alarm["unit"])))
 
@@ -35,6 +39,20 @@ def _to_single_value(written: Any) -> Any:
     return written
 
 
+def _parse_time_or_never(written: object) -> int:
+    if str(written).lower() == "never":
+        return NEVER_MS
+    try:
+        return parse_duration(written)
+    except ValueError as error:
+        raise ValueError(f"{error}, or never") from None
+
+
+def _format_time_or_never(time_ms: int) -> str:
+    return "never" if time_ms == NEVER_MS else format_duration(time_ms)
+
+
+_TIME_OR_NEVER = Unit(_parse_time_or_never, _format_time_or_never, "(([0-9]{1,12}(ms|[smhd]))+|never)", "1s", "never")
 Number = Annotated[Any, PlainValidator(_to_limit), WithJsonSchema({"type": "number"})]
 _Value = Annotated[Any, PlainValidator(_to_single_value), WithJsonSchema({"type": ["boolean", "number", "string"]})]
 
@@ -49,9 +67,12 @@ class AlarmSection(Section):
     equals: _Value = None
     """This value raises the alarm."""
     for_ms: Annotated[int, duration("0s", "365d")] = Field(0, alias="for")
-    """How long the value must be wrong before the alarm begins, and right before it ends, by the times of the readings."""
+    """How long the value must be wrong before the alarm begins, and right before it ends, by the times of the readings.
+    A value that jumps from one limit to the other is wrong all the time."""
     margin: Number = None
-    """How far the value must be back from `above` or `below` to end the alarm. Default: 2% of the limit."""
+    """How far the value must be back from `above` or `below` to end the alarm. Default: see below."""
+    missing_after: Annotated[int, _TIME_OR_NEVER] | None = None
+    """The field is `missing` when its topic has gone on without a value for so long; or `never`. Default: see below."""
     urgent: bool = False
     """The messages of this alarm have `"urgent": true`, and so have those about the silence of its topic."""
 

@@ -8,13 +8,14 @@ from typing import Annotated, Any, Literal, Self, TypeAlias
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from highway.broker.descriptions import SENML, SENML_TIME, DescribedField, Description
-from highway.config.alarms import AlarmSection, Number
+from highway.config.alarms import NEVER_MS, AlarmSection, Number
 from highway.config.problems import KeyPath
 from highway.config.sections import Section, matching
 from highway.config.yaml_loader import Document
 from highway.exporting.rows import RESERVED_NAMES
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN
 from highway.readings.times import ISO_8601, UNITS_PER_S, zone_named
+from highway.readings.values import to_number
 
 NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # of a column; PostgreSQL cuts off longer ones
 # Columns of a table in PostgreSQL that identify the message. `offset` would need quotes in each query.
@@ -171,8 +172,29 @@ def check_description(document: Document, path: KeyPath, entry: DescriptionKeys)
     for keys, text in paths.items():
         if _JSON_PATH.search(text or ""):
             document.warn((*path, *keys), "this is no JSONPath: write gps.lat for $.gps.lat, and axles.0 for axles[0]")
+    for name, field in (entry.fields or {}).items():
+        _warn_of_idle_keys(document, (*path, "fields", name, "alarm"), entry, field)
     names: dict[str, str] = {}
     for name in entry.fields or ():
         if (other := names.setdefault(name.lower(), name)) != name:
             text = f"SQL can't tell this from {other!r}; choose another name, and write `path: {name}`"
             document.add((*path, "fields", name), text, document.key_mark_of((*path, "fields", name)))
+
+
+def _warn_of_idle_keys(document: Document, path: KeyPath, entry: DescriptionKeys, field: FieldSection) -> None:
+    """Warn of the keys of an alarm that can never raise it."""
+    alarm = field.alarm
+    if alarm is None:
+        return
+    if entry.only_changes and alarm.missing_after not in (None, NEVER_MS):
+        document.warn((*path, "missing_after"), "with `only_changes`, no field is missing: remove one of the two keys")
+    if field.valid is not None:
+        lowest, highest = field.valid
+        equals = to_number(alarm.equals)
+        is_idle = {
+            "above": alarm.above is not None and alarm.above >= highest,
+            "below": alarm.below is not None and alarm.below <= lowest,
+            "equals": equals is not None and not lowest <= equals <= highest,
+        }
+        for key in filter(is_idle.__getitem__, is_idle):
+            document.warn((*path, key), "no `valid` value raises this alarm: change the limit, or widen `valid`")

@@ -12,13 +12,13 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import compress, islice
 from typing import Any, NamedTuple, TypeAlias
 
 from pydantic_core import from_json
 
 from highway.broker.descriptions import UNDESCRIBED, Description
-from highway.broker.extensions.bridge_properties import original_time_ms
+from highway.broker.extensions.bridge_properties import FLAG_WILL, is_will, original_time_ms
 from highway.storage import Columns, Record
 
 from . import senml
@@ -254,6 +254,13 @@ def arrival_times(messages: Columns) -> Sequence[int]:
     return messages.times
 
 
+def wills_among(messages: Columns) -> list[int]:
+    """Return the indexes of the messages that are wills."""
+    if not any(messages.properties) and max(messages.flags, default=0) < FLAG_WILL:
+        return []
+    return list(compress(range(len(messages.flags)), map(is_will, messages.flags, messages.properties)))
+
+
 class Readings(NamedTuple):
     """The readings of some messages, with one item for each message in each sequence."""
 
@@ -331,7 +338,9 @@ class Decoder:
             return times, []
         found = values_at(contents, described_path(Column("time", path_of(self.time_field)), description))
         form, zone = description.time_format, zone_named(description.time_zone)
-        chosen = to_times_ms(found, form, zone, times)
+        chosen = list(to_times_ms(found, form, zone, times))
+        for row in wills_among(messages):
+            chosen[row] = times[row]  # a will is written before its connection begins, so the time in it doesn't count
         undated = [row for row, time_ms in enumerate(chosen) if time_ms is None] if None in chosen else []
         return _preferring(chosen, times), undated
 

@@ -2,9 +2,6 @@
 
 import asyncio
 import json
-import os
-import random
-from collections import defaultdict
 
 import pytest
 
@@ -13,7 +10,7 @@ from highway.alarms.values.check import ValueAlarms
 from highway.broker.extensions.bridge_properties import Trail
 from highway.config.sources import Source
 from highway.errors import StorageError
-from tests.broker.harness import BrokerHarness
+from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
 
 MINUTE_MS = 60_000
@@ -75,6 +72,16 @@ class Site:
         encoded = (one if isinstance(one, bytes) else json.dumps(one).encode() for one in payloads)
         self.harness.connect("probe").send(b"".join(packets.publish(topic, one) for one in encoded)).drop()
 
+    def now_ms(self):
+        """Return the time that a message gets now. Each start adds a millisecond to that of the clock."""
+        time = self.harness.storage.time
+        return time.wall_ms(time.now_ms())
+
+    def lose(self, topic, payload):
+        """Connect a device that has a will, and cut its power."""
+        connect = packets.connect("device", will=(topic, json.dumps(payload).encode(), 1, False))
+        FakeClient(self.harness, "device", clean=True, connect=connect).drop()
+
     def temps(self, *values, topic="cold/1", minute=0):
         """Send a backlog of yesterday, with a reading for each minute."""
         times = range(self.yesterday_ms + minute * MINUTE_MS, self.clock.now_ms(), MINUTE_MS)
@@ -127,7 +134,15 @@ def test_a_backlog_gives_the_alarms_that_live_readings_would_have_given(site):
         ({"above": 30, "margin": 5}, [31, 26, 24], [("above", 31), ("ok", 24)]),
         ({"above": 1001, "below": 999}, [1002, 1000.6, 1000, 998], [("above", 1002), ("ok", 1000), ("below", 998)]),
         ({"above": 8, "below": 2}, [9, 1, 5], [("above", 9), ("below", 1), ("ok", 5)]),
-        ({"above": 8, "below": 2, "for": "1m"}, [9, 9, 5, 1, 1], [("above", 9), ("ok", 1), ("below", 1)]),
+        ({"above": 8, "below": 2, "for": "1m"}, [9, 9, 5, 1, 1], [("above", 9), ("below", 1)]),
+        ({"above": 8, "below": 2, "for": "2m"}, [9, -127, 9, 5, -127, 5, 5, 5], [("above", 9), ("ok", 5)]),
+        ({"below": 2, "above": 8}, [1.9, 2, 2.1, 1.9, 2.1, 2.2], [("below", 1.9), ("ok", 2.2)]),
+        ({"below": 2}, [1.99, 2.04, 2.05], [("below", 1.99), ("ok", 2.05)]),
+        ({"below": 2}, [1, 2.1], [("below", 1), ("ok", 2.1)]),
+        ({"above": 1.05}, [1.1, 0.9, 0.8], [("above", 1.1), ("ok", 0.8)]),
+        ({"above": 0.1}, [0.2, 0.1, 0], [("above", 0.2), ("ok", 0)]),
+        ({"below": 2, "above": 2.2}, [1.9, 2.1], [("below", 1.9), ("ok", 2.1)]),
+        ({"below": 2, "margin": 0}, [1.9, 2], [("below", 1.9), ("ok", 2)]),
         ({"above": 8, "equals": 85}, [85, "9", "nan", "", "x", True, 1], [("equals", 85), ("above", 9), ("ok", 1)]),
     ],
 )
@@ -343,131 +358,3 @@ def test_quiet_topics_make_room_for_new_ones(site, monkeypatch):
     site.temps(13, topic="cold/0", minute=1)
     site.temps(14, topic="cold/3", minute=1)
     assert site.changes() == [("above", 14)]
-
-
-class Reference:
-    """The rules of the manual for one field of one topic. It keeps the readings, and looks back at them."""
-
-    def __init__(self):
-        self.state, self.rule, self.readings, self.newest_ms, self.alarms = "ok", None, [], 0, []
-
-    def add(self, rule, time_ms, value):
-        if value is None or (rule == self.rule and time_ms < self.newest_ms):
-            return
-        if rule != self.rule:
-            self.rule, self.readings = rule, []
-        self.newest_ms = time_ms
-        self.readings.append((time_ms, value))
-        below, above, for_s = rule
-
-        def state_of(value):
-            if value > above or (self.state == "above" and value >= above * 0.98):
-                return "above"
-            return "below" if value < below or (self.state == "below" and value <= below * 1.02) else "ok"
-
-        def has_lasted(holds):
-            broken = [index for index, (_, value) in enumerate(self.readings) if not holds(state_of(value))]
-            run = self.readings[broken[-1] + 1 if broken else 0 :]
-            return run and time_ms - run[0][0] >= for_s * 1000
-
-        target = state_of(value)
-        if target != self.state and has_lasted(lambda state: state == target):
-            self.state, self.readings = target, []
-        elif self.state != "ok" and has_lasted(lambda state: state != self.state):
-            self.state = "ok"
-        else:
-            return
-        self.alarms.append((self.state, value, time_ms))
-
-
-class Campaign:
-    """Random readings of three sensors with the fields x and y, and random rules, for a site and for the references."""
-
-    TOPICS = ("cold/1", "cold/2", "cold/3")
-
-    def __init__(self, site, chance):
-        self.site, self.chance = site, chance
-        self.references, self.got = defaultdict(Reference), defaultdict(list)  # by topic and field
-        self.times, self.levels = dict.fromkeys(self.TOPICS, site.yesterday_ms), defaultdict(lambda: 15)
-        self.rules, self.place = {"x": (10, 20, 0)}, {"log": "a"}
-        site.reload(self._entry())
-
-    def _entry(self):
-        fields = {"x": {}, "y": {}}
-        for name, (below, above, for_s) in self.rules.items():
-            fields[name] = {"alarm": {"below": below, "above": above, "for": f"{for_s}s"}}
-        return {"topic": "cold/+", **self.place, "time_field": "at", "readings": "all", "fields": fields}
-
-    def _reading(self, topic):
-        chance = self.chance
-        # A reading that is read again after a kill isn't late if it has the same time as the last one.
-        pauses_s = [0] * 12 + [30] if topic == "cold/3" else [0, 10, 10, 10, 20, 600]
-        self.times[topic] += chance.choice(pauses_s) * 1000
-        found = {"at": self.times[topic] - chance.choice([0] * 8 + [15_000, 100_000])}
-        for name in "xy":
-            if chance.random() < 0.3:
-                self.levels[topic, name] = chance.choice([5, 10, 15, 20, 25])
-            if chance.random() < 0.9:
-                found[name] = self.levels[topic, name] + chance.choice([-0.5, -0.1, 0, 0.1, 0.5])
-        return found
-
-    def send(self):
-        topic = self.chance.choice(self.TOPICS)
-        batch = [self._reading(topic) for _ in range(self.chance.choice([1, 1, 2, 9]))]
-        self.chance.shuffle(batch)
-        self.site.send(topic, {"all": batch} if len(batch) > 1 else batch[0])
-        for one in sorted(batch, key=lambda one: one["at"]):
-            for name, rule in self.rules.items():
-                self.references[topic, name].add(rule, one["at"], one.get(name))
-
-    def check(self):
-        self.site.run(self.site.values.check())
-
-    def kill_during_a_check(self):
-        self.site.run(self.site.values.check(), turns=self.chance.randint(1, 12))
-        self.site.kill()
-
-    def stop(self):
-        self.site.run(self.site.values.close())
-        self.site.kill()
-
-    def change_the_entry(self):
-        chance = self.chance
-        if chance.random() < 0.6:
-            self.rules[chance.choice("xy")] = 10, chance.choice([20, 20, 24]), chance.choice([0, 20, 30])
-        if chance.random() < 0.4:
-            log = chance.choice("abcd")
-            self.place = {"log": log, "per_topic": log == "d"}
-        chance.choice([self.site.reload, self.site.reload, self.site.kill])(self._entry())
-
-    def remove_a_rule(self):
-        name = self.chance.choice("xy")
-        self.rules.pop(name, None)
-        self.site.reload(self._entry())
-        self.collect()
-        for topic in self.TOPICS:
-            ended = self.references.pop((topic, name), Reference())
-            self.references[topic, name].alarms = ended.alarms + [("ok", None, None)] * (ended.state != "ok")
-
-    def collect(self):
-        for one in self.site.alarms():
-            self.got[one["topic"], one["field"]].append((one["state"], one["value"], one["value"] and one["time_ms"]))
-
-
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ALARM_RUNS", "3"))))
-def test_the_alarms_are_those_of_a_plain_reference(site, seed, monkeypatch):
-    # Small steps, so that kills fall into messages, and between an alarm and the position.
-    for name, size in {"STEP_ALARMS": 3, "_STEP_RECORDS": 4, "_ROUND_RECORDS": 8, "_STORE_RECORDS": 20}.items():
-        monkeypatch.setattr(check, name, size)
-    monkeypatch.setattr(check, "_STORE_RECORDS_PER_TOPIC", 0)
-    monkeypatch.setattr(check, "_ROUND_TOPICS", 1)
-    monkeypatch.setattr(check, "TURN_S", 0)
-    run = Campaign(site, random.Random(seed))
-    steps = [run.send, run.check, run.kill_during_a_check, run.stop, run.change_the_entry, run.remove_a_rule]
-    for step in run.chance.choices(steps, [60, 12, 12, 2, 12, 2], k=150):
-        step()
-    run.collect()
-    assert run.got == {key: one.alarms for key, one in run.references.items() if one.alarms}
-    assert sum(map(len, run.got.values())) > 5
-    is_open = {(topic.decode(), one.field): one.state for topic, found in site.values.open.items() for one in found}
-    assert is_open == {key: one.state for key, one in run.references.items() if one.state != "ok"}

@@ -1,7 +1,7 @@
 """Read the logs of the entries with alarms, behind the publishers: at one node of a cluster, and a little in each turn.
 
 `epochs` says which rules apply to a message, `sensors` checks its readings and stores the alarms, and `open_alarms` has
-those that haven't ended.
+those that haven't ended. `holding` runs the clock for values that need no next reading.
 
     V/p NUL    JSON: by log, the offset below which all messages are checked, and all that they changed is stored
 
@@ -31,14 +31,17 @@ from highway.errors import StorageError
 from highway.forwarding.sources import LogSource
 from highway.log_lines import printable
 from highway.mqtt.topics import matches
-from highway.record_fields import PAYLOAD
+from highway.record_fields import COMMIT_MS, PAYLOAD
 from highway.storage import Durability, Record
 from highway.stored_keys import VALUE_ALARMS
 
 from .epochs import Epoch, Epochs
+from .holding import HeldValues, Place
 from .open_alarms import OpenAlarms
+from .readings import readings_of
 from .rules import EntryRules
-from .sensors import SENSORS, Sensors, readings_of
+from .sensors import SENSORS, Sensors
+from .unseen_fields import UnseenFields
 
 T = TypeVar("T")
 
@@ -77,8 +80,11 @@ class ValueAlarms:
         self._settings = settings
         self.open = OpenAlarms(broker.core)
         self._epochs = Epochs(broker.core)
+        self._unseen = UnseenFields(broker.core)
+        self._held = HeldValues(broker, self._place_of, self._checked_until)
         self._sensors: Sensors | None = None  # None unless this node is in charge
         self._positions: dict[str, int] = {}  # by log
+        self._checked_ms: dict[str, int] = {}  # by log: the commit time of the message before the position
         self._feeds: dict[bytes, list[Feed]] = {}  # by the key of an epoch
         self._feeds_found_for: object = None
         self._unstored_records = 0
@@ -94,7 +100,13 @@ class ValueAlarms:
     def use_entries(self) -> None:
         """Check the messages that are stored from now on by the topic entries in force."""
         self._epochs.begin(self._settings().file.topics)
+        self._held.watch_gateways(is_needed=bool(self._entries))
         self._has_new_entries.set()
+
+    @property
+    def _entries(self) -> dict[str, EntryRules]:
+        """The entries with alarms in the newest epoch, by their logs."""
+        return self._epochs.all[-1].entries if self._epochs.all else {}
 
     def start(self) -> None:
         self._task = self._core.tasks.keep("check the values", self._run)
@@ -111,8 +123,7 @@ class ValueAlarms:
 
     def counts(self) -> dict[tuple[str, str], int]:
         """Return the number of open alarms by log and field, also of the rules that have none."""
-        entries = self._epochs.all[-1].entries if self._epochs.all else {}
-        return {(log, field): 0 for log, entry in entries.items() for field in entry.rules} | +self.open.counts
+        return {(log, field): 0 for log, entry in self._entries.items() for field in entry.rules} | +self.open.counts
 
     def problems(self) -> list[str]:
         """Return why some readings aren't checked now; a sentence for each reason."""
@@ -120,18 +131,19 @@ class ValueAlarms:
         if self._sensors is not None and (refused := self._sensors.refused) is not None:
             limits = f"the check takes {MAX_TOPICS:,} topics of up to {MAX_TOPIC_BYTES} bytes"
             problems.append(f"Topic {printable(refused.decode()[:60])} raises no alarms on values: {limits}")
-        return problems
+        return problems + self._unseen.sentences(self._entries)
 
     async def forget(self, topic_filter: bytes) -> None:
         """End the alarms of sensors that are out of service, if this node is in charge. Raises StorageError."""
         async with self._lock:
-            if not self.open or (sensors := await self._take_charge()) is None:
+            if not (self.open or self._entries) or (sensors := await self._take_charge()) is None:
                 return
             try:
                 async for names in self._in_steps(list(sensors.topics)):
-                    sensors.keep_only(filter(partial(matches, topic_filter), names), lambda _: None)
-                    await self._sync(sensors, STEP_ALARMS)
-                await self._sync(sensors)
+                    if forgotten := [name for name in names if matches(topic_filter, name)]:
+                        sensors.keep_only(forgotten, lambda _: None, {})
+                        await self._sync(sensors)
+                        sensors.store(forgotten, 0)  # or a value that holds would raise its alarm after a crash
             except StorageError:
                 self._sensors = None
                 raise
@@ -155,6 +167,9 @@ class ValueAlarms:
                 # The storage reports its own fault.
                 if self._core.storage.fault is None and (sensors := await self._take_charge()) is not None:
                     has_more = await self._check_epochs(sensors)
+                    async for names in self._in_steps(self._held.due(sensors)):
+                        await self._held.run_clocks(sensors, names)
+                        await self._sync(sensors, STEP_ALARMS)
                 self._fault = next(iter(self._unreadable.values()), "")
             except Exception as error:
                 self._sensors, self._fault = None, str(error)
@@ -170,6 +185,7 @@ class ValueAlarms:
                 sensors.load(stored)
             self._sensors, self._positions = sensors, json.loads(meta.get(_POSITIONS) or b"{}")
             self._checkpoint, self._stored_at = None, self._core.clock.monotonic()
+            self._checked_ms = {}
         return self._sensors
 
     async def _check_epochs(self, sensors: Sensors) -> bool:
@@ -227,28 +243,53 @@ class ValueAlarms:
             decode = partial(readings_of, records, entry, self._core.time.wall_ms)
             async for readings in self._in_steps(decode() if size < _THREAD_BYTES else await asyncio.to_thread(decode)):
                 sensors.check(readings, log, entry)
+                self._unseen.add(readings, log, entry, sensors.topics)
                 await self._sync(sensors, STEP_ALARMS)
             position = self._positions[source.name] = following
+            if records:
+                self._checked_ms[source.name] = records[-1][COMMIT_MS]
             self._unstored_records += len(records)
             most -= len(records)
         return position
+
+    def _place_of(self, topic_name: bytes) -> Place | None:
+        """Return where the next message of a topic goes; None if no rule applies there."""
+        found = self._broker.logs.find(topic_name)
+        feed = found if isinstance(found, Feed) else None
+        log = entry_of("" if found is None else found.log.name if isinstance(found, Feed) else found.name)
+        return Place(log, self._entries[log], feed) if log in self._entries else None
+
+    async def _checked_until(self, feed: Feed | None) -> int:
+        """Return the time up to which the messages of a log are checked, and its subscribers may know them."""
+        time = self._core.time
+        until_ms = time.now_ms()
+        if feed is not None:
+            name, epochs = feed.log.name, self._epochs.all
+            position = max(self._positions.get(name, 0), epochs[0].starts.get(name, 0), feed.origin)
+            until_ms -= feed.delay_ms
+            if position < feed.log.log_end_offset:
+                next_ms = await LogSource(feed).time_at(position)  # None while that message waits for its sync
+                until_ms = min(until_ms, (next_ms or self._checked_ms.get(name, 0)) - 1)
+        return time.wall_ms(until_ms)
 
     async def _end_epochs(self, sensors: Sensors, epochs: Sequence[Epoch]) -> None:
         """End the alarms that have no rule in the newest epoch, and delete the others."""
 
         def entry_for(topic_name: bytes) -> EntryRules | None:
-            found = self._broker.logs.find(topic_name)
-            name = "" if found is None else found.log.name if isinstance(found, Feed) else found.name
-            return epochs[-1].entries.get(entry_of(name))
+            place = self._place_of(topic_name)
+            return None if place is None else place.entry
 
+        entries = [entry for epoch in epochs for entry in epoch.entries.values()]
+        former = {rule.id: rule.field for entry in entries for rule in entry.rules.values()}
         unwatched: list[bytes] = []
         async for names in self._in_steps(list(sensors.topics)):
             if self._epochs.all is not epochs:
                 return  # another reload has changed the logs of the topics
-            sensors.keep_only(names, entry_for)
+            sensors.keep_only(names, entry_for, former)
             unwatched += [name for name in names if entry_for(name) is None]
             await self._sync(sensors, STEP_ALARMS)
         await self._drop_quiet(sensors, unwatched)
+        self._unseen.keep_only(self._entries)
         for epoch in epochs[:-1]:
             self._epochs.delete(epoch)
 
@@ -282,6 +323,7 @@ class ValueAlarms:
         storage = self._core.storage
         if self._checkpoint is None:
             self._positions = {name: offset for name, offset in self._positions.items() if name in storage.logs}
+            self._checked_ms = {name: time_ms for name, time_ms in self._checked_ms.items() if name in storage.logs}
             self._checkpoint = _Checkpoint(list(sensors.unstored), json.dumps(self._positions).encode())
             self._unstored_records, self._stored_at = 0, self._core.clock.monotonic()
         topic_names, positions = self._checkpoint

@@ -1,6 +1,7 @@
 """The alarms that have begun and not ended, which every node of a cluster knows.
 
     V/o NUL <topic> NUL <field>    JSON: the fields of `OpenAlarm`, in their order
+    V/o NUL <topic> NUL <field> NUL missing    the same; a field may be missing while its value is wrong
 
 Owner: the event loop.
 """
@@ -14,6 +15,8 @@ from pydantic_core import from_json
 from highway.broker.core import Core
 from highway.stored_keys import VALUE_ALARMS
 
+from .rules import MISSING
+
 OPEN = VALUE_ALARMS + b"o\0"
 
 
@@ -21,18 +24,19 @@ class OpenAlarm(NamedTuple):
     """What the message that began an alarm has said."""
 
     field: str
-    state: str  # above, below or equals
-    value: Any
+    state: str  # above, below, equals or missing
+    value: Any  # None for `missing`, as is the limit
     limit: Any
-    since: int  # Unix time in ms of the first wrong reading
+    since: int  # Unix time in ms of the first wrong reading, or of the first one without a value
     unit: str | None
     log: str  # of the topic entry
     urgent: bool = False
 
 
-def open_key(topic_name: bytes, field: str) -> bytes:
-    """Return the key that exists while a field of a topic has an alarm."""
-    return b"%b%b\0%b" % (OPEN, topic_name, field.encode())
+def open_key(topic_name: bytes, field: str, state: str) -> bytes:
+    """Return the key that exists while a field of a topic has an alarm. All states of a wrong value have the same one."""
+    key = b"%b%b\0%b" % (OPEN, topic_name, field.encode())
+    return key + b"\0missing" if state == MISSING else key
 
 
 class OpenAlarms(Mapping[bytes, tuple[OpenAlarm, ...]]):
@@ -60,13 +64,13 @@ class OpenAlarms(Mapping[bytes, tuple[OpenAlarm, ...]]):
 
     def refresh(self, key: bytes) -> None:
         """Read a stored key that may have changed."""
-        _, topic_name, field = key.split(b"\0")
-        alarms = {alarm.field: alarm for alarm in self._by_topic.get(topic_name, ())}
-        if (ended := alarms.pop(field.decode(), None)) is not None:
+        topic_name = key.split(b"\0")[1]
+        alarms = {open_key(topic_name, one.field, one.state): one for one in self._by_topic.get(topic_name, ())}
+        if (ended := alarms.pop(key, None)) is not None:
             self.counts[ended.log, ended.field] -= 1
         if (stored := self._meta.get(key)) is not None:
             begun = OpenAlarm(*from_json(stored))
-            alarms[begun.field] = begun
+            alarms[key] = begun
             self.counts[begun.log, begun.field] += 1
         if alarms:
             self._by_topic[topic_name] = tuple(sorted(alarms.values()))

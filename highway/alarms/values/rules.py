@@ -1,24 +1,24 @@
-"""When a value is wrong, and how readings begin and end an alarm. docs/configuration.md has the rules for users."""
+"""When a value is wrong. docs/configuration.md has the rules for users."""
 
 import json
+import math
 import zlib
-from dataclasses import dataclass
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from highway.broker.descriptions import DescribedField, Description
-from highway.config.alarms import AlarmSection
+from highway.config.alarms import NEVER_MS, AlarmSection
 from highway.config.schema import TopicSection
 from highway.readings.values import CONVERTERS
 
-OK, ABOVE, BELOW, EQUALS = "ok", "above", "below", "equals"
+OK, ABOVE, BELOW, EQUALS, MISSING = "ok", "above", "below", "equals", "missing"
 
 # The default margin. Decimal, so that a sensor that sends 4.9 is exactly 2% below 5.
 _SHARE_OF_LIMIT = Decimal("0.02")
 _MARGIN_AT_ZERO = Decimal("0.2")
 _SHARE_OF_RANGE = Decimal("0.25")  # the most between two limits
-# If a field has only late readings for so long, the clock of its sensor was set back.
-CLOCK_SET_BACK_MS = 600_000
+_WAVER_STEPS = 2  # from the lowest to the highest value of a last digit that wavers by one to each side
 
 
 class Limits(NamedTuple):
@@ -34,10 +34,19 @@ class Limits(NamedTuple):
 class Rule:
     """The alarm of one field."""
 
-    def __init__(self, field: DescribedField, limits: Limits, *, urgent: bool = False) -> None:
+    def __init__(
+        self, field: DescribedField, keys: dict[str, Any], silent_after_ms: int | None, *, only_changes: bool
+    ) -> None:
+        """`keys` are those of the `alarm`, as they are stored; the others are those of its entry."""
+        limits = self._limits = Limits(*(keys[name] for name in Limits._fields))
         self.field = field
         self.for_ms = limits.for_ms
-        self.urgent = urgent
+        self.urgent: bool = keys.get("urgent", False)
+        self.only_changes = only_changes
+        self.silent_after_ms = silent_after_ms
+        self.missing_after_ms: int | None = keys.get("missing_after")
+        self.may_be_missing = not only_changes and self.missing_after_ms != NEVER_MS
+        self.misses_without_a_value = self.may_be_missing and self.missing_after_ms is not None
         # The id is stored. It changes only with what a value speaks for, and only with keys that are set.
         adjustments = [field.scale, field.valid] if field.is_adjusted else []
         self.id = zlib.crc32(json.dumps([field.path, field.kind, limits, *adjustments]).encode())
@@ -45,29 +54,40 @@ class Rule:
         self._equals = None if limits.equals is None else CONVERTERS[field.kind](limits.equals)
         by_state = {ABOVE: self._above, BELOW: self._below, EQUALS: self._equals}
         self.limits = {state: limit for state, limit in by_state.items() if limit is not None}
-        # An open alarm goes on up to these values. Without a margin, the limit itself is a right value.
-        self._above_down_to = _back_from(limits, limits.above, -1)
-        self._below_up_to = _back_from(limits, limits.below, 1)
-        # A count or a flow never gets below 0.
-        self._ends_at_zero = limits.above == 0 and limits.margin is None
+        # A count or a flow never gets below 0, so the default margin must not ask for that.
+        self._ends_at_zero = limits.above is not None and limits.above >= 0 and limits.margin is None
 
-    def state_of(self, value: Any, state: str) -> str:
-        """Return the state that a value speaks for, while the field is in `state`."""
+    def state_of(self, value: Any, state: str = OK, decimals: int = 0) -> str:
+        """Return the state that a value speaks for, while the field is in `state` because of a value with `decimals`."""
         if value == self._equals:
             return EQUALS
         if self._above is not None and value > self._above:
             return ABOVE
         if self._below is not None and value < self._below:
             return BELOW
-        if state == ABOVE and self._above_down_to is not None and value >= self._above_down_to:
-            return OK if self._ends_at_zero and value == 0 else ABOVE
-        if state == BELOW and self._below_up_to is not None and value <= self._below_up_to:
-            return BELOW
+        # Without a margin, the limit itself is a right value.
+        if state == ABOVE and (lowest := _end_of_margin(self._limits, ABOVE, decimals)) is not None:
+            return ABOVE if value >= lowest and not (self._ends_at_zero and value == 0) else OK
+        if state == BELOW and (highest := _end_of_margin(self._limits, BELOW, decimals)) is not None:
+            return BELOW if value <= highest else OK
         return OK
 
+    def reads_as(self, other: DescribedField | None) -> bool:
+        """Return whether a value of another field would be the same value of this one."""
+        return other is not None and other._replace(unit=None) == self.field._replace(unit=None)
 
-def _back_from(limits: Limits, limit: float | None, direction: int) -> float | None:
-    """Return the value at the end of the margin of a limit; None if it has no margin."""
+
+def decimals_of(value: Any) -> int:
+    """Return the number of digits behind the point; 0 for whole numbers, and for values that are no numbers."""
+    if type(value) is not float or value.is_integer():
+        return 0
+    return -int(Decimal(repr(value)).as_tuple().exponent)
+
+
+@lru_cache(4096)
+def _end_of_margin(limits: Limits, state: str, decimals: int) -> float | None:
+    """Return the last value with which an open alarm goes on; None if the state has no limit, or that has no margin."""
+    limit, direction = (limits.above, -1) if state == ABOVE else (limits.below, 1)
     if limit is None:
         return None
     exact = Decimal(str(limit))
@@ -75,53 +95,17 @@ def _back_from(limits: Limits, limit: float | None, direction: int) -> float | N
         margin = Decimal(str(limits.margin))
     else:
         margin = abs(exact) * _SHARE_OF_LIMIT or _MARGIN_AT_ZERO
+        if decimals:
+            margin = max(margin, _waver(exact * -direction, Decimal(1).scaleb(-decimals)))
         if limits.above is not None and limits.below is not None:
             margin = min(margin, (Decimal(str(limits.above)) - Decimal(str(limits.below))) * _SHARE_OF_RANGE)
     return float(exact + direction * margin) if margin else None
 
 
-@dataclass(slots=True)
-class Track:
-    """What the readings of one field of one topic have said so far. It is stored with its fields in this order."""
-
-    state: str = OK
-    rule_id: int = 0  # the other fields are about this rule
-    last_ms: int = 0  # the time of the newest reading
-    late_ms: int | None = None  # the commit time since which all readings were older than that
-    target: str | None = None  # the other state that the newest reading speaks for
-    target_ms: int = 0  # since when all readings do
-    left_ms: int = 0  # since when no reading speaks for `state`
-
-    def add(self, rule: Rule, value: Any, time_ms: int, commit_ms: int) -> int | None:
-        """Add a reading. If that changes `state`, return since when the readings have spoken for the change."""
-        if rule.id != self.rule_id:
-            self.rule_id, self.target = rule.id, None
-        elif time_ms < self.last_ms:
-            if self.late_ms is None:
-                self.late_ms = commit_ms
-            if commit_ms - self.late_ms < CLOCK_SET_BACK_MS:
-                return None
-            self.target = None
-        self.last_ms, self.late_ms = time_ms, None
-
-        target = rule.state_of(value, self.state)
-        if target == self.state:
-            self.target = None
-            return None
-        if self.target is None:
-            self.left_ms = time_ms
-        if target != self.target:
-            self.target, self.target_ms = target, time_ms
-        if time_ms - self.target_ms >= rule.for_ms:
-            self.state, self.target = target, None
-            return self.target_ms
-        if self.state != OK and time_ms - self.left_ms >= rule.for_ms:
-            # The alarm is over, although the value hasn't settled on another state.
-            self.state = OK
-            if target == OK:
-                self.target = None
-            return self.left_ms
-        return None
+def _waver(upper_limit: Decimal, step: Decimal) -> Decimal:
+    """Return how far below a limit a value gets whose waver just reaches above it."""
+    first_wrong = (math.floor(upper_limit / step) + 1) * step
+    return upper_limit - (first_wrong - _WAVER_STEPS * step)
 
 
 class EntryRules(NamedTuple):
@@ -135,13 +119,13 @@ class EntryRules(NamedTuple):
     def from_json(cls, members: dict[str, Any]) -> "EntryRules":
         """Return the rules that `rules_as_json` has described."""
         description, alarms = Description.from_json(members["description"]), members["alarms"]
-        rules = {one.name: _rule_of(one, alarms[one.name]) for one in description.fields if one.name in alarms}
-        return cls(description, rules, members["silent_after_ms"])
-
-
-def _rule_of(field: DescribedField, keys: dict[str, Any]) -> Rule:
-    limits = Limits(*(keys[name] for name in Limits._fields))
-    return Rule(field, limits, urgent=keys.get("urgent", False))
+        silent_after_ms = members["silent_after_ms"]
+        rules = {
+            field.name: Rule(field, alarms[field.name], silent_after_ms, only_changes=description.only_changes)
+            for field in description.fields
+            if field.name in alarms
+        }
+        return cls(description, rules, silent_after_ms)
 
 
 def _alarm_as_json(alarm: AlarmSection) -> dict[str, Any]:

@@ -9,6 +9,7 @@ All of it is in user properties. Those of a PUBLISH follow the publisher's, whic
               bridge: 3               in addition, if both sides have it
               time: <Unix time in ms> its clock, unless it doubts it; missing with version 1
     PUBLISH   hops, original-time     the trail: bridges that the message has crossed, and when it was first stored
+              highway-will: 1         before the trail or the origin: the first broker has published it as a will
               producer, sequence      from a bridge, at the very end: its identity, which the broker doesn't store
               highway-origin          to a bridge: <generation> <sequence> <time in ms> <1 if the trail is a copy, or 0>
               highway-qos: 0          to a bridge of version 3, after the age: it is sent with QoS 1, but has QoS 0
@@ -52,6 +53,8 @@ ORIGIN = "highway-origin"
 QOS = "highway-qos"
 TIME_TOPIC = b"$SYS/highway/time"  # no client can publish there
 FLAG_COPIED_TRAIL = 0b0010_0000
+FLAG_WILL = 0b0100_0000  # of a will that this broker has published
+IS_WILL = user_property("highway-will", "1")
 # The producer of a retained message that a bridge sends again, because the other broker may have lost it.
 RESTORING = "$retained"
 HAS_QOS_0 = user_property(QOS, "0")
@@ -195,6 +198,11 @@ def original_time_ms(flags: int, block: bytes) -> int | None:
     return int(digits) if digits.isdigit() and len(digits) <= _MAX_TIME_DIGITS else None  # a client can send anything
 
 
+def is_will(flags: int, block: bytes) -> bool:
+    """Return whether a record is the will of a client, here or behind a gateway."""
+    return bool(flags & FLAG_WILL) or (IS_WILL in block and original_time_ms(flags, block) is not None)
+
+
 def has_copied_trail(block: bytes) -> bool:
     """Return whether the properties of a client that is no bridge have the trail of another message."""
     _, trail = split_trail(block)
@@ -207,8 +215,10 @@ def origin(kind: BridgeKind, generations: Generations, offset: int, flags: int, 
     sequence = offset + generations.period_at(commit_ms).start * _OFFSETS_PER_MS
     if kind is BridgeKind.HIGHWAY_1:
         return user_property("offset", str(sequence)) + user_property("timestamp", str(wall_ms))
-    is_copy = bool(flags & FLAG_COPIED_TRAIL)
-    return user_property(ORIGIN, f"{generations.name_at(commit_ms)} {sequence} {wall_ms} {is_copy:d}")
+    if flags < FLAG_COPIED_TRAIL:  # one comparison for the two highest flags, which are rare
+        return user_property(ORIGIN, f"{generations.name_at(commit_ms)} {sequence} {wall_ms} 0")
+    is_copy, will = bool(flags & FLAG_COPIED_TRAIL), IS_WILL if flags & FLAG_WILL else b""
+    return will + user_property(ORIGIN, f"{generations.name_at(commit_ms)} {sequence} {wall_ms} {is_copy:d}")
 
 
 def number_in(text: str) -> int:

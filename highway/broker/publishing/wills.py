@@ -19,6 +19,7 @@ from collections.abc import Container, Mapping
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Right
 from highway.broker.core import Core, Puts
+from highway.broker.extensions.bridge_properties import FLAG_WILL
 from highway.broker.memory_budget import LIMIT
 from highway.broker.sessions.session import Session
 from highway.broker.turns import TimerHandle
@@ -192,7 +193,7 @@ class Wills:
             core.store(puts)
             return
         try:
-            self._dispatcher.publish(packet, puts)
+            self._dispatcher.publish(packet, puts, FLAG_WILL)
         except StorageError as error:
             logger.error("will could not be stored: %s", error, extra=about(client=client_id))
         except ProtocolError as error:  # the limits may have changed since the CONNECT

@@ -10,6 +10,7 @@ from highway.alarms.values.open_alarms import OpenAlarm
 from highway.broker.access.authorisation import ALARMS
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
+from highway.mqtt.topics import matches
 
 from . import models
 from .api import Api, topic_filter_in
@@ -86,13 +87,16 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
     rules, alarms, now_ms = watch.rules(), api.monitor.values.open, core.clock.now_ms()
     found = [_Rows([], []) for _ in STATES]
     listed = set()
+    without_device = dict.fromkeys(alarms)  # a will is no sign of life, but may raise an alarm
     async for step in watch.in_steps():
         for name, device in step:
+            without_device.pop(name, None)
             listed.add(device.client_id)
             refusal = refusals.get(device.client_id)
             if not search or search in name.decode().casefold() or search in _text_of(device.client_id, refusal):
                 limit_ms = None if rules is None else rules[name].silent_after_ms
                 found[_state(device, limit_ms, refusal, now_ms, has_alarm=name in alarms)].topics.append(name)
+    found[_ALARM].topics.extend([name async for name in in_turns(without_device) if search in name.decode().casefold()])
     async for client_id in in_turns([*reversed(refusals), *sessions]):
         if client_id not in listed and search in _text_of(client_id, refusals.get(client_id)):
             listed.add(client_id)
@@ -108,8 +112,9 @@ async def topics_by_state(api: Api, search: str) -> dict[str, list[bytes]]:
     """Return the topics of sensors in each state that a search for a casefolded text finds."""
     found = await _find_rows(api, search, await _last_refusals(api))
     of_gateways = (b"$SYS/", ALARMS)  # their states, and the alarms that they forward
+    alarms = api.monitor.values.open
     return {
-        state: [topic for topic in rows.topics if not topic.startswith(of_gateways)]
+        state: [topic for topic in rows.topics if not topic.startswith(of_gateways) or topic in alarms]
         for state, rows in zip(STATES, found, strict=True)
     }
 
@@ -123,6 +128,8 @@ def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]
         refusal, now_ms = refusals.get(device.client_id), api.broker.core.clock.now_ms()
         state = _state(device, limit_ms, refusal, now_ms, has_alarm=topic in api.monitor.values.open)
         found[state].topics.append(topic)
+    elif topic in api.monitor.values.open:
+        found[_ALARM].topics.append(topic)
     return found
 
 
@@ -243,7 +250,9 @@ async def forget_devices(api: Api, request: web.Request) -> web.Response:
     count = 0
     if "topic" in request.query or "client" not in request.query:
         topic_filter = topic_filter_in(request)
-        count = await watch.forget(topic_filter)
+        without_device = [name for name in api.monitor.values.open if name not in known.topics]
+        count = sum(matches(topic_filter, name) for name in without_device)
+        count += await watch.forget(topic_filter)
         await api.monitor.values.forget(topic_filter)
         count += await api.monitor.board.gateways.forget(topic_filter)
         logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)

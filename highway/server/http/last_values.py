@@ -12,7 +12,7 @@ from highway.callbacks import result_of
 from highway.errors import OffsetError
 from highway.mqtt.topics import has_wildcard
 from highway.readings.batched_readings import split
-from highway.readings.decoding import Decoder, as_columns, parse_payload
+from highway.readings.decoding import Decoder, arrival_times, as_columns, parse_payload, wills_among
 from highway.readings.last_values import LastValue, Recent
 from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.readings.values import to_text
@@ -80,9 +80,10 @@ class RecentSearch:
                 found[topic] = (commit_ms, offset), recent
             _, recent = found[topic]
             for readings in split(as_columns([self._core.storage.time.dated(record)]), description):
-                times = decoder.decode(readings).times
+                times, arrival_ms = decoder.decode(readings).times, arrival_times(readings)[0]
+                is_will = bool(wills_among(readings))
                 for payload, time_ms in zip(reversed(readings.payloads), reversed(times), strict=True):
-                    recent.add(parse_payload(payload), time_ms, readings.times[0])
+                    recent.add(parse_payload(payload), time_ms, readings.times[0], arrival_ms, is_will=is_will)
                     self.readings_read += 1
                     await self._turns.give_way()
             if self._has_enough(recent):

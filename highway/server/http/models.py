@@ -255,9 +255,9 @@ class BanSubject(TypedDict):
 
 
 class OpenAlarm(TypedDict):
-    """An alarm on a value. `state` is above, below or equals.
+    """An alarm on a value. `state` is above, below, equals or missing, which has no value and no limit.
 
-    `value` has raised it, and `since` is the Unix time in ms of the first wrong reading.
+    `value` has raised it, and `since` is the Unix time in ms of the first reading that was wrong, or lacked the field.
     """
 
     field: str
@@ -352,7 +352,8 @@ class Devices(TypedDict):
 class Sensor(TypedDict):
     """A topic with its last values. `state` and `alarms` are those of its device.
 
-    `future` counts the readings left out as dated ahead. A text is cut after 200 characters.
+    `future` counts the readings left out as dated ahead. A text is cut after 200 characters. With `only_changes`, a
+    value holds until the next one.
     """
 
     topic: str
@@ -362,6 +363,7 @@ class Sensor(TypedDict):
     alarms: list[OpenAlarm]
     values: list[LastValue]
     future: int
+    only_changes: bool
 
 
 class Sensors(TypedDict):

@@ -77,6 +77,7 @@ def _describe(api: Api, topic: bytes, state: str, recent: Recent | None) -> mode
         "alarms": list(map(describe_open, api.monitor.values.open.get(topic, ()))),
         "values": [] if recent is None else _values_of(recent),
         "future": 0 if recent is None else recent.future,
+        "only_changes": feed is not None and api.broker.core.settings.description_of(feed.log.name).only_changes,
     }
 
 

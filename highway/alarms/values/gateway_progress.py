@@ -1,0 +1,123 @@
+"""Up to which time this broker has the messages of the gateway behind a topic.
+
+A door may have closed long ago, while the message that says so waits at the gateway. A gateway doesn't tell what it still
+has, but it sends its backlog at once. So one that has been connected for some seconds, and has sent nothing old in them,
+has no more. While it sends old messages, it has come as far as their times.
+
+Owner: the event loop. Each node of a cluster knows its own connections, and answers the node that checks.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from highway.broker import Broker
+from highway.broker.access.authorisation import BRIDGE_STATES
+from highway.broker.sessions.session import Session
+from highway.callbacks import result_of
+from highway.errors import StorageError
+
+from .readings import FORWARDED, WILL
+
+SETTLE_MS = 5000
+_OLD_MS = 2000  # a message that took longer to get here is part of a backlog
+# After a crash, the list of devices may lack the gateway of a topic. It gets so long to connect again.
+UNKNOWN_GATEWAY_MS = 60_000
+_FETCHING = "bridge "  # begins the client id of a bridge of this broker, which ends anew for each connection
+_PUBLISHERS, _HEARD = "alarms: publishers", "alarms: heard"
+
+
+def _gateway_of(client_id: str) -> str:
+    return client_id.rpartition(" ")[0] if client_id.startswith(_FETCHING) else client_id
+
+
+class GatewayProgress:
+    """How far the gateways of one broker have come."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._core = broker.core
+        # The oldest time in the backlog of each gateway: in the current period of SETTLE_MS, and in the one before.
+        self._oldest: dict[str, int] = {}
+        self._oldest_before: dict[str, int] = {}
+        self._began_at = self._period_began_at = self._core.clock.monotonic()
+        self._answers: dict[str, Callable[[Any], Awaitable[Any]]] = {_PUBLISHERS: self._publishers, _HEARD: self._heard}
+        if self._core.storage.cluster is not None:
+            self._core.storage.cluster.handlers.update(self._answers)
+
+    def note(self, client_id: str, time_ms: int) -> None:
+        """Note that a gateway has forwarded a message that it has stored at this time."""
+        noted_late_ms = self._core.devices.resolution_s * 1000
+        if self._core.clock.now_ms() - time_ms > _OLD_MS + noted_late_ms:
+            self._begin_period()
+            gateway = _gateway_of(client_id)
+            self._oldest[gateway] = min(time_ms, self._oldest.get(gateway, time_ms))
+
+    def _begin_period(self) -> None:
+        now = self._core.clock.monotonic()
+        periods = (now - self._period_began_at) * 1000 // SETTLE_MS
+        if periods:
+            self._oldest_before = self._oldest if periods == 1 else {}
+            self._oldest = {}
+            self._period_began_at += periods * SETTLE_MS / 1000
+
+    async def heard_until(self, origins: Mapping[bytes, int]) -> dict[bytes, int]:
+        """Return the time for those topics that are behind a gateway; 0 while that is away.
+
+        `origins` has the origin of each topic's newest reading.
+        """
+        forwarded = {topic_name.decode() for topic_name, origin in origins.items() if origin & FORWARDED}
+        publishers = await self._ask(_PUBLISHERS, forwarded)
+        gateways = {topic.encode(): gateway for topic, (_, gateway) in publishers.items()}
+        # The bridge of another broker tells no times, but its state. A will that was stored here may be its own.
+        others = await self._publishers(
+            [name.decode() for name, origin in origins.items() if not origin & (FORWARDED | WILL)]
+        )
+        gateways |= {topic.encode(): client for topic, (_, client) in others.items() if self._tells_its_state(client)}
+        heard = await self._ask(_HEARD, set(gateways.values()))
+        found = {topic_name: heard.get(gateway, 0) for topic_name, gateway in gateways.items()}
+        if (self._core.clock.monotonic() - self._began_at) * 1000 < UNKNOWN_GATEWAY_MS:
+            found |= {topic.encode(): 0 for topic in forwarded - publishers.keys()}
+        return found
+
+    def _tells_its_state(self, client_id: str) -> bool:
+        return self._core.retained.get(BRIDGE_STATES.replace(b"+", client_id.encode())) is not None
+
+    async def _ask(self, question: str, names: Iterable[str]) -> dict[str, Any]:
+        """Return for each name the highest answer of all nodes."""
+        cluster, asked = self._core.storage.cluster, list(names)
+        if not asked:
+            return {}
+        answers = [await self._answers[question](asked)]
+        if cluster is not None:
+            with suppress(StorageError):  # a gateway at a node that doesn't answer is away
+                answers = await cluster.ask_each(question, asked)
+        highest: dict[str, Any] = {}
+        for answer in answers:
+            highest |= {name: max(found, highest.get(name, found)) for name, found in answer.items()}
+        return highest
+
+    async def _publishers(self, topics: list[str]) -> dict[str, list[Any]]:
+        """Return the time and the publisher of the last message, for those of the topics that had one at this node."""
+        await result_of(self._broker.dispatcher.note_bundles)
+        devices = {topic: self._core.devices.topics.get(topic.encode()) for topic in topics}
+        return {
+            topic: [one.last_ms, _gateway_of(one.client_id)] for topic, one in devices.items() if one and one.client_id
+        }
+
+    async def _heard(self, gateways: list[str]) -> dict[str, int]:
+        """Return the time for those of the gateways that have been connected to this node for long enough."""
+        await result_of(self._broker.dispatcher.note_bundles)
+        self._begin_period()
+        now_ms, heard = self._core.clock.now_ms(), {}
+        for gateway in gateways:
+            session = self._session_of(gateway)
+            if session and session.connection and self._core.time.age_ms(session.since_ms) >= SETTLE_MS:
+                heard[gateway] = min(self._oldest.get(gateway, now_ms), self._oldest_before.get(gateway, now_ms))
+        return heard
+
+    def _session_of(self, gateway: str) -> Session | None:
+        sessions = self._broker.sessions
+        if gateway.startswith(_FETCHING):
+            gateway = next((client_id for client_id in sessions if client_id.startswith(f"{gateway} ")), gateway)
+        return sessions.get(gateway)
