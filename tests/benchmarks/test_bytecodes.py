@@ -1,4 +1,4 @@
-"""Check that the benchmark of bytecodes works. No test limits the counts of the broker."""
+"""Check that the benchmark of bytecodes works. `test_steady_costs.py` limits the counts of the broker."""
 
 from __future__ import annotations
 

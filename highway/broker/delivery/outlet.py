@@ -73,12 +73,17 @@ class Outlet:
         # For most readers and messages, the options alone decide about the packet, as for those of a slice.
         is_simple = not online.reader.prefix and online.shares_packets()
         done = qos = packet_id = 0
+        last_options, first_bytes = None, b""  # the table is empty if these options take no shortcut
         for record in records:
             offset, flags, _, topic_name, properties, payload = record
             options = options_by_topic.get(topic_name) or online.compute_options(topic_name)
+            if options is not last_options:
+                last_options, first_bytes = options, b""
+                if is_simple and options.qos >= 0 and options.takes_shortcuts:
+                    first_bytes = first_bytes_for(options.qos, options.retain_as_published)
             packet = b""
-            if is_simple and options.qos >= 0 and not properties and options.takes_shortcuts:
-                first_byte = first_bytes_for(options.qos, options.retain_as_published)[flags]
+            if first_bytes and not properties:
+                first_byte = first_bytes[flags]
                 qos, packet_id = first_byte >> 1 & 3, 0
                 if qos and not (packet_id := inflight.free_id()):
                     break

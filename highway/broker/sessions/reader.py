@@ -55,7 +55,7 @@ class SessionCursor(Cursor):
 
     @property
     def postponed(self) -> Mapping[bytes, int]:
-        return self.reader.offsets.postponed_in(self.feed)
+        return self.reader.offsets.postponed.get(self.feed, NO_ITEMS)
 
     def note_stored(self, position: int) -> None:
         self.stored = position

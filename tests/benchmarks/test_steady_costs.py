@@ -1,0 +1,24 @@
+"""A lone message, a wake and a return cost no more bytecodes than is recorded here."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from highway import speedups
+from tests.harness.broker_process import ROOT
+
+# Raise a number only for work that every sensor needs, and say why in the commit. Lower it after a gain.
+RECORDED = {"wake": 15743, "return": 11848, "message": 4960}
+NOISE = 0.005  # a run repeats exactly, but the builds of Python 3.11 and the versions of libraries differ a little
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="each version of Python has other bytecodes")
+@pytest.mark.skipif(not speedups.IN_USE, reason="the numbers are for a broker with the C module")
+def test_the_counted_bytecodes_are_those_that_are_recorded():
+    command = [sys.executable, "-m", "tests.benchmarks.steady_costs"]
+    counted = json.loads(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout)
+    dearer = {load: count for load, count in counted.items() if count > RECORDED[load] * (1 + NOISE)}
+    assert not dearer, "`python -m tests.benchmarks.bytecodes --by function` shows where the work is"
+    assert counted == pytest.approx(RECORDED, rel=0.05), "record the lower numbers, so that they hold from now on"
