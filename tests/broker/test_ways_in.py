@@ -172,6 +172,17 @@ def check(harness, entry, example, way, since):
         harness.restart()
         site.connect()
     assert site.newly_stored(way, example.published) == example.stored, PLACE
+    return site
+
+
+def check_after_a_pause(harness, entry, example):
+    """What a rule remembers from before its key was removed must not decide about messages after the key is back."""
+    site = check(harness, entry, example, alone_in_a_read, "a reload")
+    site.newly_stored(alone_in_a_read, example.published[:1])
+    harness.broker.reconfigure(replace(harness.settings, entries=(TopicEntry(entry.topic_filter, entry.log),)))
+    assert site.newly_stored(alone_in_a_read, [b"without the key"]) == [b"without the key"]
+    harness.broker.reconfigure(harness.settings)
+    assert site.newly_stored(alone_in_a_read, example.published) == example.stored, "forget it in Broker.reconfigure"
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,10 +209,12 @@ def test_every_key_that_looks_at_messages_has_an_example_that_holds_for_every_wa
     keys = {field.name for field in fields(TopicEntry)} - KEYS_OF_LOGS
     assert keys == EXAMPLES.keys(), "add an example of the new key to EXAMPLES"
     for key, example in EXAMPLES.items():
+        entry = TopicEntry(b"a/#", "a", **{key: example.value})
+        check_after_a_pause(BrokerHarness(tmp_path / key, ((b"a/#", "a", Durability.FAST),)), entry, example)
         for way in WAYS:
             for since in "a reload", "a restart":
                 harness = BrokerHarness(tmp_path / f"{key} {way.__name__} {since}", ((b"a/#", "a", Durability.FAST),))
-                check(harness, TopicEntry(b"a/#", "a", **{key: example.value}), example, way, since)
+                check(harness, entry, example, way, since)
 
 
 def test_a_bundle_that_takes_the_checked_way_is_stored_once_and_shown_only_after_its_sync(harness):

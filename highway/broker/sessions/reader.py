@@ -31,6 +31,7 @@ ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
 
 _SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are slow
+_NOT_POSTPONED: Mapping[bytes, int] = NO_ITEMS
 
 
 class SessionCursor(Cursor):
@@ -55,7 +56,7 @@ class SessionCursor(Cursor):
 
     @property
     def postponed(self) -> Mapping[bytes, int]:
-        return self.reader.offsets.postponed.get(self.feed, NO_ITEMS)
+        return self.reader.offsets.postponed.get(self.feed, _NOT_POSTPONED)
 
     def note_stored(self, position: int) -> None:
         self.stored = position
