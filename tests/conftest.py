@@ -12,7 +12,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
-from highway.cli import installed
+from highway import installed
 from highway.tasks import Tasks
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.fork_server import ForkServer

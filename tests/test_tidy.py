@@ -49,6 +49,7 @@ RANKS = {
     "coroutines": 1,
     "compression": 1,
     "extras": 1,
+    "installed": 1,
     "log_lines": 1,
     "process": 1,
     "speedups": 1,

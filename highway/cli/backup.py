@@ -1,9 +1,13 @@
 """`highway backup`: copies of a data directory, also while the broker runs."""
 
 import os
-from collections.abc import Iterator
-from contextlib import nullcontext
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,15 +32,18 @@ from highway.cli.data_directory import (
     verification_fields,
 )
 from highway.cli.exits import CommandError, Exit
-from highway.cli.installed import installed_broker, installed_with
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, progress, remark
 from highway.cli.ownership import keeping_owner
 from highway.cli.terminal import say
-from highway.config.last_run import copy_last_run
-from highway.storage.backup.backup import create_backup
+from highway.config.last_run import copy_last_run, write_if_changed
+from highway.installed import LAST_BACKUP, installed_broker, installed_with
+from highway.storage import DISK
+from highway.storage.backup.backup import Backup, check_target, create_backup
 from highway.storage.backup.manifest import Manifest
 from highway.storage.backup.restore import restore_backup, verify_backup
+from highway.storage.backup.room import Room
+from highway.storage.backup.series import Series, is_dated
 from highway.storage.checking.verification import directory_bytes
 
 _path = click.Path(path_type=Path)
@@ -71,13 +78,94 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
 
     For a node of a cluster, the backup has the messages and sessions of the whole cluster.
 
-    Exit code 5 when the data directory is damaged (the rest is still copied), 6 when DEST isn't empty.
+    On the broker's own disk, the backup must leave room for the broker. A backup that fails leaves nothing behind.
+
+    Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied), 6 when
+    DEST isn't empty.
     """
-    with readable_directory(data_dir, destination.absolute().parent) as directory:
+    made = _make_backup(data_dir, destination, link=not copy_all)
+    return _report(made, data_dir, destination)
+
+
+@backup.command()
+@click.argument("folder", type=_path)
+@broker_options
+@click.option("--keep", type=click.IntRange(min=1), default=7, help="How many backups stay at most.")
+@click.option("--copy", "copy_all", is_flag=True, help="Copy every file instead of making hard links.")
+@json_option
+def rotate(folder: Path, data_dir: Path, keep: int, *, copy_all: bool) -> int:
+    """Make a backup in FOLDER, named after its time, and delete the oldest ones there.
+
+    The backup is made as by `highway backup create`. If it doesn't fit, older backups are deleted first, but only if
+    it then fits. The newest complete backup and the newest intact one always stay, also beyond --keep. So does
+    everything in FOLDER that isn't such a backup of this broker. The systemd timer runs this command.
+
+    Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied).
+    """
+    is_node = cluster_of(data_dir) is not None
+    if not is_node:
+        check_directory(data_dir)
+    series = Series(None if is_node else data_dir, folder, lambda deleted: remark(f"deleted {deleted}"))
+    destination = series.next_path(int(time.time()))
+    check_target(DISK, destination, data_dir)
+    with series.locked(), keeping_owner(folder):
+        series.delete_unfinished()
+        made = _make_backup(data_dir, destination, link=not copy_all, series=series)
+        series.trim(keep, destination, is_intact=not made.damaged)
+    return _report(made, data_dir, destination)
+
+
+def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Series | None = None) -> Backup:
+    """Make a backup if it fits, for which `series` may delete older ones. Raises DiskFullError if it doesn't."""
+    check_readable(data_dir)
+    check_target(DISK, destination, data_dir)
+    room = Room(data_dir, destination)
+    show = partial(_progress_within, room)
+    with _interrupted_by_sigterm(), readable_directory(data_dir, destination.absolute().parent, show=show) as directory:
         check_directory(directory)
-        with progress("backed up", directory_bytes(directory)) as advance:
-            made = create_backup(directory, destination, link=not copy_all, on_bytes=advance)
-    copy_last_run(data_dir, destination)
+        needed = room.needed_for(directory, link=link)
+        if lacking := room.lacks(needed):
+            hint = "free some space, or choose another disk"
+            if series is None:
+                raise room.refusal(needed, hint)
+            if not series.make_room(lacking):
+                raise room.refusal(needed, f"{hint}; the newest backup and the newest intact one are never deleted")
+        with show("backed up", directory_bytes(directory)) as advance:
+            add_files = partial(copy_last_run, data_dir)
+            made = create_backup(directory, destination, link=link, on_bytes=advance, add_files=add_files)
+    # The units of earlier releases call `create` with such a name.
+    if is_dated(destination) and os.path.realpath(data_dir) == os.path.realpath(installed_broker().data_dir):
+        write_if_changed(data_dir / LAST_BACKUP, os.fsencode(destination.absolute()) + b"\n")
+    return made
+
+
+@contextmanager
+def _progress_within(room: Room, what: str, total: int) -> Iterator[Callable[[int], None]]:
+    """Do what `progress` does, and end the work with DiskFullError when the broker needs the room."""
+    with progress(what, total) as advance:
+
+        def advance_within(count: int) -> None:
+            room.check_margin()
+            advance(count)
+
+        yield advance_within
+
+
+@contextmanager
+def _interrupted_by_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, so that a backup deletes its files also when systemd stops it."""
+    if threading.current_thread() is not threading.main_thread():
+        yield  # only that thread may handle signals
+        return
+    earlier = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, earlier)
+
+
+def _report(made: Backup, data_dir: Path, destination: Path) -> int:
+    """Print the result of a backup, and return the exit code."""
     fields = {**_manifest_fields(made.manifest), "linked": made.linked, "seconds": round(made.seconds, 3)}
     lines = [
         *_log_lines(made.manifest),

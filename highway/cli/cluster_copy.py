@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -15,6 +16,9 @@ from highway.cli.output import progress
 from highway.config import Settings, Source
 from highway.config.last_run import LAST_GOOD
 from highway.errors import ConfigError
+
+if TYPE_CHECKING:
+    from highway.migration import Show
 
 
 def cluster_of(data_dir: Path) -> Settings | None:
@@ -41,8 +45,10 @@ def scratch_directory(parent: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def readable_directory(data_dir: Path, parent: Path, starts: Mapping[str, int] | None = None) -> Iterator[Path]:
-    """Yield `data_dir`, or for a node a copy of its cluster below `parent`; see `migration.snapshot` for `starts`."""
+def readable_directory(
+    data_dir: Path, parent: Path, starts: Mapping[str, int] | None = None, show: Show = progress
+) -> Iterator[Path]:
+    """Yield `data_dir`, or for a node a copy of its cluster below `parent`; see `migration.snapshot` for the rest."""
     settings = cluster_of(data_dir)
     if settings is None:
         yield data_dir
@@ -50,7 +56,7 @@ def readable_directory(data_dir: Path, parent: Path, starts: Mapping[str, int] |
     from highway.migration import snapshot  # noqa: PLC0415  slow to import
 
     with scratch_directory(parent) as copy:
-        asyncio.run(snapshot(settings, copy, progress, starts))
+        asyncio.run(snapshot(settings, copy, show, starts))
         yield copy
 
 

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from highway.cli.exits import CommandError, Exit
-from highway.cli.installed import Installed, installed_broker, installed_brokers, installed_with
 from highway.cli.terminal import say
+from highway.installed import Installed, installed_broker, installed_brokers, installed_with
 
 if TYPE_CHECKING:
     from highway.config import Source

@@ -71,6 +71,7 @@ highway alarms unmute cold/box
 highway backup create /backup/2026-11-30
 highway backup create --copy /mnt/usb/highway
 highway backup restore /backup/2026-11-30 --data-dir /var/lib/highway
+highway backup rotate /mnt/usb/highway-backups --keep 14
 highway backup verify /backup/2026-11-30
 highway ban address 192.0.2.0/24
 highway ban client probe-7

@@ -9,12 +9,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from highway.cli import installed, mqtt_client
+from highway import installed
+from highway.cli import mqtt_client
 from highway.cli.exits import Exit
-from highway.cli.installed import installed_broker
 from highway.cli.ownership import keeping_owner
 from highway.config import Source
 from highway.config.last_run import record_run
+from highway.installed import installed_broker
 from tests.cli.data_directory import killed, stopped
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
 

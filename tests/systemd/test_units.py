@@ -84,10 +84,9 @@ def test_the_unit_for_instances_equals_the_normal_one() -> None:
 def command(name: str, key: str, here: Path) -> list[str]:
     """Return a command of a unit as systemd would run it, with the directories of the test."""
     (line,) = values(name, key)
-    line = line.replace("$$", "$").replace("%%", "%").replace("/var/lib/", f"{here}/")
+    line = line.replace("/var/lib/", f"{here}/")
     line = line.replace("/etc/highway/", f"{here}/").replace("/usr/bin/highway", f"{sys.executable} -m highway")
-    shell = re.fullmatch(r"/bin/sh -c '(.*)'", line)
-    return ["/bin/sh", "-c", shell[1]] if shell else line.split()
+    return line.split()
 
 
 def run(words: list[str]) -> subprocess.CompletedProcess[str]:
@@ -114,10 +113,10 @@ def test_the_commands_of_the_units_work(tmp_path: Path) -> None:
 
     for day in range(10):
         shutil.copytree(backup, backups / f"199001{day + 10}T000000Z")
-    (backups / "19800101T000000Z").mkdir()  # an incomplete backup, which doesn't count as one of the seven
-    done = run(command("highway-backup.service", "ExecStartPost", tmp_path))
-    assert (done.returncode, done.stderr) == (0, "")
-    kept = sorted(path.name for path in backups.iterdir() if (path / "MANIFEST.json").exists())
+    (backups / "19800101T000000Z").mkdir()  # what a killed backup has left
+    done = run(command("highway-backup.service", "ExecStart", tmp_path))
+    assert done.returncode == 0, done.stderr
+    kept = sorted(path.name for path in backups.iterdir())
     assert len(kept) == 7
     assert backup.name in kept
     assert "19900119T000000Z" in kept

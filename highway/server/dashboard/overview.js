@@ -11,7 +11,7 @@ const MAX_BARS = 40;
 const KINDS = {
   "read-only": "Read-only", disk: "Disk", damaged: "Damaged", reload: "Reload", certificate: "Certificate",
   bridge: "Bridge", missed: "Missed", stuck: "Stuck", behind: "Behind", unreadable: "Unreadable", silent: "Silent",
-  alarm: "Alarm", unchecked: "Unchecked",
+  alarm: "Alarm", unchecked: "Unchecked", backup: "Backup",
 };
 const PAGES = { silent: "#/devices", alarm: "#/sensors" }; // with the details of a kind
 

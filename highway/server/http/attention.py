@@ -14,6 +14,7 @@ from highway.broker import Broker
 from highway.config.alarms import describe_alarm
 from highway.forwarding.forwarder import Forwarder
 from highway.log_lines import counted, printable, rfc3339
+from highway.server.backup_watch import overdue_backup
 from highway.server.findings import ERROR, WARNING, Finding, behind, findings
 from highway.server.reloader import Reloader
 
@@ -35,6 +36,8 @@ def attention(
     items = [*map(_item_of, findings(broker, reloader)), *_disk(broker, days_left), *_clock(broker)]
     items += [*_configuration(reloader), *_backlogs(reloader.bridges.by_name.values())]
     items += [*_readers(broker), *_behind(far_behind)]
+    if text := overdue_backup(reloader.settings, broker.core.clock.now_ms() / 1000):
+        items.append(_item(WARNING, "backup", text))
     return sorted(items, key=lambda item: item["level"] != ERROR)
 
 

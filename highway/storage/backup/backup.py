@@ -16,13 +16,15 @@ has such a record without its tombstone. And the journal is copied last, so it h
 copied segment.
 
 At the end the broker's own recovery reads the copy, and every frame is checked. The manifest is
-written last; without it there is no backup. The copy's checkpoint never has the clean flag: a restored directory begins
-a new epoch, because clients may have seen messages that were stored after the backup.
+written last; without it there is no backup, and a backup that fails deletes what it has written. The copy's checkpoint
+never has the clean flag: a restored directory begins a new epoch, because clients may have seen messages that were
+stored after the backup.
 """
 
 import errno
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise, takewhile
 from pathlib import Path
@@ -44,21 +46,24 @@ from highway.storage.checkpoint.checkpoint import (
     encode_log_state,
 )
 from highway.storage.checkpoint.snapshot import COPY_SUFFIX, snapshot_path
+from highway.storage.disk.directory_lock import locked_without_file
 from highway.storage.disk.file_copies import Copied, checksum_of, read_on
 from highway.storage.disk.filesystem import DISK, FileSystem, opened
 from highway.storage.disk.layout import Layout, content_of
-from highway.storage.disk.small_files import numbers_of, read_file, replace_file
+from highway.storage.disk.small_files import file_size, numbers_of, read_file, replace_file
 from highway.storage.journal.format import encode_file_header, next_block, parse_file_header, split_position
-from highway.storage.journal.reader import scan_journal
+from highway.storage.journal.reader import JournalScan, scan_journal
 from highway.storage.journal.sync_mark import read_sync_mark
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, segment_path
 
-from .manifest import BackupFile, BackupLog, Manifest, write_manifest
+from .manifest import MANIFEST, BackupFile, BackupLog, Manifest, write_manifest
 
 _PASSES = 100
 # Another file system, or one without hard links. On macOS, ENOTSUP is not EOPNOTSUPP.
 _NO_LINKS = frozenset({errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP})
 _HEAD_BYTES = 128  # the first bytes of a segment, an index or a journal file, which include its salt
+_BLOCK_BYTES = 4096  # a file or a folder takes whole blocks of the disk
+_ENTRY_BYTES = 512  # of a file, in its folder and in the manifest; hard links need that too
 
 
 @dataclass(slots=True)
@@ -71,6 +76,14 @@ class Backup:
     damaged: list[str]  # damage of the source, which the backup has too
 
 
+class BackupSize(NamedTuple):
+    """The room on a disk that a backup would take now."""
+
+    sealed_bytes: int  # of the files that may become hard links
+    other_bytes: int
+    sealed_file: Path | None  # one of the former
+
+
 class _Copy(NamedTuple):
     """The copy of one file, which may be incomplete."""
 
@@ -79,18 +92,63 @@ class _Copy(NamedTuple):
     linked: bool
 
 
-def require_empty(filesystem: FileSystem, directory: Path, source: Path) -> None:
-    """Create a directory unless it exists; raises TargetNotEmptyError if it isn't empty, or inside `source`."""
+def check_target(filesystem: FileSystem, directory: Path, source: Path) -> None:
+    """Raise TargetNotEmptyError if a directory is inside `source`, or exists and isn't empty."""
     if directory.resolve().is_relative_to(source.resolve()):
         raise TargetNotEmptyError(f"{directory} is inside {source}", "choose another directory")
-    if filesystem.exists(directory):
-        if content_of(filesystem, directory):
-            raise TargetNotEmptyError(f"{directory} isn't empty", "choose a directory that is empty or doesn't exist")
-        return
+    if filesystem.exists(directory) and content_of(filesystem, directory):
+        raise TargetNotEmptyError(f"{directory} isn't empty", "choose a directory that is empty or doesn't exist")
+
+
+def require_empty(filesystem: FileSystem, directory: Path, source: Path) -> None:
+    """Create a directory unless it exists; raises TargetNotEmptyError if it isn't empty, or inside `source`."""
+    check_target(filesystem, directory, source)
+    create_directories(filesystem, directory)
+
+
+def create_directories(filesystem: FileSystem, directory: Path) -> list[Path]:
+    """Create a directory and its parents durably; return those that were missing, innermost first."""
     missing = [*takewhile(lambda path: not filesystem.exists(path), (directory, *directory.parents))]
     for path in reversed(missing):
         filesystem.mkdir(path)
         filesystem.sync_dir(path.parent)
+    return missing
+
+
+def measure_backup(directory: Path, filesystem: FileSystem = DISK) -> BackupSize:
+    """Return the size of a backup without making it. Raises DataDirectoryError if there is no readable checkpoint.
+
+    Journal files are mostly empty, so the size of the directory would be far too much for a small broker.
+    """
+    source = Layout(directory)
+    checkpoint = _load_checkpoints(filesystem, source)[0]
+    snapshot = snapshot_path(source.meta, checkpoint.meta_entry)
+    whole = [source.format, source.floors, *source.checkpoints, snapshot, snapshot.with_suffix(COPY_SUFFIX)]
+    lengths = [_size_of(filesystem, path) for path in whole]
+    lengths += [_BLOCK_BYTES] * 6  # the four folders of every backup, the manifest and LAST_RUN
+    sealed: list[Path] = []
+    for state in checkpoint.logs:
+        if state.active_base != NO_SEGMENT:
+            lengths += [_BLOCK_BYTES, state.durable_length]
+            for path in _sealed_segments(filesystem, source, state):
+                sealed += [path, path.with_suffix(INDEX_SUFFIX)]
+    # If the broker has just recycled a journal file, the segments have its messages in less room.
+    with suppress(FileNotFoundError):
+        lengths += _journal_ends(_scan_journal(filesystem, source, checkpoint)).values()
+    entry_bytes = (len(lengths) + len(sealed)) * _ENTRY_BYTES
+    sealed_bytes = sum(_in_blocks(_size_of(filesystem, path)) for path in sealed)
+    return BackupSize(sealed_bytes, sum(map(_in_blocks, lengths)) + entry_bytes, next(iter(sealed), None))
+
+
+def _size_of(filesystem: FileSystem, path: Path) -> int:
+    try:
+        return file_size(filesystem, path)
+    except FileNotFoundError:  # it is optional, or the broker has just deleted it
+        return 0
+
+
+def _in_blocks(length: int) -> int:
+    return length + -length % _BLOCK_BYTES
 
 
 def create_backup(
@@ -100,16 +158,17 @@ def create_backup(
     link: bool = True,
     filesystem: FileSystem = DISK,
     on_bytes: Callable[[int], None] = lambda _: None,
+    add_files: Callable[[Path], None] = lambda _: None,
 ) -> Backup:
     """Make a backup in an empty directory.
 
-    With `link`, sealed segments become hard links if the file system allows it; other files are copied. Raises
-    TargetNotEmptyError, and DataDirectoryError if there is no readable checkpoint.
+    With `link`, sealed segments become hard links if the file system allows it; other files are copied. `add_files` is
+    called with the backup before that is complete. Raises TargetNotEmptyError, and DataDirectoryError if there is no
+    readable checkpoint. After any error, also one of `on_bytes`, nothing of the backup is left.
     """
     started = time.monotonic()
-    require_empty(filesystem, backup, directory)
     copier = _Copier(filesystem, Layout(directory), Layout(backup), on_bytes, link=link)
-    try:
+    with _all_or_nothing(filesystem, backup, directory):
         manifest = copier.run()
         view = look_at(backup, filesystem)
         checked = Verification()
@@ -120,10 +179,75 @@ def create_backup(
         losses = [finding for finding in checked.damaged if finding.kind != "index"]
         damaged = [str(found) for found in (*shared, *losses)] or copier.journal_damage
         manifest.logs = [BackupLog(name, log.state.log_start, log.end) for name, log in sorted(view.logs.items())]
+        add_files(backup)
         write_manifest(filesystem, backup, manifest)
-    except OSError as error:
-        raise StorageError(f"the backup in {backup} failed: {error}") from error
     return Backup(manifest, copier.linked, time.monotonic() - started, damaged)
+
+
+@contextmanager
+def _all_or_nothing(filesystem: FileSystem, backup: Path, source: Path) -> Iterator[None]:
+    """Provide an empty directory, and undo everything in it if the `with` block fails or is interrupted."""
+    check_target(filesystem, backup, source)
+    created = create_directories(filesystem, backup)
+    with locked_without_file(filesystem, Layout(backup)):
+        # Another backup may have been quicker. From here on, all content is of this one, and may be deleted.
+        check_target(filesystem, backup, source)
+        try:
+            yield
+        except BaseException as error:
+            with suppress(OSError):  # the first error says more
+                for name in sorted(content_of(filesystem, backup), key=lambda name: name != MANIFEST):
+                    _delete_tree(filesystem, backup / name)
+                for path in created:
+                    filesystem.rmdir(path)
+            if isinstance(error, OSError):
+                raise StorageError(f"the backup in {backup} failed: {error}") from error
+            raise
+
+
+def _delete_tree(filesystem: FileSystem, path: Path) -> None:
+    try:
+        filesystem.unlink(path)
+    except (IsADirectoryError, PermissionError):  # macOS answers the latter for a directory
+        for name in filesystem.listdir(path):
+            _delete_tree(filesystem, path / name)
+        filesystem.rmdir(path)
+
+
+def _load_checkpoints(filesystem: FileSystem, source: Layout) -> list[Checkpoint]:
+    """Return the valid checkpoints, newest first."""
+    found = CheckpointSlots(filesystem, source.directory).load()
+    if not found:
+        raise DataDirectoryError(f"{source.directory} has no readable checkpoint", "run highway log verify for details")
+    return found
+
+
+def _sealed_segments(filesystem: FileSystem, source: Layout, state: LogState) -> Iterator[Path]:
+    """Yield the sealed segments of a log that a backup needs, newest first."""
+    directory = source.log_directory(state.name, state.uuid)
+    # List twice, because a file that is being replaced may be missing in one listing.
+    names = {*filesystem.listdir(directory), *filesystem.listdir(directory)}
+    bases = [base for base in numbers_of(names, SEGMENT_SUFFIX) if base < state.active_base]
+    for base, following in reversed([*pairwise([*bases, state.active_base])]):
+        if following <= state.log_start:
+            break  # retention will delete it
+        yield segment_path(directory, base)
+
+
+def _scan_journal(filesystem: FileSystem, source: Layout, checkpoint: Checkpoint) -> JournalScan:
+    mark = read_sync_mark(filesystem, source.synced)
+    scan = scan_journal(filesystem, source.journal, checkpoint, mark)
+    scan.find_missing_end(is_backup=True)  # the source may be a restored backup
+    return scan
+
+
+def _journal_ends(scan: JournalScan) -> dict[Path, int]:
+    """Return how many bytes of each journal file a backup needs."""
+    ends = {frame.path: split_position(frame.end)[1] for frame in scan.frames}
+    for lost in scan.lost:
+        if lost.data:  # recovery reads the offsets of damaged frames from their remains
+            ends[lost.path] = max(ends.get(lost.path, 0), next_block(lost.offset) + len(lost.data))
+    return ends
 
 
 @dataclass(slots=True, eq=False)
@@ -164,13 +288,7 @@ class _Copier:
         )
 
     def _checkpoints(self) -> list[Checkpoint]:
-        """Return the valid checkpoints, newest first."""
-        found = CheckpointSlots(self.filesystem, self.source.directory).load()
-        if not found:
-            raise DataDirectoryError(
-                f"{self.source.directory} has no readable checkpoint", "run highway log verify for details"
-            )
-        return found
+        return _load_checkpoints(self.filesystem, self.source)
 
     def _was_kept(self, checkpoint: Checkpoint) -> bool:
         """Return whether the broker has kept everything that a checkpoint names until now."""
@@ -204,13 +322,7 @@ class _Copier:
             return
         self.filesystem.mkdir(self._place(directory))
         self._take(segment_path(directory, state.active_base), state.durable_length)
-        # List twice, because a file that is being replaced may be missing in one listing.
-        names = {*self.filesystem.listdir(directory), *self.filesystem.listdir(directory)}
-        bases = [base for base in numbers_of(names, SEGMENT_SUFFIX) if base < state.active_base]
-        for base, following in reversed([*pairwise([*bases, state.active_base])]):
-            if following <= state.log_start:
-                break  # retention will delete it
-            path = segment_path(directory, base)
+        for path in _sealed_segments(self.filesystem, self.source, state):
             index = path.with_suffix(INDEX_SUFFIX)
             is_new = self._take(path, link=self.link) or self._place(index) not in self._copies
             while is_new:
@@ -222,20 +334,16 @@ class _Copier:
 
     def _copy_journal(self, checkpoint: Checkpoint) -> bool:
         """Copy the journal frames from the checkpoint's position on; return False if their end isn't known yet."""
-        mark = read_sync_mark(self.filesystem, self.source.synced)
-        scan = scan_journal(self.filesystem, self.source.journal, checkpoint, mark)
-        scan.find_missing_end(is_backup=True)  # the source may be a restored backup
+        scan = _scan_journal(self.filesystem, self.source, checkpoint)
         before, self.journal_damage = self.journal_damage, [str(error) for error in scan.damaged]
         if self.journal_damage and self.journal_damage != before:
             # This may be a frame that is being written: the next pass finds it complete, or finds the same damage
             # again.
             return False
-        ends = {frame.path: split_position(frame.end)[1] for frame in scan.frames}
         for lost in scan.lost:
-            if lost.data:  # recovery reads the offsets of damaged frames from their remains
-                ends[lost.path] = max(ends.get(lost.path, 0), next_block(lost.offset) + len(lost.data))
+            if lost.data:
                 self._copies.pop(self._place(lost.path), None)  # an earlier copy may have an incomplete frame there
-        for path, end in ends.items():
+        for path, end in _journal_ends(scan).items():
             self._take(path, end)
         return True
 

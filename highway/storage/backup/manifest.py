@@ -18,7 +18,7 @@ from highway.errors import CorruptionError, DataDirectoryError
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import read_file, replace_file
 
-_NAME = "MANIFEST.json"
+MANIFEST = "MANIFEST.json"
 _FORMAT = 1
 _CRC = b', "crc32c": "'
 
@@ -61,7 +61,7 @@ class Manifest:
 def write_manifest(filesystem: FileSystem, backup: Path, manifest: Manifest) -> None:
     """Write the manifest durably, which completes the backup."""
     head = json.dumps({"format": _FORMAT, **asdict(manifest)}).encode()[:-1]
-    replace_file(filesystem, backup / _NAME, head + _CRC + b'%08x"}\n' % crc32c(head))
+    replace_file(filesystem, backup / MANIFEST, head + _CRC + b'%08x"}\n' % crc32c(head))
 
 
 def read_manifest(filesystem: FileSystem, backup: Path) -> Manifest:
@@ -70,7 +70,7 @@ def read_manifest(filesystem: FileSystem, backup: Path) -> Manifest:
     Raises FileNotFoundError if there is none, CorruptionError if it is damaged, and DataDirectoryError if it has a
     newer format.
     """
-    path = backup / _NAME
+    path = backup / MANIFEST
     data = read_file(filesystem, path)
     head, _, rest = data.rpartition(_CRC)
     if rest != b'%08x"}\n' % crc32c(head):

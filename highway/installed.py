@@ -7,6 +7,10 @@ from typing import NamedTuple
 # An environment variable with a folder that stands for `/`, so that tests never find the broker of their machine.
 ROOT = "HIGHWAY_INSTALL_ROOT"
 
+BACKUP_TIMER = "highway-backup.timer"
+# A file in the data directory, which each backup of the timer replaces. The broker's unit hides the backups from it.
+LAST_BACKUP = "LAST_BACKUP"
+
 
 class Installed(NamedTuple):
     """The files of one broker. The units pass `data_dir` as an option, so the file need not name it."""
@@ -14,14 +18,38 @@ class Installed(NamedTuple):
     file: Path
     data_dir: Path
 
+    @property
+    def instance(self) -> str:
+        """The NAME of highway@NAME.service, or "" for highway.service."""
+        return self.data_dir.name.partition("-")[2]
+
+    @property
+    def unit(self) -> str:
+        return f"highway@{self.instance}.service" if self.instance else "highway.service"
+
     def exists(self) -> bool:
         """Return whether it has data. With `DynamicUser`, that is a link which only root can follow."""
         return os.path.lexists(self.data_dir)
 
 
+def install_root() -> Path:
+    """Return `/`, or the folder that stands for it."""
+    return Path(os.environ.get(ROOT) or "/")
+
+
+def enabled_since(timer: str) -> float | None:
+    """Return the Unix time at which a timer was enabled; None if it is disabled or masked."""
+    units = install_root() / "etc/systemd/system"
+    try:
+        link = (units / "timers.target.wants" / timer).lstat()
+    except OSError:
+        return None
+    return None if os.path.realpath(units / timer) == os.devnull else link.st_mtime
+
+
 def installed_broker(name: str = "highway") -> Installed:
     """Return the broker of highway.service and of the image, or with a name that of highway@NAME.service."""
-    root = Path(os.environ.get(ROOT) or "/")
+    root = install_root()
     folder = "highway" if name == "highway" else f"highway-{name}"
     return Installed(root / "etc/highway" / f"{name}.yaml", root / "var/lib" / folder)
 

@@ -1,0 +1,35 @@
+"""Notices that the backup timer of the installed broker has stopped making backups."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from highway.config import Settings
+from highway.installed import BACKUP_TIMER, LAST_BACKUP, enabled_since, installed_broker
+from highway.storage.disk.layout import Layout
+
+_DAY_S = 86_400
+_OVERDUE_DAYS = 2  # one night may fail, for example because the machine was off
+
+
+def overdue_backup(settings: Settings, now_s: float) -> str:
+    """Return a warning if the timer is enabled and has made no backup of this broker for two days, or ""."""
+    enabled_s = enabled_since(BACKUP_TIMER)
+    data_dir = settings.data_dir
+    if enabled_s is None or os.path.realpath(data_dir) != os.path.realpath(installed_broker().data_dir):
+        return ""
+    # FORMAT is written for a new directory, by a restore and by an upgrade. None of them has a note of the last backup.
+    since_s = max(enabled_s, _changed_at(Layout(data_dir).format), _changed_at(data_dir / LAST_BACKUP))
+    days = int((now_s - since_s) // _DAY_S)
+    if days < _OVERDUE_DAYS:
+        return ""
+    advice = "see: journalctl --unit highway-backup"
+    if settings.storage.engine != "embedded":
+        advice = f"it can't back up a cluster, so run: systemctl disable --now {BACKUP_TIMER}"
+    return f"The timer has made no backup for {days} days; {advice}"
+
+
+def _changed_at(file: Path) -> float:
+    with suppress(OSError):
+        return file.stat().st_mtime
+    return 0.0

@@ -1,0 +1,91 @@
+"""The room on a disk that a backup may take.
+
+On the broker's own disk, a backup leaves a margin free. The broker needs it for its next journal file and checkpoint,
+and for the messages until the next backup. A backup begins only if it fits beside the whole margin. The broker goes on
+writing during the copy, so the backup gives up if half of the margin is gone.
+"""
+
+import contextlib
+import uuid
+from pathlib import Path
+
+from highway.errors import DiskFullError
+from highway.storage.checking.verification import directory_bytes
+from highway.storage.disk.filesystem import DISK
+from highway.storage.settings import MIB
+
+from .backup import measure_backup
+
+# On a small disk, a journal file and a checkpoint each take up to a sixteenth: see `fit_to_machine`.
+_MARGIN_SHARE = 8
+# On a large disk, an eighth would refuse harmless backups. There it is enough that the data can double, or grow by this.
+_LEAST_GROWTH_BYTES = 256 * MIB
+
+
+class Room:
+    """The disk of one backup, whose folder need not exist yet. Any method may raise OSError."""
+
+    def __init__(self, data_dir: Path, backup: Path) -> None:
+        self._backup = backup
+        self._folder = _nearest_existing(backup)
+        self._margin = 0
+        if _share_space(_nearest_existing(data_dir), self._folder):
+            growth = max(directory_bytes(data_dir), _LEAST_GROWTH_BYTES)
+            self._margin = min(growth, DISK.total_bytes(self._folder) // _MARGIN_SHARE)
+
+    def needed_for(self, directory: Path, *, link: bool) -> int:
+        """Return the bytes that a backup of `directory` has to write. Hard links take none."""
+        size = measure_backup(directory)
+        is_linked = link and size.sealed_file is not None and self._can_link(size.sealed_file)
+        return size.other_bytes if is_linked else size.other_bytes + size.sealed_bytes
+
+    def lacks(self, needed: int) -> int:
+        """Return how many bytes must be freed before `needed` bytes fit; 0 if they fit now."""
+        if DISK.total_bytes(self._folder) == 0:
+            return 0  # some network file systems tell no sizes
+        return max(0, needed + self._margin - DISK.free_bytes(self._folder))
+
+    def refusal(self, needed: int, hint: str) -> DiskFullError:
+        """Return the error for a backup that doesn't fit."""
+        free = _mib(DISK.free_bytes(self._folder))
+        margin = f", of which {_mib(self._margin)} must stay free for the broker" if self._margin else ""
+        return DiskFullError(
+            f"{self._backup} doesn't fit: it needs {_mib(needed)}, and its disk has {free}{margin}", hint
+        )
+
+    def check_margin(self) -> None:
+        """Raise DiskFullError if a backup that is being written has to give its room back to the broker."""
+        if self._margin and (free := DISK.free_bytes(self._folder)) < self._margin // 2:
+            raise DiskFullError(
+                f"{self._backup} was given up: its disk had only {_mib(free)} left, which the broker needs",
+                "free some space, or choose another disk",
+            )
+
+    def _can_link(self, file: Path) -> bool:
+        """Try a hard link. Nothing else tells: two mounts of one disk allow none, and nor do some file systems."""
+        trial = self._folder / f".highway-link-{uuid.uuid4().hex}"
+        try:
+            DISK.link(file, trial)
+        except OSError:
+            return False
+        finally:
+            with contextlib.suppress(OSError):
+                DISK.unlink(trial)
+        return True
+
+
+def _nearest_existing(path: Path) -> Path:
+    real = path.resolve()
+    return next(one for one in (real, *real.parents) if DISK.exists(one))
+
+
+def _share_space(one: Path, other: Path) -> bool:
+    """Return whether a write to one folder takes room from the other."""
+    if one.stat().st_dev == other.stat().st_dev:
+        return True
+    # The volumes of btrfs, ZFS and APFS are different devices that report the free space of their common pool.
+    return DISK.free_bytes(one) == DISK.free_bytes(other)
+
+
+def _mib(size: int) -> str:
+    return f"{size / MIB:,.1f} MiB"

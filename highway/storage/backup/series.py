@@ -1,0 +1,175 @@
+"""A folder with the backups of one data directory, each named after its time, of which the oldest are deleted.
+
+Two backups are never deleted: the newest complete one, and the newest intact one. A backup is complete if it has a
+manifest. It is intact if it passes a verification now, because it may have been damaged after it was made.
+
+The folder may have other content, which stays: other names, links, backups of other brokers, and data directories.
+"""
+
+import json
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+from highway.errors import DirectoryInUseError, StorageError
+from highway.storage.disk.filesystem import DISK
+from highway.storage.disk.layout import Layout
+from highway.storage.disk.small_files import delete_file, read_file
+
+from .backup import create_directories
+from .manifest import MANIFEST, read_manifest
+from .restore import verify_backup
+
+_NAME_FORMAT = "%Y%m%dT%H%M%SZ"
+_NAME = re.compile(r"\d{8}T\d{6}Z")
+# What a backup has before its manifest is written. A data directory also has LOCK or quarantine/.
+_PART = re.compile(r"journal|meta|logs|(CHECKPOINT\.[ab]|FORMAT|FLOORS|LAST_RUN)(\.tmp)?|MANIFEST\.json\.tmp")
+_STAT_BLOCK_BYTES = 512  # the unit of st_blocks
+
+
+def is_dated(backup: Path) -> bool:
+    """Return whether a backup is named after its time, as by the timers of all releases."""
+    return _NAME.fullmatch(backup.name) is not None
+
+
+class Series:
+    """The backups in `folder` of a data directory, or of a cluster if `data_dir` is None.
+
+    `on_deleted` is called with each deleted backup. Any method may raise OSError.
+    """
+
+    def __init__(self, data_dir: Path | None, folder: Path, on_deleted: Callable[[Path], None]) -> None:
+        self._folder = folder
+        self._is_of_cluster = data_dir is None
+        self._identity = None if data_dir is None else _identity_of(data_dir)
+        self._on_deleted = on_deleted
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Create the folder, and keep other processes from changing the series. Raises DirectoryInUseError."""
+        create_directories(DISK, self._folder)
+        try:
+            fd = DISK.lock_directory(self._folder)
+        except BlockingIOError:
+            raise DirectoryInUseError(f"another backup is being made in {self._folder}", "wait for its end") from None
+        try:
+            yield
+        finally:
+            DISK.close(fd)
+
+    def next_path(self, now_s: int) -> Path:
+        """Return the path for a new backup. If the name of this second is taken, it gets that of a later one."""
+        names = (datetime.fromtimestamp(second, UTC).strftime(_NAME_FORMAT) for second in count(now_s))
+        taken = DISK.listdir(self._folder)
+        return self._folder / next(name for name in names if name not in taken)
+
+    def delete_unfinished(self) -> None:
+        """Delete what a kill or a power cut has left of a backup, or of its deletion."""
+        for backup in self._dated():
+            if self._is_unfinished(backup):
+                self._delete(backup)
+
+    def make_room(self, size: int) -> bool:
+        """Delete the oldest backups to free `size` bytes. If that can't be done, delete none, and return False."""
+        complete = self._complete()
+        if len(complete) < 2:
+            return False
+        newest_intact = _newest_intact(complete)
+        candidates = [backup for backup in complete[:-1] if backup != newest_intact]
+        for number, freed in enumerate(_freed_bytes(candidates), 1):
+            if freed >= size:
+                for backup in candidates[:number]:
+                    self._delete(backup)
+                return True
+        return False
+
+    def trim(self, keep: int, newest: Path, *, is_intact: bool) -> None:
+        """Delete all but the last `keep` backups and the newest intact one.
+
+        `newest` has just been made. Its name doesn't show that if the clock was ahead for an earlier backup.
+        """
+        earlier = [backup for backup in self._complete() if backup != newest]
+        surplus = [*earlier, newest][:-keep]
+        newest_intact = newest if is_intact or not surplus else _newest_intact(earlier)
+        for backup in surplus:
+            if backup != newest_intact:
+                self._delete(backup)
+
+    def _dated(self) -> list[Path]:
+        """Return the folders that are named after a time, oldest first."""
+        paths = [self._folder / name for name in DISK.listdir(self._folder)]
+        return [path for path in paths if is_dated(path) and path.is_dir() and not path.is_symlink()]
+
+    def _complete(self) -> list[Path]:
+        """Return the complete backups of this series, oldest first."""
+        return [backup for backup in self._dated() if self._is_complete(backup)]
+
+    def _is_complete(self, backup: Path) -> bool:
+        try:
+            source = Path(read_manifest(DISK, backup).source)
+        except (OSError, StorageError):
+            return False
+        if DISK.exists(Layout(backup).lock):
+            return False  # a broker was started on it, so it may have messages of its own
+        if self._is_of_cluster:
+            # A cluster is backed up from a temporary copy in the folder, which has a new identity each time.
+            return source.is_relative_to(self._folder.resolve())
+        return self._has_identity(backup)
+
+    def _is_unfinished(self, backup: Path) -> bool:
+        try:
+            DISK.close(DISK.lock_directory(backup))  # fails while `create_backup` writes to it
+            names = DISK.listdir(backup)
+        except OSError:
+            return False
+        tells_its_broker = Layout(backup).format.name in names and not self._is_of_cluster
+        is_of_other_broker = tells_its_broker and not self._has_identity(backup)
+        return all(map(_PART.fullmatch, names)) and not is_of_other_broker
+
+    def _has_identity(self, backup: Path) -> bool:
+        return self._identity is not None and _identity_of(backup) == self._identity
+
+    def _delete(self, backup: Path) -> None:
+        delete_file(DISK, backup / MANIFEST)  # first, so that an interrupted deletion leaves no complete backup
+        shutil.rmtree(backup)
+        DISK.sync_dir(self._folder)
+        self._on_deleted(backup)
+
+
+def _identity_of(directory: Path) -> str | None:
+    """Return the uuid of a data directory, which its backups and their restores have too; None if it is unknown."""
+    try:
+        return str(json.loads(read_file(DISK, Layout(directory).format))["uuid"])
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
+
+
+def _newest_intact(backups: list[Path]) -> Path | None:
+    return next(filter(_is_intact, reversed(backups)), None)
+
+
+def _is_intact(backup: Path) -> bool:
+    try:
+        damage = verify_backup(backup).damaged
+    except (OSError, StorageError):
+        return False
+    return all(finding.kind == "index" for finding in damage)  # the broker rebuilds an index
+
+
+def _freed_bytes(backups: list[Path]) -> Iterator[int]:
+    """Yield the bytes that deleting the first backup frees, then the first two, and so on."""
+    freed = 0
+    deleted_links: Counter[int] = Counter()  # by inode
+    for backup in backups:
+        for path in backup.rglob("*"):
+            found = path.lstat()
+            deleted_links[found.st_ino] += 1
+            # The broker or a later backup may have a hard link to the file, and then it stays on the disk.
+            if path.is_dir() or deleted_links[found.st_ino] == found.st_nlink:
+                freed += found.st_blocks * _STAT_BLOCK_BYTES
+        yield freed

@@ -1,0 +1,235 @@
+"""Backups on a disk with little room, and the folder of `highway backup rotate`."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import shutil
+import signal
+
+import pytest
+
+from highway.cli.exits import Exit
+from highway.storage.backup import backup as backup_module
+from highway.storage.backup.backup import measure_backup
+from highway.storage.checking import verification
+from highway.storage.disk.filesystem import DISK, FileSystem
+from tests.cli.data_directory import append, flip, killed, open_storage, stopped
+
+TOTAL = 8_000_000
+MARGIN = TOTAL // 8
+RUNS = int(os.environ.get("HIGHWAY_BACKUP_RUNS", "1"))
+
+
+def bytes_in(folder):
+    found = [os.lstat(f"{parent}/{name}") for parent, folders, files in os.walk(folder) for name in folders + files]
+    return sum({one.st_ino: one.st_blocks * 512 for one in found}.values())
+
+
+class SmallDisk:
+    """Makes a folder look like a disk of its own, whose free space follows its content."""
+
+    def __init__(self, folder, monkeypatch):
+        self.folder = folder
+        self.others = -bytes_in(folder)
+        monkeypatch.setattr(FileSystem, "total_bytes", lambda *_: TOTAL)
+        monkeypatch.setattr(FileSystem, "free_bytes", lambda *_: self.free)
+
+    @property
+    def free(self):
+        return TOTAL - self.others - bytes_in(self.folder)
+
+    def leave(self, free):
+        self.others += self.free - free
+
+
+@pytest.fixture(autouse=True)
+def data(tmp_path, monkeypatch):
+    monkeypatch.setattr(verification, "_PAUSE_S", 0)
+    for sync in "fsync", "fdatasync", "sync_dir":  # they would take most of the time
+        monkeypatch.setattr(FileSystem, sync, lambda *_: None)
+    return stopped(tmp_path / "highway-data")
+
+
+@pytest.fixture
+def disk(data, tmp_path, monkeypatch):
+    return SmallDisk(tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def rotate(highway, tmp_path):
+    """Return a function that runs the command, and returns its exit code and the new backup."""
+
+    def run(*words):
+        ran = highway("backup", "rotate", "all", "--json", *words)
+        return ran.code, tmp_path / json.loads(ran.out)["backup"] if ran.out else None
+
+    return run
+
+
+def copied_bytes(data):
+    size = measure_backup(data)
+    return size.sealed_bytes + size.other_bytes
+
+
+def damage(directory):
+    """Damage the oldest segment, or undo that."""
+    flip(min(directory.glob("logs/telemetry*/*.log")), 200)
+
+
+def dated(backup, day):
+    return backup.rename(backup.with_name(f"1990{day:04}T000000Z"))
+
+
+def content(tmp_path):
+    return sorted((tmp_path / "all").iterdir())
+
+
+@pytest.mark.parametrize("make", [stopped, killed])
+def test_the_measured_size_is_close_above_the_real_one(make, highway, tmp_path):
+    source = make(tmp_path / "source")
+    (source / "journal" / "spare").write_bytes(bytes(TOTAL))
+    highway("backup", "create", "--copy", "--data-dir", source, "b")
+    assert bytes_in(tmp_path / "b") <= copied_bytes(source) < 2 * bytes_in(tmp_path / "b")
+
+
+def test_a_backup_that_would_take_the_room_of_the_broker_does_not_begin(highway, data, disk, tmp_path, monkeypatch):
+    disk.leave(MARGIN + copied_bytes(data) - 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(FileSystem, "mkdir", lambda *_: pytest.fail("it has begun"))
+        ran = highway("backup", "create", "--copy", "new/b")
+    assert (ran.code, "must stay free for the broker" in ran.err) == (Exit.FAILURE, True)
+    assert highway("backup", "create", "linked").code == 0
+    assert sorted(tmp_path.iterdir()) == [data, tmp_path / "linked"]
+
+
+def test_files_count_if_they_can_not_be_linked(highway, data, disk, monkeypatch):
+    def link(*_):
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    monkeypatch.setattr(FileSystem, "link", link)
+    disk.leave(MARGIN + copied_bytes(data) - 1)
+    assert "doesn't fit" in highway("backup", "create", "b").err
+    disk.leave(MARGIN + copied_bytes(data))
+    assert highway("backup", "create", "b").code == 0
+
+
+def test_a_backup_may_fill_another_disk(highway, data, disk, monkeypatch):
+    monkeypatch.setattr("highway.storage.backup.room._share_space", lambda *_: False)
+    disk.leave(copied_bytes(data) - 1)
+    assert "doesn't fit" in highway("backup", "create", "--copy", "b").err
+    disk.leave(copied_bytes(data))
+    assert highway("backup", "create", "--copy", "b").code == 0
+
+
+def test_a_large_disk_need_not_keep_an_eighth_free(highway, monkeypatch):
+    monkeypatch.setattr(FileSystem, "total_bytes", lambda *_: 10**12)
+    monkeypatch.setattr(FileSystem, "free_bytes", lambda *_: 10**9)
+    assert highway("backup", "create", "b").code == 0
+
+
+def fail_to_write(_):
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@pytest.mark.parametrize(
+    ("event", "said"),
+    [
+        (lambda disk: disk.leave(MARGIN // 3), "which the broker needs"),
+        (fail_to_write, "No space left"),
+        (lambda _: signal.raise_signal(signal.SIGTERM), "interrupted"),
+    ],
+)
+def test_a_backup_that_ends_half_way_leaves_nothing(event, said, highway, data, disk, tmp_path, monkeypatch):
+    copy_log = backup_module._Copier._copy_log
+    monkeypatch.setattr(backup_module._Copier, "_copy_log", lambda *arguments: (copy_log(*arguments), event(disk)))
+    (tmp_path / "usb" / "lost+found").mkdir(parents=True)
+    before = sorted(tmp_path.rglob("*"))
+    for destination in "new/b", "usb":
+        disk.leave(TOTAL // 2)
+        ran = highway("backup", "create", destination)
+        assert (ran.code, said in ran.err) == (Exit.FAILURE, True)
+        assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_older_backups_are_deleted_only_if_the_new_one_then_fits(rotate, data, disk, tmp_path):
+    old = [dated(rotate("--copy")[1], day) for day in range(4)]
+    disk.leave(MARGIN + copied_bytes(data) - 3 * bytes_in(old[0]) - 1)
+    assert rotate("--copy") == (Exit.FAILURE, None)
+    assert content(tmp_path) == old
+    disk.leave(MARGIN + copied_bytes(data) - 2 * bytes_in(old[0]))
+    code, new = rotate("--copy")
+    assert (code, content(tmp_path)) == (0, [*old[2:], new])
+
+
+def test_hard_links_do_not_count_as_room_that_a_deletion_frees(rotate, data, disk, tmp_path):
+    old = [dated(rotate()[1], day) for day in range(2)]
+    disk.leave(MARGIN + copied_bytes(data) - bytes_in(old[0]))
+    assert (rotate("--copy")[0], content(tmp_path)) == (Exit.FAILURE, old)
+
+
+def test_damage_bounds_the_folder_and_keeps_the_last_intact_backup(rotate, data, tmp_path):
+    intact = [dated(rotate("--copy")[1], day) for day in range(2)]
+    damage(intact[1])  # after it was made
+    damage(data)
+    damaged = []
+    for day in range(2, 6):
+        code, new = rotate("--copy", "--keep", 2)
+        assert code == Exit.DAMAGED
+        damaged.append(dated(new, day))
+    assert content(tmp_path) == [intact[0], *damaged[-2:]]
+
+
+def test_only_backups_of_this_broker_are_deleted(rotate, highway, data, tmp_path):
+    folder = tmp_path / "all"
+    first = dated(rotate()[1], 99)
+    shutil.copytree(first, folder / "before-upgrade")
+    dated(shutil.copytree(data, folder / "data"), 1)
+    (folder / "19900002T000000Z").symlink_to(folder / "before-upgrade")
+    (folder / "19900003T000000Z" / "photos").mkdir(parents=True)
+    (folder / "19900004T000000Z").write_text("a file")
+    highway("backup", "create", folder / "19900005T000000Z", "--data-dir", stopped(tmp_path / "other"))
+    (dated(shutil.copytree(first, folder / "used"), 6) / "LOCK").touch()
+    (folder / "19900007T000000Z" / "logs").mkdir(parents=True)
+    being_made = DISK.lock_directory(folder / "19900007T000000Z")
+    foreign = [path for path in sorted(folder.rglob("*")) if not path.is_relative_to(first)]
+    (dated(shutil.copytree(first, folder / "killed"), 8) / "MANIFEST.json").unlink()
+    shutil.copytree(first, folder / "29990101T000000Z")  # the clock was ahead
+    code, new = rotate("--keep", 1)
+    os.close(being_made)
+    assert code == 0
+    assert [path for path in sorted(folder.rglob("*")) if not path.is_relative_to(new)] == foreign
+    assert highway("backup", "verify", new).code == 0
+
+
+def test_two_rotations_exclude_each_other(rotate, tmp_path):
+    made = rotate()[1]
+    held = DISK.lock_directory(tmp_path / "all")
+    assert (rotate("--keep", 1)[0], content(tmp_path)) == (Exit.REFUSED, [made])
+    os.close(held)
+
+
+@pytest.mark.parametrize("seed", range(RUNS))
+def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, rotate, data, disk, tmp_path):
+    choose = random.Random(seed)
+    is_intact = {}
+    for day in range(10):
+        storage = open_storage(data)
+        append(storage.logs["telemetry"], choose.randrange(1, 20))
+        storage.close()
+        if day == 4:
+            damage(data)
+        disk.leave(MARGIN + choose.randrange(-copied_bytes(data) // 2, 2 * copied_bytes(data)))
+        before = list(is_intact)
+        protected = {*before[-1:], *[one for one in before if is_intact[one]][-1:]}
+        code, new = rotate("--copy", "--keep", 4)
+        if new is None:
+            assert (code, content(tmp_path)) == (Exit.FAILURE, before)
+            continue
+        is_intact[dated(new, day)] = code == 0
+        is_intact = {one: is_intact[one] for one in content(tmp_path)}
+        assert protected <= set(is_intact)
+        assert len(is_intact) <= (4 if code == 0 else 5)
+        assert disk.free >= MARGIN
