@@ -22,7 +22,8 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.history_sizes import history_sizes
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, remark, wants_json
-from highway.cli.reload import print_plan
+from highway.cli.reload import explaining_rights, print_plan
+from highway.cli.service_files import load_for_service
 from highway.cli.terminal import print_data, say
 from highway.config import Source
 from highway.config.other_log import describe_unmatched
@@ -62,10 +63,12 @@ def check(file: Path | None, config_file: Path | None) -> int:
     This also checks the files that it names: topic entries, conf.d/, passwords, certificates. Warnings are about
     settings that are valid but probably a mistake, such as a topic entry that never applies. For an entry with
     `history`, it estimates the size.
+
+    With sudo, it checks that the user of the installed broker can read all these files, and says how to repair them.
     """
     try:
         source = _find(file, config_file)
-        settings = replace(source, refuses_expired=True).load()
+        settings = load_for_service(replace(source, refuses_expired=True))
     except ConfigError as error:
         if not wants_json():
             raise
@@ -144,7 +147,8 @@ def diff(file: Path | None, against: Path | None, config_file: Path | None, data
         )
         config_file = None if is_draft else file
     data_dir = choose_data_directory(config_file, data_dir)
-    plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))
+    with explaining_rights(data_dir, file):
+        plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))
     if file is None:
         warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing would change")

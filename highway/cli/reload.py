@@ -1,5 +1,8 @@
 """`highway reload`: reload the configuration of the running broker."""
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +11,8 @@ import click
 from highway.cli.admin_socket import ask, listed
 from highway.cli.config_search import broker_options, warn_of_other_file
 from highway.cli.output import json_option, print_object, remark
+from highway.errors import ConfigError
+from highway.installed import installed_brokers
 
 
 @click.command()
@@ -30,13 +35,36 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
     retention, and those that send new messages of a SAFE log to a log that isn't SAFE, for example because a topic
     entry is missing.
     """
-    plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")
+    with explaining_rights(data_dir):
+        plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")
     warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing has changed")
     if plan["needs_restart"]:
         remark(f"the new configuration is in force, except for what needs a restart: {listed(plan['needs_restart'])}")
     elif plan["changes"]:
         remark("the new configuration is in force")
+
+
+@contextmanager
+def explaining_rights(data_dir: Path, file: Path | None = None) -> Iterator[None]:
+    """If an installed broker refuses its configuration, or `file`, raise the error of root's check instead.
+
+    The broker can't look into a folder that is closed to it, so only root finds the commands that repair a file.
+    """
+    try:
+        yield
+    except ConfigError as error:
+        real = os.path.realpath(data_dir)
+        broker = next((one for one in installed_brokers() if os.path.realpath(one.data_dir) == real), None)
+        if broker is not None and os.geteuid() == 0:
+            from highway.cli.service_files import unreadable_files  # noqa: PLC0415  slow to import
+
+            if problems := unreadable_files(broker, file):
+                raise ConfigError(problems) from error
+        elif broker is not None and any("can't be read" in problem for problem in error.problems):
+            # `systemctl reload` runs this command as the broker's user.
+            remark(f"highway: to see how to repair the files, run: sudo highway config check {file or broker.file}")
+        raise
 
 
 def print_plan(plan: dict[str, Any], *, nothing: str) -> None:

@@ -37,14 +37,16 @@ def test(name: str, config_file: Path | None) -> int:
     """Send a trial with the sink NAME, according to the configuration. No broker needs to run.
 
     A `notify` sink sends a sentence to each of its URLs, and an `http` sink posts an empty list.
+    With sudo, it first checks that the user of the installed broker can read the secrets and certificates.
     Exit code 1 when a trial fails, 3 when the sink doesn't exist.
     """
+    from highway.cli.service_files import load_for_service  # noqa: PLC0415  slow to import
     from highway.sinks.trials import try_sink  # noqa: PLC0415  slow to import
 
     source = find_configuration(config_file)
     if hint := unused_file_hint(source):
         remark(hint)
-    sinks = source.load().file.sinks
+    sinks = load_for_service(source).file.sinks
     if name not in sinks:
         raise CommandError(f"there is no sink {name!r}; existing sinks: {listed(list(sinks))}", Exit.NOT_FOUND)
     if sinks[name].notify is None and sinks[name].http is None:

@@ -1,0 +1,153 @@
+"""Checks for root that the installed broker can read the files of its configuration, and says how to repair them.
+
+Root reads every file. Without this check, it would accept a configuration with which the service can't start.
+"""
+
+import os
+import shlex
+import stat
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from highway.cli.service_rights import ServiceRights, group_name, rights_of
+from highway.config import Settings, Source
+from highway.config.problems import KeyPath, render_path
+from highway.config.sources import load_document
+from highway.config.yaml_loader import Document
+from highway.errors import ConfigError
+from highway.installed import Installed, installed_broker, installed_brokers, installed_with
+
+_MAX_LINKS = 40  # as in Linux
+
+
+def load_for_service(source: Source) -> Settings:
+    """Load a configuration. Raises ConfigError, also if it is an installed broker's, which can't read all its files."""
+    settings, document = load_document(source)
+    broker = _broker_of(source)
+    if broker is not None and (problems := _problems_of(broker, settings, document)):
+        raise ConfigError(problems)
+    return settings
+
+
+def unreadable_files(broker: Installed, file: Path | None) -> list[str]:
+    """Return a problem for each file that a broker can't read, of its own configuration or of that in `file`.
+
+    If the configuration has other problems, the result is empty.
+    """
+    try:
+        settings, document = load_document(Source(file or broker.file, broker.data_dir))
+    except ConfigError:
+        return []
+    return _problems_of(broker, settings, document)
+
+
+def _problems_of(broker: Installed, settings: Settings, document: Document) -> list[str]:
+    rights = rights_of(broker) if os.geteuid() == 0 and sys.platform == "linux" else None
+    if rights is None:
+        return []
+    problems = []
+    for key, file in _files_of(settings, document):
+        try:
+            fault = _fault_of(file, rights)
+        except OSError:
+            continue  # the file is optional and missing, or this root of a container can't act for other users
+        if fault:
+            # `Document.add` would shorten a long text, and with it the command.
+            place = f"{document.mark_of(key)}: {render_path(key)}" if key else file
+            problems.append(f"{place}: {fault}")
+    return problems
+
+
+def _broker_of(source: Source) -> Installed | None:
+    by_directory = next((one for one in installed_brokers() if one.data_dir == source.data_dir), None)
+    return by_directory or (None if source.path is None else installed_with(source.path))
+
+
+def _files_of(settings: Settings, document: Document) -> list[tuple[KeyPath, Path]]:
+    """Return each file of a configuration once, with the key that names it; the key is empty for a YAML file."""
+    keys: dict[Path, KeyPath] = {file.absolute(): () for file in settings.digests}
+    # The broker opens some files only when it connects, such as the certificates of a sink.
+    for key, name in _file_names(document.tree, ()):
+        keys[(document.folder / name).absolute()] = key
+    return [(key, file) for file, key in keys.items()]
+
+
+def _file_names(tree: Any, key: KeyPath) -> Iterator[tuple[KeyPath, str]]:
+    if isinstance(tree, dict | list):
+        for part, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from _file_names(value, (*key, part))
+    elif isinstance(tree, str) and tree and str(key[-1]).endswith(("file", "credentials")):
+        yield key, tree
+
+
+def _fault_of(file: Path, rights: ServiceRights) -> str:
+    """Return why the service can't read a file or list a folder, with the command that repairs it; or ""."""
+    real = file.resolve(strict=True)
+    needs = dict.fromkeys(_folders_to(file), os.X_OK)
+    needs[real] = os.R_OK | os.X_OK if real.is_dir() else os.R_OK
+    if any(path.is_relative_to(mounted) for path in (file, real) for mounted in rights.mounted):
+        return ""  # the service sees other folders above it than root does
+    start = f"the service can't read {file}"
+    if hidden := next((folder for folder in rights.hidden if folder in needs), None):
+        return f"{start}, because its unit hides {hidden}; {_advise_copy(file, real, rights)}"
+    denied = {path: mode for path, mode in needs.items() if not rights.allow(path, mode)}
+    if not denied:
+        return ""
+    commands = [command for path, mode in denied.items() for command in _repair(path, mode, rights)]
+    return f"{start} as the user {rights.user}; run: {_script(commands, rights)}"
+
+
+def _folders_to(file: Path) -> Iterator[Path]:
+    """Yield every folder that the kernel searches to open an absolute path, also on the way of a link."""
+    folder, names, links = Path("/"), list(file.parts), 0
+    while names and links <= _MAX_LINKS:
+        yield folder
+        path = folder / names.pop(0)  # the name "/" starts again at the top
+        if path.is_symlink():
+            names[:0] = path.readlink().parts
+            links += 1
+        else:
+            folder = path.resolve()
+
+
+def _repair(path: Path, mode: int, rights: ServiceRights) -> list[str]:
+    """Return the commands that give the service the rights in `mode`."""
+    found, name = path.stat(), shlex.quote(str(path))
+    letters = ("r" if mode & os.R_OK else "") + ("x" if mode & os.X_OK else "")
+    if found.st_uid == rights.uid:
+        return [f"chmod u+{letters} {name}"]
+    group = group_name(found.st_gid)
+    group_mode = (found.st_mode & stat.S_IRWXG) >> 3
+    has_group_access = found.st_gid not in (0, rights.gid) and group_mode & mode == mode
+    is_of_other_service = group.startswith("highway") or not path.is_relative_to(installed_broker().file.parent)
+    if has_group_access and is_of_other_service:
+        # Another group would lock that service out, as it would the members of ssl-cert.
+        return [f"usermod --append --groups {shlex.quote(group)} {rights.user}", f"systemctl try-restart {rights.unit}"]
+    return [f"chgrp {rights.group} {name}", f"chmod g+{letters} {name}"]
+
+
+def _advise_copy(file: Path, real: Path, rights: ServiceRights) -> str:
+    folder = installed_broker().file.parent
+    if real.is_dir():
+        return f"move it to {folder}"
+    copy = folder / file.name
+    is_link_to_it = copy.is_symlink() and copy.resolve() == real
+    command = shlex.join(["install", "-m", "0640", "-g", rights.group, str(real), str(copy)])
+    if is_link_to_it:
+        return f"run: {_script([shlex.join(['rm', str(copy)]), command], rights)}"
+    if os.path.lexists(copy):
+        return f"copy it to {folder} under a new name, and name the copy in the configuration"
+    return f"name a copy in the configuration; to make it, run: {_script([command], rights)}"
+
+
+def _script(commands: list[str], rights: ServiceRights) -> str:
+    """Return commands as one line for the shell from which this command was called."""
+    if not rights.has_account:
+        # While the broker runs, its dynamic user would count as the user.
+        commands = [f"systemctl stop {rights.unit}", f"useradd --system --user-group {rights.user}", *commands]
+    # A restart comes last, when the service can read everything.
+    ordered = sorted(dict.fromkeys(commands), key=lambda command: command.startswith("systemctl try-restart"))
+    sudo = "sudo " if "SUDO_USER" in os.environ else ""
+    return " && ".join(sudo + command for command in ordered)
