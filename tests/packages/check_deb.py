@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 from collections.abc import Iterator
@@ -31,6 +32,7 @@ dpkg-deb -Znone --build /srv/next /srv/next.deb
 """
 RESET = """
 systemctl stop 'highway*'
+if mountpoint --quiet /var/lib/private; then umount /var/lib/private; fi
 apt-get --yes purge mosquitto $(dpkg-query --show --showformat='${Package}' highway)
 rm -rf /etc/highway /etc/systemd/system/highway* /var/lib/highway* /var/lib/private/highway* /opt/highway
 if id highway; then userdel highway; fi
@@ -157,6 +159,18 @@ class TestInstalled:
         assert "the revocation list of" in warnings
         assert "the certificate" in warnings
 
+    def test_the_manual_has_its_page_and_the_files_that_it_links_to(self, system: System) -> None:
+        page = system.attempt("man --warnings highway")
+        assert (page.stderr, "highway backup rotate [OPTIONS] FOLDER" in page.stdout) == ("", True)
+        manual = system.root / "usr/share/doc/highway"
+        targets = {
+            (file.parent / link).resolve()
+            for file in (manual / "README.md", *manual.glob("docs/*.md"), *manual.glob("systemd/*.md"))
+            for link in re.findall(r"\]\(((?:\.\./)?(?:examples|config)/[^)#]*)", file.read_text())
+        }
+        assert any(target.suffix == ".png" for target in targets)
+        assert [target for target in targets if not target.exists()] == []
+
     def test_the_extras_are_there_unless_the_package_is_small(self, system: System) -> None:
         publish(system)
         query = system.attempt("highway query --topic highway/A1/control 'SELECT count(*) > 0 FROM readings'")
@@ -165,6 +179,84 @@ class TestInstalled:
         else:
             assert "true" in query.stdout.lower(), query.stderr
             system.run("/usr/lib/highway/bin/python -c 'import apprise, asyncpg, jwt, nats, pyarrow.parquet'")
+
+
+def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system: System) -> None:
+    system.run("mkdir -p /var/lib/private; mount -t tmpfs -o size=128m,mode=700 disk /var/lib/private")
+    system.apt(INSTALL)
+    (system.root / "srv" / "payload").write_bytes(os.urandom(512 * 1024))
+
+    def store(mebibytes: int) -> None:
+        script = f"for _ in $(seq {2 * mebibytes}); do mosquitto_pub -V 5 -q 1 -t plant/a -f /srv/payload; done 2>&1"
+        assert system.run(script) == ""
+
+    def backups() -> list[str]:
+        found = system.run("ls -d /var/lib/highway-backups/*").split()
+        assert [f"{one}/MANIFEST.json" for one in found] == system.run("ls /var/lib/highway-backups/*/MAN*").split()
+        return found
+
+    store(10)
+    made = []
+    for _ in range(10):
+        store(1)
+        system.run("systemctl start highway-backup")
+        made.append(backups()[-1])
+    kept = backups()
+    assert len(set(made)) == 10
+    assert 2 <= len(kept) < 7
+    assert kept == made[-len(kept) :]
+    system.run(f"highway backup verify {kept[-1]}")
+
+    # The data outgrows the disk for two backups, and the timer fails for three days.
+    system.run(f"rm -r {' '.join(kept[:-1])}")
+    store(30)
+    assert system.attempt("systemctl start highway-backup").returncode != 0
+    assert backups() == kept[-1:]
+    store(2)
+    assert "no backup" not in system.run("highway status")
+    times = "/var/lib/highway/{FORMAT,LAST_BACKUP} /etc/systemd/system/timers.target.wants/highway-backup.timer"
+    system.run(f"touch --no-dereference --date '73 hours ago' {times}")
+    assert "The timer has made no backup for 3 days" in system.run("highway status")
+
+
+def test_the_command_that_the_check_prints_lets_the_service_read_a_secret(system: System) -> None:
+    system.apt(INSTALL)
+    system.run(
+        """
+        groupadd --force --system certificates
+        install -d -m 710 -g certificates /srv/private
+        openssl rand -hex 24 | install -m 640 -g certificates /dev/stdin /srv/private/token
+        umask 077
+        openssl rand -hex 24 > /etc/highway/token
+        mkdir /etc/highway/conf.d
+        echo 'http: {token: {file: token}, read_token: {file: /srv/private/token}}' > /etc/highway/conf.d/http.yaml
+        """
+    )
+    checked, reloaded = system.attempt("highway config check"), system.attempt("highway reload")
+    commands = re.findall(r"run: (.*)", checked.stderr)
+    assert (checked.returncode, len(commands)) == (2, 4), checked.stderr
+    assert (reloaded.returncode, re.findall(r"run: (.*)", reloaded.stderr)) == (2, commands)
+    system.run("\n".join([*commands, "highway config check", "systemctl restart highway"]))
+    for token in "/etc/highway/token", "/srv/private/token":
+        system.run(f'curl --fail --header "Authorization: Bearer $(cat {token})" http://127.0.0.1:8080/api/v1/status')
+
+
+def test_a_gateway_runs_as_the_service_with_the_file_of_the_package(system: System) -> None:
+    system.apt(INSTALL)
+    system.run(
+        """
+        echo '{listeners: {a: {bind: 127.0.0.1, port: 1885}}, topics: [{topic: "site7/#", log: all}]}' > /etc/highway/centre.yaml
+        systemctl start highway@centre
+        cp /usr/share/highway/gateway.yaml /etc/highway/highway.yaml
+        sed -i 's/central.example:8883/127.0.0.1:1885/; /^    tls:/d' /etc/highway/highway.yaml
+        highway config check
+        systemctl restart highway
+        mosquitto_pub -q 1 -t plant/press -m 21.5
+        """
+    )
+    assert system.run("mosquitto_sub -p 1885 -t '$replay/earliest/site7/plant/press' -C 1 -W 60") == "21.5"
+    assert "central" in system.run("highway bridge list")
+    system.run("highway bridge retry central; highway reload; systemctl start highway-backup")
 
 
 def test_an_upgrade_keeps_data_and_configuration_and_restarts_the_brokers(system: System) -> None:

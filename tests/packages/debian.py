@@ -119,7 +119,7 @@ class System:
 @contextmanager
 def booted(package: Path, name: str) -> Iterator[System]:
     """Boot a new system, in which the package and mosquitto can be installed without a network."""
-    template = system_with("system", "systemd systemd-sysv dbus sudo openssl mosquitto-clients")
+    template = system_with("system", "systemd systemd-sysv dbus sudo openssl mosquitto-clients curl man-db")
     download = f"{APT_INSTALL} --download-only /srv/highway.deb mosquitto"
     run_online(template, download, f"--bind-ro={package}:/srv/highway.deb")
     root = FOLDER / name
