@@ -9,10 +9,12 @@ import sys
 
 import pytest
 
+from highway.cli import main
 from highway.clock import SystemClock
 from highway.storage import Durability, LogSettings, Storage
 from highway.storage.checking.directory_view import look_at
 from highway.storage.checking.stored_records import iterate_records
+from highway.storage.disk.filesystem import FileSystem
 from tests.cli.data_directory import NoTimers, flip
 from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.commands import highway
@@ -236,6 +238,21 @@ def test_a_command_for_data_directories_says_how_to_get_one_of_a_cluster(tmp_pat
         assert "a cluster has none; `highway backup create DIR`" in refused.err
         assert highway("backup", "create", tmp_path / "copy", "-c", node.config).code == 0
     assert highway("log", "gaps", "--data-dir", tmp_path / "copy").code == 0
+
+
+def test_the_backups_of_a_cluster_rotate_and_give_up_on_a_full_disk(tmp_path, server, monkeypatch):
+    folder = tmp_path / "backups"
+    with broker(tmp_path / "node", server) as node:
+        node.client("publisher").publish("plant/1", b"1")
+        rotate = ["backup", "rotate", str(folder), "--keep", "1", "-c", str(node.config)]
+        assert main.run(rotate) == 0
+        (first,) = folder.iterdir()
+        assert main.run(rotate) == 0
+        (second,) = folder.iterdir()
+        assert second != first
+        monkeypatch.setattr(FileSystem, "free_bytes", lambda *_: 1_000_000)
+        assert main.run(rotate) == 1
+    assert list(folder.iterdir()) == [second]
 
 
 def test_deleted_messages_of_an_empty_log_are_still_reported_after_a_migration_and_back(tmp_path, server):
