@@ -6,7 +6,6 @@ from pathlib import Path
 
 from highway.config import Settings
 from highway.installed import BACKUP_TIMER, LAST_BACKUP, enabled_since, installed_broker
-from highway.storage.disk.layout import Layout
 
 _DAY_S = 86_400
 _OVERDUE_DAYS = 2  # one night may fail, for example because the machine was off
@@ -19,7 +18,7 @@ def overdue_backup(settings: Settings, now_s: float) -> str:
     if enabled_s is None or os.path.realpath(data_dir) != os.path.realpath(installed_broker().data_dir):
         return ""
     # FORMAT is written for a new directory, by a restore and by an upgrade. None of them has a note of the last backup.
-    since_s = max(enabled_s, _changed_at(Layout(data_dir).format), _changed_at(data_dir / LAST_BACKUP))
+    since_s = max(enabled_s, _changed_at(data_dir / "FORMAT"), _changed_at(data_dir / LAST_BACKUP))
     days = int((now_s - since_s) // _DAY_S)
     if days < _OVERDUE_DAYS:
         return ""
