@@ -83,6 +83,7 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
     Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied), 6 when
     DEST isn't empty.
     """
+    _check_source(data_dir)
     made = _make_backup(data_dir, destination, link=not copy_all)
     return _report(made, data_dir, destination)
 
@@ -102,10 +103,8 @@ def rotate(folder: Path, data_dir: Path, keep: int, *, copy_all: bool) -> int:
 
     Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied).
     """
-    is_node = cluster_of(data_dir) is not None
-    if not is_node:
-        check_directory(data_dir)
-    series = Series(None if is_node else data_dir, folder, lambda deleted: remark(f"deleted {deleted}"))
+    _check_source(data_dir)
+    series = Series(None if cluster_of(data_dir) else data_dir, folder, lambda deleted: remark(f"deleted {deleted}"))
     destination = series.next_path(int(time.time()))
     check_target(DISK, destination, data_dir)
     with series.locked(), keeping_owner(folder):
@@ -115,14 +114,18 @@ def rotate(folder: Path, data_dir: Path, keep: int, *, copy_all: bool) -> int:
     return _report(made, data_dir, destination)
 
 
+def _check_source(data_dir: Path) -> None:
+    """Raise CommandError unless `data_dir` is a data directory, or belongs to a node of a cluster."""
+    if cluster_of(data_dir) is None:
+        check_directory(data_dir)
+
+
 def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Series | None = None) -> Backup:
     """Make a backup if it fits, for which `series` may delete older ones. Raises DiskFullError if it doesn't."""
-    check_readable(data_dir)
     check_target(DISK, destination, data_dir)
     room = Room(data_dir, destination)
     show = partial(_progress_within, room)
     with _interrupted_by_sigterm(), readable_directory(data_dir, destination.absolute().parent, show=show) as directory:
-        check_directory(directory)
         needed = room.needed_for(directory, link=link)
         if lacking := room.lacks(needed):
             hint = "free some space, or choose another disk"
