@@ -37,7 +37,8 @@ class _History:
     writer: Writer
     wake: asyncio.Event
     error: str = ""  # of the last attempt
-    failing_since: float = 0.0  # monotonic
+    failing_since: float = 0.0  # monotonic, like the next
+    on_time_at: float = 0.0  # when it last advanced, or had nothing overdue
 
 
 class Histories:
@@ -64,7 +65,9 @@ class Histories:
         for name in names:
             if name not in self._by_log:
                 writer = Writer(self._core, self._broker.logs.feeds[name], self._one_span)
-                history = self._by_log[name] = _History(writer, asyncio.Event())
+                history = self._by_log[name] = _History(
+                    writer, asyncio.Event(), on_time_at=self._core.clock.monotonic()
+                )
                 self._tasks[name] = self._core.tasks.keep(_TASK, partial(self._run, history))
             self._by_log[name].writer.look()
             self._hold(self._by_log[name])  # other time keys need older messages again
@@ -92,7 +95,7 @@ class Histories:
 
     async def _attempt(self, history: _History) -> bool:
         """Write a span if one is due; return whether the history has advanced."""
-        writer = history.writer
+        writer, position = history.writer, history.writer.position
         try:
             await writer.follow()
             self._hold(history)
@@ -104,6 +107,8 @@ class Histories:
             self._note_failure(history, "internal error")
             raise
         history.error = ""
+        if writer.position != position or writer.lag_ms < writer.span_ms:
+            history.on_time_at = self._core.clock.monotonic()
         self._hold(history)
         return has_advanced
 
@@ -118,7 +123,7 @@ class Histories:
         """Make retention by age wait for the writer, unless it has long been unable to write."""
         writer = history.writer
         is_stuck = bool(history.error) and self._core.clock.monotonic() - history.failing_since > _PATIENCE_S
-        self._core.storage.keep_from(writer.log.name, _ALL_OFFSETS if is_stuck else writer.position)
+        self._core.storage.keep_from(writer.log.name, _ALL_OFFSETS if is_stuck else writer.needed_from)
 
     async def write_below(self, log: str, end: int) -> None:
         """Return when the history of a log has the messages below an offset, or can't be written.
@@ -170,15 +175,18 @@ class Histories:
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (log, sentence) for all that needs attention."""
-        news_from = self._core.clock.monotonic() - _NEWS_S
+        now = self._core.clock.monotonic()
         for name, history in self._by_log.items():
             if history.error:
                 yield name, f"The history of log {name} can't be written: {history.error}"
+            elif now - history.on_time_at > _PATIENCE_S and history.writer.lag_records:  # such as at another node
+                behind = counted(history.writer.lag_records, "message")
+                yield name, f"The history of log {name} is {behind} behind, and doesn't advance"
             if history.writer.has_lost_recently:
                 lacking = counted(history.writer.lost, "message")
                 yield name, f"The history of log {name} lacks {lacking}, deleted or damaged before it had them"
         for name, cut_at in self._cut_at.items():
-            if cut_at > news_from:
+            if now - cut_at < _NEWS_S:
                 yield name, _cut_text(name).capitalize()
 
 

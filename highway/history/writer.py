@@ -1,6 +1,6 @@
 """Write the history of one log, a span at a time, behind the publishers.
 
-The invariant: retention by age deletes no message from `position` on, and `position` passes a message only when the mark
+The invariant: retention by age deletes no message from `needed_from` on, which passes a message only when the mark
 after its block is synced. Blocks without a mark never count, so the writer can be stopped anywhere.
 
 Owner: the event loop.
@@ -55,13 +55,12 @@ class Writer:
         self._key = HISTORY_MARK + self.log.name.encode()
         self._mark = self._copied_mark()
         self._followed_end = -1  # of the history log, when its last mark was read
-        self._oldest: tuple[int, int] | None = (
-            None  # a position, and the commit time of the first message from there on
-        )
+        self._oldest: tuple[int, int] | None = None  # a position, and the commit time of the message there
         self._topic_count = 1  # of the last span
         self._seen_end = 0  # of the log of messages
         self._grown_at = 0.0  # when that last moved; monotonic
         self._coverage = Coverage()
+        self._span_start: int | None = None  # while a span is being written
         self.position = 0  # the messages from this offset on are in no block that counts
         self.wanted_end = 0  # the messages below it are written without waiting for more
 
@@ -72,6 +71,11 @@ class Writer:
         self._coverage = coverage_after(self._mark, self._core, self.log, self.history)
         start = self.log.log_start_offset if self._mark is None else self._coverage.messages.stop
         self.position = skip_gaps(self.log.gaps, start)
+
+    @property
+    def needed_from(self) -> int:
+        """The first offset that retention must keep. The mark of a span cancels all later blocks, whatever changes meanwhile."""
+        return self.position if self._span_start is None else min(self.position, self._span_start)
 
     @property
     def lag_records(self) -> int:
@@ -170,11 +174,13 @@ class Writer:
             if (fault := self._core.storage.fault or self.history.fault) is not None:
                 raise fault.with_traceback(None)
             before = self._mark
-            if before is None:
-                await self._write_first_mark()
-            else:
-                await self._write_span(before)
-            await self.follow()
+            self.look()
+            self._span_start = self.position
+            try:
+                await (self._write_first_mark() if before is None else self._write_span(before))
+                await self.follow()
+            finally:
+                self._span_start = None
         return self._mark is not before
 
     async def _is_in_charge(self) -> bool:
@@ -198,7 +204,6 @@ class Writer:
 
     async def _write_span(self, before: Mark) -> None:
         # Both are from before the first pause. If the entry changes meanwhile, the next span replaces this one.
-        self.look()
         coverage, description = self._coverage, self._core.settings.description_of(self.log.name)
         is_urgent, lag = self._is_urgent(), self.lag_records
         pace = self._new_pace(lag)
@@ -221,13 +226,11 @@ class Writer:
         cancelled = with_cancelled(before.cancelled, unmarked, self.history.log_start_offset)
         listed = listed_spans(spans, offsets.stop, self.log)
         lost_ms = self._core.time.now_ms() if lost else before.lost_ms
-        await self._append_mark(
-            Mark(offsets.stop, time_keys_of(description), listed, cancelled, before.lost + lost, lost_ms)
-        )
+        mark = Mark(offsets.stop, time_keys_of(description), listed, cancelled, before.lost + lost, lost_ms)
+        await self._append_mark(mark)
         if lost:
-            logger.warning(
-                "history of log %s: %s lost before their readings were written", self.log.name, counted(lost, "message")
-            )
+            what = "history of log %s: %s lost before their readings were written"
+            logger.warning(what, self.log.name, counted(lost, "message"))
 
     def _new_pace(self, lag: int) -> Pace:
         """Return the pace for a span. The writer gains on the publishers while they add much less than it writes."""

@@ -316,3 +316,34 @@ async def test_a_history_and_a_retention_of_a_second_delete_everything_within_tw
     assert await counts(site) == (0, 0)
     assert [site.log(name).totals().records for name in (LOG, HISTORY)] == [0, 0]
     assert site.state["bytes"] < 1000
+
+
+@with_site()
+async def test_time_keys_that_change_back_while_a_span_is_written_again_lose_nothing(site):
+    for _ in range(3):
+        publish(site, 100)
+        await site.write_all()
+        site.pass_time(60)
+        site.pass_time(DAY_S)
+    before, site.description = site.description, Description()
+    site.reload()
+    site.histories.wake()
+    await site.turns(4)  # the first span is being written
+
+    site.description = before
+    site.reload()
+    site.pass_time(10 * DAY_S)
+    await site.write_all()
+
+    assert (await counts(site), site.state["lost"]) == ((300, 0), 0)
+
+
+@with_site()
+async def test_a_writer_that_does_not_advance_needs_attention(site):
+    publish(site, 10)
+    await site.look()
+    site.pass_time(2 * DAY_S)
+    assert problems(site) == ["The history of log site is 10 messages behind, and doesn't advance"]
+
+    await site.write_all()
+    assert not problems(site)
