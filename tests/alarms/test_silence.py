@@ -283,3 +283,18 @@ def test_alarms_have_a_log_of_their_own_only_if_a_sensor_is_watched(tmp_path):
 
     assert logs("") == [(b"#", "other"), (b"$#", "other")]
     assert logs(", silent_after: 1m") == [(b"#", "other"), (ALARMS.encode(), "_alarms"), (b"$#", "other")]
+
+
+def test_the_silence_of_a_topic_with_an_urgent_rule_is_urgent_to_its_end(site):
+    fields = {"temp": {"alarm": {"above": 5, "urgent": True}}}
+    entry = {"topic": "road/#", "log": "road", "silent_after": f"{LIMIT_S}s", "fields": fields}
+    site.settings.file = SimpleNamespace(topics=[TopicSection.model_validate(entry)])
+    site.harness.connect("probe").send(packets.publish("road/1", b"1")).drop()
+    pager = site.harness.connect("pager", clean=False)
+    for _ in range(LIMIT_S + 2):
+        site.harness.advance(1)
+    site.run(site.watch.check())
+    site.reload("unlimited")
+    site.run(site.watch.check())
+    found = [json.loads(message.payload) for message in pager.drain()]
+    assert [(one["state"], one["urgent"]) for one in found] == [("silent", True), ("unwatched", True)]

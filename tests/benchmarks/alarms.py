@@ -1,8 +1,11 @@
-"""Measure the check of values: `python -m tests.benchmarks.alarms [--rate N] [--seconds N] [--topics N] [--changes N]`.
+"""Measure the check of values: `python -m tests.benchmarks.alarms [--rate N] [--seconds N] [--topics N] [--changes N] [--known]`.
 
 Sensors send readings at a fixed rate, first without a rule and then with one on every reading. Five times a second, a
 probe among them crosses the limit. Its delay is the time until a subscriber has the alarm, which is after its sync. A
 second client measures how long a PINGREQ takes meanwhile. The exit code is 1 if the rate or a delay of 1 s is missed.
+
+The first message of a topic costs the broker many times as much as a later one. So a large new fleet holds up the probe's
+readings themselves, which the run without a rule shows. With `--known`, each topic has had a message before the run.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from tests.harness.raw_client import RawClient
 
 TICKS_PER_S = 50
 PROBE_TICKS = 10
+INTRODUCED_AT_ONCE = 5000
 PINGREQ, PINGRESP = b"\xc0\0", b"\xd0\0"
 COLD, WARM = -20.5, -8.5
 
@@ -33,6 +37,7 @@ class Load(NamedTuple):
     seconds: int
     topics: int
     changes: int  # other alarms a second than those of the probe
+    known: bool = False
 
 
 class Result(NamedTuple):
@@ -64,7 +69,7 @@ def ticks_of(load: Load) -> list[bytes]:
 
 
 def arrivals(pager: RawClient, count: int) -> list[float]:
-    """Return when each alarm of the probe arrives."""
+    """Return when each alarm or reading of the probe arrives."""
     return [pager.message() and time.perf_counter() for _ in range(count)]
 
 
@@ -79,6 +84,16 @@ def ping_until(client: RawClient, end: float) -> list[float]:
     return took_ms
 
 
+def introduce(sensors: RawClient, pager: RawClient, topics: int) -> None:
+    """Send a reading on each topic, and wait until the broker has dealt with all of them."""
+    for start in range(0, topics, INTRODUCED_AT_ONCE):
+        numbers = range(start, min(topics, start + INTRODUCED_AT_ONCE))
+        sensors.send(b"".join(reading(f"cold/{number}", COLD) for number in numbers) + PINGREQ)
+        sensors.expect_bytes(PINGRESP)
+    sensors.send(reading("cold/probe", WARM) + reading("cold/probe", COLD))
+    arrivals(pager, 2)
+
+
 def measure(directory: Path, load: Load, *, has_rule: bool) -> Result:
     ticks, probes = ticks_of(load), load.seconds * TICKS_PER_S // PROBE_TICKS
     entry = {"topic": "cold/+", "log": "cold", "fields": {"temp": {"alarm": {"above": -15}} if has_rule else {}}}
@@ -90,9 +105,11 @@ def measure(directory: Path, load: Load, *, has_rule: bool) -> Result:
         broker.client("pinger") as pinger,
         ThreadPoolExecutor() as threads,
     ):
-        pager.subscribe(("$highway/alarms/cold/probe", 0))
+        pager.subscribe(("$highway/alarms/cold/probe" if has_rule else "cold/probe", 0))
+        if load.known:
+            introduce(sensors, pager, load.topics)
         cpu_s, began = cpu_seconds(broker), time.perf_counter()
-        arrived = threads.submit(arrivals, pager, probes * has_rule)
+        arrived = threads.submit(arrivals, pager, probes)
         pings = threads.submit(ping_until, pinger, began + load.seconds)
         due = [began + number / TICKS_PER_S for number in range(len(ticks))]
         for data, due_at in zip(ticks, due, strict=True):
@@ -107,7 +124,7 @@ def measure(directory: Path, load: Load, *, has_rule: bool) -> Result:
         ]
         cpu_us = (cpu_seconds(broker) - cpu_s) / readings * 1e6
         if has_rule:
-            expected = probes + load.changes * load.seconds
+            expected = probes + load.changes * load.seconds + 2 * load.known
             socket = broker.data / "admin.sock"
             wait_until(lambda: request(socket, "/api/v1/logs/_alarms").json()["high_watermark"] == expected)
         return Result(readings / elapsed_s, cpu_us, broker.rss_bytes() / 2**20, pings.result(), delays_ms)
@@ -119,6 +136,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=20)
     parser.add_argument("--topics", type=int, default=1000)
     parser.add_argument("--changes", type=int, default=100, help="alarms a second, beside those of the probe")
+    parser.add_argument("--known", action="store_true", help="send a reading on each topic before the run")
     load = Load(**vars(parser.parse_args()))
     for has_rule in (False, True):
         with tempfile.TemporaryDirectory() as directory:
@@ -127,7 +145,8 @@ def main() -> None:
             f"{'with' if has_rule else 'without'} a rule: {found.rate:,.0f} readings/s, {found.cpu_us:.1f} us each, "
             f"{found.rss_mib:.0f} MiB; ping {median(found.pings_ms):.1f} ms, at most {max(found.pings_ms):.0f} ms"
         )
-    say(f"an alarm takes {median(found.delays_ms):.0f} ms, at most {max(found.delays_ms):.0f} ms")
+        what = "an alarm" if has_rule else "a reading"
+        say(f"{what} takes {median(found.delays_ms):.0f} ms, at most {max(found.delays_ms):.0f} ms")
     sys.exit(max(found.delays_ms) > 1000 or found.rate < 0.98 * load.rate)
 
 

@@ -114,6 +114,7 @@ class EntryRules(NamedTuple):
     description: Description
     rules: dict[str, Rule]  # by field
     silent_after_ms: int | None
+    columns: tuple[tuple[int, str, Rule], ...]  # the same rules, each with the index of its value in a reading
 
     @classmethod
     def from_json(cls, members: dict[str, Any]) -> "EntryRules":
@@ -125,7 +126,8 @@ class EntryRules(NamedTuple):
             for field in description.fields
             if field.name in alarms
         }
-        return cls(description, rules, silent_after_ms)
+        columns = tuple((column, name, rule) for column, (name, rule) in enumerate(rules.items()))
+        return cls(description, rules, silent_after_ms, columns)
 
 
 def _alarm_as_json(alarm: AlarmSection) -> dict[str, Any]:

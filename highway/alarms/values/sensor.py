@@ -79,8 +79,8 @@ class Sensor:
         if kind == AT_ARRIVAL:
             time_ms = arrival_ms
 
-        for (name, rule), value in zip(entry.rules.items(), values, strict=True):
-            track = self.tracks.get(name)
+        for column, name, rule in entry.columns:
+            track, value = self.tracks.get(name), values[column]
             if track is not None and track.target is not None and _is_due(track, rule, moment_ms):
                 changes.append(_change_by_clock(track, rule, earlier_shift_ms))  # the value has held until now
             if value is None or value == "":

@@ -43,7 +43,7 @@ class UnseenFields:
         """Note which fields have come, once `sensors` have got some readings of an entry. Raises StorageError."""
         known = self._notes.get(log, {})
         notes = dict(known)
-        for column, (name, rule) in enumerate(entry.rules.items()):
+        for column, name, rule in entry.columns:
             if known.get(name) != _note(rule, has_come=True):
                 has_come = any(reading[VALUES][column] not in (None, "") for reading in readings)
                 # A rare field may have come under 0.4.0, which has kept no notes.
