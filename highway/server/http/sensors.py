@@ -5,6 +5,7 @@ logs, so they are the same after a restart and at every node.
 """
 
 import heapq
+import re
 from collections import defaultdict
 from itertools import islice
 
@@ -26,11 +27,12 @@ DEFAULT_ROWS = 50
 MAX_ROWS = 500
 _MAX_OTHER_VALUES = 12  # of a topic without described ones
 _MAX_TEXT_CHARS = 200
-_SORTED_AT_ONCE = 2000  # topics; that takes about a millisecond
+_SORTED_AT_ONCE = 1000  # topics; that takes about two milliseconds
 # A search is thorough until it has done this much work, about a quarter of a second. The unit is a message that it passes.
 _THOROUGH_WORK = 100_000
 _WORK_OF_A_READING = 20
 _HURRIED_READINGS = 2  # the last message of a sensor may be a will, which has no values
+_NUMBER = re.compile(rb"0*([0-9]+)")
 
 
 class _RowSearch(RecentSearch):
@@ -81,12 +83,22 @@ def _describe(api: Api, topic: bytes, state: str, recent: Recent | None) -> mode
     }
 
 
+def _with_length(number: re.Match[bytes]) -> bytes:
+    digits = number[1]
+    return b"%03d%b" % (len(digits), digits)
+
+
+def _sort_key(topic: bytes) -> tuple[bytes, bytes]:
+    """Compare numbers by their values, so that rack2 comes before rack10."""
+    return _NUMBER.sub(_with_length, topic), topic
+
+
 async def _by_name(topics: list[bytes], start: int, stop: int) -> list[bytes]:
-    """Return `sorted(topics)[start:stop]`, and let live messages pass meanwhile."""
+    """Return a part of the sorted topics, and let live messages pass meanwhile."""
     starts = range(0, len(topics), _SORTED_AT_ONCE)
-    parts = [sorted(topics[at : at + _SORTED_AT_ONCE]) async for at in in_turns(starts)]
+    parts = [sorted(map(_sort_key, topics[at : at + _SORTED_AT_ONCE])) async for at in in_turns(starts)]
     first = islice(heapq.merge(*parts), stop)
-    return [topic async for topic in in_turns(first)][start:]
+    return [topic async for _, topic in in_turns(first)][start:]
 
 
 async def _by_urgency(api: Api, by_state: dict[str, list[bytes]]) -> list[tuple[str, list[bytes]]]:

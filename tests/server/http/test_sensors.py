@@ -1,5 +1,6 @@
 """The list of sensors, and its page in a headless Chromium, with a real broker."""
 
+import asyncio
 import json
 import random
 import re
@@ -8,6 +9,7 @@ import time
 import pytest
 from playwright.sync_api import expect
 
+from highway.server.http.sensors import _by_name
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
@@ -47,6 +49,11 @@ def broker(tmp_path_factory, http_port):
             gateway.publish(HOSTILE_TOPIC, json.dumps({MARKUP: MARKUP * 100}).encode())
         wait_until(lambda: ask(process, "sensors")["states"]["silent"])
         yield process
+
+
+def test_numbers_in_names_are_ordered_by_their_values():
+    topics = [b"rack", b"rack2", b"rack02/a", b"rack2/a", b"rack2/b9", b"rack2/b10", b"rack10", b"racks"]
+    assert asyncio.run(_by_name(topics[::-1], 1, 8)) == topics[1:]
 
 
 def test_rows_are_ordered_by_state_and_then_by_name(broker):
