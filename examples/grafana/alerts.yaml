@@ -142,7 +142,7 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: "{{ $value | humanize }} sensors of log {{ $labels.log }} have an alarm on {{ $labels.field }}"
-          description: The value is beyond its limit. `highway devices` lists them.
+          description: The value is beyond its limit, or missing. `highway devices` lists them.
 
       - alert: HighwayNatsServerDown
         expr: highway_nats_server_up == 0

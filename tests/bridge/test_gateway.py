@@ -436,3 +436,14 @@ def test_the_rules_of_the_guide_let_a_gateway_set_only_its_own_state(tmp_path: P
         with RawClient5.connected(central.port, "site8", username="site7", password=password.encode()) as client:
             assert client.publish("$SYS/broker/connection/site7/state", b"1") < 0x80
             assert client.publish("$SYS/broker/connection/site8/state", b"0") == 0x87
+
+
+def test_a_will_is_still_known_as_one_at_the_centre(new_pair: Callable[..., Pair]):
+    pair = new_pair()
+    publish(pair.gateway, "plant/a", b"online")
+    RawClient5.connected(pair.gateway.port, "device", will=("plant/a", b"offline", 1, False)).close()
+    found = replay(pair.central, "earliest", "site7/#", 2)
+    assert [(payload, properties.get("highway-will")) for _, payload, properties in found] == [
+        (b"online", None),
+        (b"offline", "1"),
+    ]

@@ -288,3 +288,18 @@ def test_an_open_alarm_shows_in_status_devices_and_metrics_until_it_is_forgotten
             assert "temp above -15 °C" in highway(command, "--data-dir", tmp_path).out.decode()
         assert highway("devices", "--forget", "cold/2", "--data-dir", tmp_path).code == 0
         assert request(socket, "/api/v1/status").json()["attention"] == []
+
+
+def test_a_topic_with_only_a_will_has_a_row_for_its_alarm(tmp_path):
+    link = {"path": "value", "type": "text", "alarm": {"equals": "offline"}}
+    with BrokerProcess(tmp_path, topics=[{"topic": "pump/+", "fields": {"link": link}}]) as broker:
+        socket = broker.data / "admin.sock"
+        broker.client("pump", will=("pump/7", b"offline", 1, False)).close()
+        wait_until(lambda: request(socket, "/api/v1/devices?topic=pump/7").json()["devices"])
+        (row,) = request(socket, "/api/v1/sensors").json()["sensors"]
+        assert (row["topic"], row["state"], row["values"][0]["text"]) == ("pump/7", "alarm", "offline")
+        assert request(socket, "/api/v1/devices?topic=pump/7", method="DELETE").json() == {"deleted": 1}
+        assert request(socket, "/api/v1/sensors").json()["sensors"] == []
+    checked = highway("config", "check", broker.config)
+    assert checked.code == 0
+    assert "pump/+ has alarms but no silent_after" in checked.err
