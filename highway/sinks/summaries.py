@@ -81,7 +81,8 @@ class Summary:
 
     def _text(self, lines: list[str]) -> str:
         unlisted, unlisted_open = len(self) - len(lines), self._open - len(lines)
-        of_them = f", {unlisted_open:,} of them open" if unlisted_open > 0 else ""
+        share = "all" if unlisted_open == unlisted else f"{unlisted_open:,} of them"
+        of_them = f", {share} open" if unlisted_open > 0 else ""
         last = [f"Not listed: {unlisted:,} more{of_them}."] if unlisted else []
         return "\n".join([self._headline(), "", *lines, *last])
 

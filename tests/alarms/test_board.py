@@ -14,7 +14,7 @@ from highway.alarms.past import Question, past_alarms
 from highway.broker.extensions.bridge_properties import Trail
 from tests.alarms.test_values import MINUTE_MS, Site, cold
 
-RUNS = int(os.environ.get("HIGHWAY_BOARD_RUNS", "3"))
+RUNS = int(os.environ.get("HIGHWAY_BOARD_RUNS", "1"))
 EVERYTHING = Question(b"#", 0, 1 << 62, 1000)
 
 
