@@ -268,13 +268,16 @@ def test_a_person_always_knows_what_is_open(site, seed):
         else:
             site.is_down = not site.is_down
         texts, now_ms = site.told(chance.choice([0, 0, 1, 25])), site.clock.now_ms()
+        named_now = set()
         for line in "\n".join(texts).splitlines():
             if named := next((one for one in sensors if f"{one}:" in line), None):
+                named_now.add(named)
                 assert muted_until_ms[named] <= now_ms
                 believed[named], told_ms[named] = "back to normal" not in line, now_ms
-                assert believed[named] == is_open[named]
                 assert "has been" not in line or named not in acknowledged or muted_until_ms[named]
         for one in [] if site.is_down else sensors:
+            # A notification may go out just before the last reading is checked, but then another one follows.
+            assert believed[one] == is_open[one] or one not in named_now
             if is_open[one] and muted_until_ms[one] <= now_ms:
                 assert believed[one]
                 assert one in acknowledged or now_ms - told_ms[one] <= 90 * MINUTE_MS
