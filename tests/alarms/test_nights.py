@@ -174,6 +174,23 @@ def test_a_repeated_reading_in_a_backlog_does_not_last_until_today(site):
     assert site.changes() == []
 
 
+def test_lists_that_overlap_have_no_stopped_clock(site):
+    site.reload(cold(above=5, **{"for": "10m"}) | {"readings": "."})
+    for temps in ({0: 1, 1: 9}, {1: 9, 2: 1}):
+        site.send("cold/1", [{"at": site.yesterday_ms + minute * MINUTE_MS, "temp": temps[minute]} for minute in temps])
+        assert after(site, 3600) == []
+
+
+@pytest.mark.parametrize("keys", [{}, {"per_topic": True}, {"durability": "SAFE"}])
+def test_the_clock_runs_after_a_power_cut(site, keys):
+    site.reload(doors(**keys))
+    site.send("door/1", b"open")
+    assert after(site, 100) == []
+    site.harness.reboot()
+    site.kill()
+    assert after(site, 201) == [("equals", "open")]
+
+
 class Gateway:
     """The bridge of another Highway, as the centre sees it."""
 

@@ -1,11 +1,16 @@
 """Devices, history and queries in a cluster."""
 
 import json
+import time
+from contextlib import ExitStack
 
+from highway.broker.extensions.bridge_properties import Trail
+from highway.mqtt import V5, encode_publish
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
+from tests.harness.raw_client5 import RawClient5
 from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
 
 
@@ -106,3 +111,20 @@ def test_one_node_checks_the_values_and_all_know_the_open_alarms(new_node):  # n
     with two.client("pager", clean=False) as pager:
         publish_all(two.port, "plant/pressure", [b"23", b"1"])
         assert next_change(pager) == ("ok", 1)
+
+
+def test_a_door_alarms_by_the_clock_at_whichever_node_its_gateway_is(new_node):  # noqa: F811
+    door = {"type": "text", "alarm": {"equals": "open", "for": "1s"}}
+    topics = [{"topic": "door/+", "only_changes": True, "fields": {"value": door}}]
+    one, two = new_node(topics=topics).start(), new_node(topics=topics).start()
+    with ExitStack() as stack:
+        pager = stack.enter_context(one.client("pager"))
+        pager.subscribe(("$highway/alarms/#", 1))
+        for name, node in {"away": two, "one": one, "two": two}.items():
+            gateway = stack.enter_context(RawClient5.connected(node.port, name, user_property=("bridge", "2")))
+            trail = Trail(1, time.time_ns() // 1_000_000).encode()
+            gateway.send(encode_publish(V5, f"door/{name}".encode(), b"open", qos=0, properties=trail))
+            if name == "away":
+                gateway.disconnect()
+        assert {json.loads(pager.message().payload)["topic"] for _ in range(2)} == {"door/one", "door/two"}
+    assert [row["state"] for row in ask(one, "devices?topic=door/away")["devices"]] == ["ok"]

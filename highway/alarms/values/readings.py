@@ -12,7 +12,8 @@ from highway.storage import Columns, Record
 
 from .rules import EntryRules
 
-FORWARDED, WILL = 1, 2  # the bits of an origin
+# The bits of an origin. FOLLOWED: the same message has a reading with a later time.
+FORWARDED, WILL, FOLLOWED = 1, 2, 4
 _INDEX_BITS = 20  # a message has fewer readings, see `batched_readings`
 
 # (mark, topic name, time of the reading, arrival, commit time, origin, the value for each rule). The mark is the offset
@@ -72,10 +73,13 @@ def _origin(flags: int, properties: bytes) -> int:
 def _numbered(readings: list[Reading], sent_times: Sequence[int]) -> list[Reading]:
     """Sort the readings of each message by the times that they have, and add their indexes to their marks."""
     order = sorted(range(len(readings)), key=lambda index: (readings[index][0], sent_times[index]))
+    newest = {readings[index][0]: sent_times[index] for index in order}  # by message
     numbered: list[Reading] = []
     mark = -1
     for index in order:
-        reading = readings[index]
-        mark = max(mark + 1, reading[0])
-        numbered.append((mark, *reading[1:]))
+        first_mark, topic_name, time_ms, arrival_ms, commit_ms, origin, values = readings[index]
+        mark = max(mark + 1, first_mark)
+        if sent_times[index] < newest[first_mark]:
+            origin |= FOLLOWED
+        numbered.append((mark, topic_name, time_ms, arrival_ms, commit_ms, origin, values))
     return numbered

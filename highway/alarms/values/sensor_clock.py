@@ -11,7 +11,7 @@ from statistics import median
 
 from highway.readings.times import is_standing_still
 
-from .readings import FORWARDED, WILL
+from .readings import FOLLOWED, FORWARDED, WILL
 
 # If there are only late readings for so long, the clock of the sensor was set back.
 CLOCK_SET_BACK_MS = 600_000
@@ -54,7 +54,8 @@ class SensorClock:
         if origin & WILL:
             is_at_arrival = True
         elif time_ms == self.shown_ms:
-            is_at_arrival = is_standing_still(self.shown_at_ms, arrival_ms)
+            # A list that begins with the last reading of the one before comes from a clock that runs.
+            is_at_arrival = not origin & FOLLOWED and is_standing_still(self.shown_at_ms, arrival_ms)
         else:
             self.shown_ms, self.shown_at_ms = time_ms, arrival_ms
             # A reading that has no time but its commit time is never late, even if this broker's clock was set back.
