@@ -30,6 +30,22 @@ sed -i 's/^Version: .*/&+next/' /srv/next/DEBIAN/control
 echo '# new' >> /srv/next/usr/share/highway/highway.yaml
 dpkg-deb -Znone --build /srv/next /srv/next.deb
 """
+# The admin socket also answers on a gateway, which has no HTTP port. The second command runs only if the first succeeds.
+PUSH_SERVICE = """
+[Service]
+Type=oneshot
+ExecStart=/usr/bin/curl -fsS -m 10 --unix-socket /var/lib/highway/admin.sock http://localhost/readyz
+ExecStart=/usr/bin/curl -fsS -m 10 http://127.0.0.1:9000/?push
+"""
+PUSH_TIMER = """
+[Timer]
+OnActiveSec=0
+OnUnitActiveSec=1min
+AccuracySec=1s
+
+[Install]
+WantedBy=timers.target
+"""
 RESET = """
 systemctl stop 'highway*'
 if mountpoint --quiet /var/lib/private; then umount /var/lib/private; fi
@@ -190,6 +206,10 @@ def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system:
         script = f"for _ in $(seq {2 * mebibytes}); do mosquitto_pub -V 5 -q 1 -t plant/a -f /srv/payload; done 2>&1"
         assert system.run(script) == ""
 
+    def pass_a_night() -> bool:
+        # systemd refuses more than five starts in ten seconds, unless it is told to forget them.
+        return system.attempt("systemctl reset-failed highway-backup; systemctl start highway-backup").returncode == 0
+
     def backups() -> list[str]:
         found = system.run("ls -d /var/lib/highway-backups/*").split()
         assert [f"{one}/MANIFEST.json" for one in found] == system.run("ls /var/lib/highway-backups/*/MAN*").split()
@@ -199,7 +219,7 @@ def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system:
     made = []
     for _ in range(10):
         store(1)
-        system.run("systemctl start highway-backup")
+        assert pass_a_night()
         made.append(backups()[-1])
     kept = backups()
     assert len(set(made)) == 10
@@ -209,8 +229,9 @@ def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system:
 
     # The data outgrows the disk for two backups, and the timer fails for three days.
     system.run(f"rm -r {' '.join(kept[:-1])}")
-    store(30)
-    assert system.attempt("systemctl start highway-backup").returncode != 0
+    store(25)
+    assert not pass_a_night()
+    assert "doesn't fit" in system.run("journalctl --sync; journalctl --unit highway-backup --lines 10")
     assert backups() == kept[-1:]
     store(2)
     assert "no backup" not in system.run("highway status")
@@ -257,6 +278,32 @@ def test_a_gateway_runs_as_the_service_with_the_file_of_the_package(system: Syst
     assert system.run("mosquitto_sub -p 1885 -t '$replay/earliest/site7/plant/press' -C 1 -W 60") == "21.5"
     assert "central" in system.run("highway bridge list")
     system.run("highway bridge retry central; highway reload; systemctl start highway-backup")
+
+
+def test_a_timer_calls_a_push_monitor_only_while_the_broker_is_ready(system: System) -> None:
+    system.apt(INSTALL)
+    units = system.root / "etc/systemd/system"
+    (units / "highway-push.service").write_text(PUSH_SERVICE)
+    (units / "highway-push.timer").write_text(PUSH_TIMER)
+    system.run(
+        """
+        systemd-run --unit highway-monitor -p StandardError=truncate:/srv/calls \
+            /usr/lib/highway/bin/python -m http.server --bind 127.0.0.1 9000
+        curl --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1:9000/
+        systemctl daemon-reload
+        systemctl enable --now highway-push.timer
+        """
+    )
+
+    def calls() -> int:
+        return (system.root / "srv/calls").read_text().count("GET /?push")
+
+    wait_until(calls, every=0.5, what="the call of the timer")
+    system.run("systemctl stop highway-push.timer highway-push highway")
+    before = calls()
+    assert system.attempt("systemctl start highway-push").returncode != 0
+    system.run("systemctl start highway; systemctl start highway-push")
+    assert calls() == before + 1
 
 
 def test_an_upgrade_keeps_data_and_configuration_and_restarts_the_brokers(system: System) -> None:
