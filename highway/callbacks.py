@@ -76,7 +76,9 @@ async def _batches_at(log: Log, offset: int, end: int, topics: frozenset[bytes])
     batches: list[RecordBatch] = []
     if offset >= end:
         return batches
-    if isinstance(log, _Scannable):
+    if (in_memory := log.read(max(offset, log.log_start_offset))) is not None:
+        batches = [in_memory]
+    elif isinstance(log, _Scannable):
         with suppress(OffsetError):
             batches = await result_of(partial(log.scan, offset, topics))
     elif (found := await batch_at(log, offset, topics)) is not None:

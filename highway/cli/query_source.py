@@ -158,7 +158,7 @@ class _Log:
         shapes: set[int] = set()
         for part in parts:
             assert isinstance(part.run.source, Block)
-            shape = hash((part.run.source.keys, part.run.source.forms))
+            shape = hash((part.run.source.keys, part.run.source.are_numbers))
             if count > 0 or (shape not in shapes and len(shapes) < _SAMPLE_SHAPES):
                 shapes.add(shape)
                 count -= len(part.run.times)

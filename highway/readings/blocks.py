@@ -93,6 +93,9 @@ class _Column(NamedTuple):
 
     def may_hold(self, field: str) -> bool:
         """Return whether the value of a field may depend on this column. The whole payload is the field ""."""
+        first = self.keys[0] if self.keys else None
+        if isinstance(first, str) and not field.startswith(first) and not first.startswith(field):
+            return False  # as most columns do, and quickly
         # In SenML, any item of a list may have the name that the field asks for.
         names = list(takewhile(lambda key: isinstance(key, str), self.keys))
         own = "".join(f"{name}." for name in names)
@@ -111,7 +114,8 @@ class Block:
         except (zstandard.ZstdError, ValueError, TypeError) as error:
             raise UnreadableBlockError(f"a block of history is damaged: {error}", "restore a backup") from error
         self.keys = tuple(column.keys for column in self._columns)
-        self.forms = tuple(column.form[0] for column in self._columns)
+        # For each column, whether every reading has a decimal number in it.
+        self.are_numbers = tuple(column.form[0] == DECIMALS and not column.presence for column in self._columns)
 
     def times(self) -> list[int]:
         """Return the Unix times in ms, ascending. Readings with the same time are in the order of their messages."""

@@ -23,6 +23,7 @@ Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
 INCREASE = "increase"
 AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE)
 _TIME_BITS = 64
+_FEW_READINGS = 5  # of an interval; with fewer, it is quicker to sort a whole run than to cut it
 # A counter that falls below this share of its value has begun again at 0. A smaller fall is a correction by the meter.
 _RESET_SHARE = 0.9
 _PACKED_PER_INTERVAL = 12  # so many readings in arrays take the memory of one interval
@@ -57,17 +58,30 @@ class Thinned:
 
     def add(self, times: Sequence[int], values: Sequence[float]) -> None:
         self._make_room(times)
-        start, bits = 0, self._bits
-        while start < len(times):
+        self._merge(self._extremes(times, values))
+
+    def _extremes(self, times: Sequence[int], values: Sequence[float]) -> Iterator[tuple[int, tuple[Point, Point]]]:
+        """Yield the number of each interval of a run, and its lowest and highest point.
+
+        Of equal values, the first is the lowest and the last the highest, so a level line spans its interval.
+        """
+        bits, start, count = self._bits, 0, len(times)
+        if count < _FEW_READINGS * ((times[-1] >> bits) - (times[0] >> bits)):
+            ascending = sorted(zip(values, times, strict=True))
+            intervals = [time_ms >> bits for _, time_ms in ascending]
+            highs = dict(zip(intervals, ascending, strict=True))
+            lows = dict(zip(reversed(intervals), reversed(ascending), strict=True))
+            yield from zip(highs, zip(map(lows.__getitem__, highs), highs.values(), strict=True), strict=True)
+            return
+        while start < count:
             interval = times[start] >> bits
             end = bisect_left(times, (interval + 1) << bits, start)
             part = list(values[start:end])
             low, high = min(part), max(part)
-            # Of equal values, the first is the lowest and the last the highest, so a level line spans its interval.
             low_ms = times[start + part.index(low)]
             part.reverse()
             high_ms = times[end - 1 - part.index(high)]
-            self._put(interval, (low, low_ms), (high, high_ms))
+            yield interval, ((low, low_ms), (high, high_ms))
             start = end
 
     def _make_room(self, times: Sequence[int]) -> None:
@@ -86,13 +100,14 @@ class Thinned:
         more_bits = 1 if fits(1) else bisect_left(range(_TIME_BITS), True, key=fits)
         self._bits += more_bits
         narrow, self._found = self._found, {}
-        for interval, (low, high) in narrow.items():
-            self._put(interval >> more_bits, low, high)
+        self._merge((interval >> more_bits, pair) for interval, pair in narrow.items())
 
-    def _put(self, interval: int, low: Point, high: Point) -> None:
-        if before := self._found.get(interval):
-            low, high = min(before[0], low), max(before[1], high)
-        self._found[interval] = low, high
+    def _merge(self, extremes: Iterable[tuple[int, tuple[Point, Point]]]) -> None:
+        found = self._found
+        for interval, pair in extremes:
+            before = found.setdefault(interval, pair)
+            if before is not pair:
+                found[interval] = min(before[0], pair[0]), max(before[1], pair[1])
 
     def points(self) -> list[Point]:
         return sorted({point for pair in self._found.values() for point in pair}, key=itemgetter(1, 0))

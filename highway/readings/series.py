@@ -2,7 +2,7 @@
 
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field as dataclass_field
 from itertools import chain, compress
@@ -45,21 +45,12 @@ class _Field:
         """Return the number of each reading, or None for it; and the values that were found, unless all are numbers."""
         is_adjusted = self._described is not None and self._described.is_adjusted
         decimals = None if is_adjusted else run.source.decimals(self._path)
-        if decimals is not None and self._keeps({int if decimals.divisor == 1 else float}):
+        if decimals is not None and (self._kind == "json" or (self._kind == "float" and decimals.divisor > 1)):
             return decimals.numbers()[run.rows], None
         found = adjusted(self._described, run.values(self._path))
-        kinds = set(map(type, found))
-        with suppress(OverflowError):
-            if kinds <= {int, float} and math.isfinite(math.hypot(*found)):
-                if self._keeps(kinds):
-                    return found, None
-                if self._kind == "float":
-                    return list(map(float, found)), None
+        if self._kind in ("json", "float") and _are_finite_numbers(found):
+            return (found if self._kind == "json" else list(map(float, found))), None
         return list(map(self.reader.level, found)), found
-
-    def _keeps(self, kinds: set[type]) -> bool:
-        """Return whether the type of the field leaves finite numbers of these kinds as they are."""
-        return self._kind == "json" or (self._kind == "float" and kinds == {float})
 
 
 @dataclass
@@ -79,7 +70,7 @@ class Series:
     _description: Description = UNDESCRIBED  # of the last run
     _field: _Field | None = None
     _sampled: int = 0  # number of readings with this description from which those for `fields` were chosen
-    _shapes: frozenset[int] = frozenset()  # hashes of the keys and forms of the blocks among them
+    _shapes: frozenset[int] = frozenset()  # hashes of the keys and types of the blocks among them
     _sent_unit: str | None = None  # in SenML, of the first number that has one
 
     @property
@@ -151,16 +142,19 @@ class Series:
         """Return the payloads of a run in which to look for other fields."""
         if isinstance(run.source, Block):
             # To put payloads together takes longer than all else, so only the first block of each shape is looked at.
-            shape = hash((run.source.keys, run.source.forms))
+            shape = hash((run.source.keys, run.source.are_numbers))
             if shape in self._shapes or len(self._shapes) >= _MAX_SHAPES:
                 return []
             self._shapes, self._sampled = self._shapes | {shape}, 0
+            if all(run.source.are_numbers):
+                return run.source.contents(most=1)
         seen, self._sampled = self._sampled, self._sampled + len(run.times)
         first_rows = range(min(_FIELDS_INTERVAL - seen, len(run.times)))
         later_rows = range(-seen % _FIELDS_INTERVAL, len(run.times), _FIELDS_INTERVAL)
         rows = dict.fromkeys(chain(first_rows, later_rows))
         contents = run.contents() if rows else []
-        return [contents[row] for row in rows]
+        by_shape = {_numeric_keys(contents[row]) or row: contents[row] for row in rows}
+        return list(by_shape.values())
 
     def _offer_fields(self, content: Any) -> None:
         numbers = [name for name, value in listed_fields(content, self._description) if to_level(value) is not None]
@@ -169,3 +163,14 @@ class Series:
         if self._sent_unit is not None:
             units.pop(self.field or "", None)
         self.units |= {name: units[name] for name in (*self.fields, self.field) if name is not None and name in units}
+
+
+def _numeric_keys(content: Any) -> tuple[str, ...]:
+    """Return the keys of an object that has only numbers; none for any other payload."""
+    return tuple(content) if isinstance(content, dict) and _are_finite_numbers(content.values()) else ()
+
+
+def _are_finite_numbers(values: Collection[Any]) -> bool:
+    with suppress(OverflowError):
+        return set(map(type, values)) <= {int, float} and math.isfinite(math.hypot(*values))
+    return False
