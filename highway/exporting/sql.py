@@ -26,6 +26,7 @@ from .statements import TABLE, Uses
 
 _RESULT_ROWS = 2048
 _BATCH_BLOCKS = 32  # a call of Arrow takes as long as a small block
+_BATCH_TOPIC_BYTES = 4 * 1024 * 1024  # each row repeats its topic
 
 
 def _texts(items: Sequence[bytes]) -> pa.Array:
@@ -146,14 +147,17 @@ class _Table:
 def _gathered(parts: Iterable[Part | BlockPart]) -> Iterator[Part | list[BlockPart]]:
     """Yield the parts in their order, with consecutive blocks of one log in lists."""
     blocks: list[BlockPart] = []
+    topic_bytes = 0
     for part in parts:
-        if blocks and (isinstance(part, Part) or part.log != blocks[0].log or len(blocks) >= _BATCH_BLOCKS):
+        is_full = len(blocks) >= _BATCH_BLOCKS or topic_bytes >= _BATCH_TOPIC_BYTES
+        if blocks and (is_full or isinstance(part, Part) or part.log != blocks[0].log):
             yield blocks
-            blocks = []
+            blocks, topic_bytes = [], 0
         if isinstance(part, Part):
             yield part
         else:
             blocks.append(part)
+            topic_bytes += len(part.topic) * len(part.run.times)
     if blocks:
         yield blocks
 

@@ -16,8 +16,8 @@ def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]
     """
     if field is None or not field.is_adjusted:
         return sent
-    if set(map(type, sent)) == {int}:
-        # A sensor has few different values. As keys, 1 and 1.0 and True would be the same, so only integers are looked up.
+    if set(map(type, sent)) in ({int}, {float}):
+        # A sensor has few different values. As keys, 1 and 1.0 and True would be the same, so types must not mix.
         results = {value: _adjust(field, value) for value in set(sent)}
         return list(map(results.__getitem__, sent))
     return [_adjust(field, value) for value in sent]

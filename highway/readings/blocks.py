@@ -132,18 +132,28 @@ class Block:
 
     def decimals(self, path: FieldPath) -> Decimals | None:
         """Return the values of a field if each reading has a decimal number there; else None, and `values` has them."""
+        column = self._column_at(path)
+        return column.decimals() if column and column.form[0] == DECIMALS and not column.presence else None
+
+    def values(self, path: FieldPath) -> Sequence[Any]:
+        """Return what `value_at` finds in each reading."""
+        column = self._column_at(path)
+        if column is None:
+            return [value_at(content, path) for content in self.contents([path])]
+        if not column.presence:
+            return list(column.values())
+        present = iter(column.values())
+        return [next(present) if is_present else None for is_present in column.presence]
+
+    def _column_at(self, path: FieldPath) -> _Column | None:
+        """Return the column that has just the values of a field, if there is one."""
         columns = self._columns_of([path])
         if len(columns) != 1:
             return None
         (column,) = columns
-        is_at_path = column.keys in ((), ("value",)) if path == BARE_OR_VALUE else column.keys == path
-        return column.decimals() if is_at_path and column.form[0] == DECIMALS and not column.presence else None
-
-    def values(self, path: FieldPath) -> Sequence[Any]:
-        """Return what `value_at` finds in each reading."""
-        if (decimals := self.decimals(path)) is not None:
-            return decimals.numbers()
-        return [value_at(content, path) for content in self.contents([path])]
+        if not column.keys:  # whole payloads, which may have the field within them
+            return column if path in ((), BARE_OR_VALUE) and column.form[0] == DECIMALS else None
+        return column if column.keys == (("value",) if path == BARE_OR_VALUE else path) else None
 
     def contents(self, paths: Collection[FieldPath] | None = None, most: int | None = None) -> list[Any]:
         """Return the readings as `parse_payload` does, or the first `most`. With `paths`, other fields may be missing."""

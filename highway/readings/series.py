@@ -50,6 +50,9 @@ class _Field:
         found = adjusted(self._described, run.values(self._path))
         if self._kind in ("json", "float") and _are_finite_numbers(found):
             return (found if self._kind == "json" else list(map(float, found))), None
+        if self._kind in ("json", "float"):  # mostly there are just a few others among the numbers
+            level = self.reader.level
+            return [one if type(one) is float and math.isfinite(one) else level(one) for one in found], found
         return list(map(self.reader.level, found)), found
 
 
@@ -104,7 +107,10 @@ class Series:
         if description is not self._description:
             self._description, self._field, self._sampled, self._shapes = description, None, 0, frozenset()
         if self.counts_messages:
-            times = list(compress(run.times, [content is not None for content in run.values(())]))
+            has_no_empty = isinstance(run.source, Block) and () not in run.source.keys
+            times = run.times
+            if not has_no_empty:
+                times = list(compress(times, [content is not None for content in run.values(())]))
             return times, [1] * len(times), 0
         if self._field is None:
             self.field = self.field or self._first_field_in(run)
