@@ -77,7 +77,7 @@ class Summary:
     def _single(self, line: str) -> list[str]:
         if self._lasting:
             line = f"Still open: {line}"
-        return [f"{line}\n\n{self._still_open(0, 'other alarm')}.", line] if self.others_open else [line]
+        return [f"{line}\n\n{self._still_open(0, 'other alarm').capitalize()}.", line] if self.others_open else [line]
 
     def _text(self, lines: list[str]) -> str:
         unlisted, unlisted_open = len(self) - len(lines), self._open - len(lines)
@@ -97,11 +97,11 @@ class Summary:
             parts.append(f"{self._ended:,} ended")
         if self._messages:
             parts.append(counted(self._messages, "message"))
-        return "; ".join(parts)
+        return "; ".join(parts).capitalize()
 
     def _still_open(self, listed: int, noun: str) -> str:
-        at_least = " or more" if self.others_open > MAX_COUNTED else ""
-        return f"{counted(listed + self.others_open, noun)}{at_least} still open"
+        over = "over " if self.others_open > MAX_COUNTED else ""
+        return f"{over}{counted(listed + min(self.others_open, MAX_COUNTED), noun)} still open"
 
 
 def _in_turns(groups: Iterable[list[str]]) -> Iterable[str]:

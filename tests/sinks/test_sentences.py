@@ -121,7 +121,11 @@ def test_what_is_open_comes_first_and_goes_last():
 
 @pytest.mark.parametrize(
     ("others_open", "begun", "ended"),
-    [(0, "{}", "{}"), (1, "{}\n\n1 other alarm still open.", "1 alarm still open; 1 ended\n\n{}")],
+    [
+        (0, "{}", "{}"),
+        (1, "{}\n\n1 other alarm still open.", "1 alarm still open; 1 ended\n\n{}"),
+        (1001, "{}\n\nOver 1,000 other alarms still open.", "Over 1,000 alarms still open; 1 ended\n\n{}"),
+    ],
 )
 def test_a_single_change_is_its_sentence_and_says_what_else_is_open(others_open, begun, ended):
     for add, change, form in (Summary.add_begun, WARM, begun), (Summary.add_ended, COLD_AGAIN, ended):
