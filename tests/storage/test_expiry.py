@@ -52,6 +52,7 @@ def test_messages_of_a_steady_stream_live_at_most_an_eighth_longer_than_their_re
 
 
 def test_a_timer_runs_only_while_there_are_messages(harness):
+    harness.advance(60)  # the work after a start has timers too
     idle = harness.scheduler.pending
     harness.append("a", b"x")
     harness.advance(8)
