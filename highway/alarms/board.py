@@ -33,18 +33,20 @@ class Board:
 
     async def open(self, topic_filter: bytes = b"#") -> AsyncGenerator[Alarm, None]:
         """Yield the open alarms of some sensors, a few in each turn of the event loop."""
-        if has_wildcard(topic_filter):
-            sensors = list(dict.fromkeys(chain(self._on_values, self._of_silence.raised())))
-        else:
-            sensors = [topic_filter]
+        sensors = self.own_sensors() if has_wildcard(topic_filter) else [topic_filter]
         async for sensor in in_steps(sensors):
             if selects(topic_filter, sensor):
-                for alarm in self._own(sensor):
+                for alarm in self.own(sensor):
                     yield alarm
         async for alarm in self.gateways.open(topic_filter):
             yield alarm
 
-    def _own(self, sensor: bytes) -> Iterator[Alarm]:
+    def own_sensors(self) -> list[bytes]:
+        """Return the sensors for which this broker has an open alarm."""
+        return list(dict.fromkeys(chain(self._on_values, self._of_silence.raised())))
+
+    def own(self, sensor: bytes) -> Iterator[Alarm]:
+        """Yield the open alarms that this broker has raised for a sensor."""
         topic_name = ALARMS + sensor
         for one in self._on_values.get(sensor, ()):
             yield Alarm(

@@ -113,6 +113,33 @@ class Thinned:
         return sorted({point for pair in self._found.values() for point in pair}, key=itemgetter(1, 0))
 
 
+class ThinnedChanges(Thinned):
+    """Also the last point of each interval, for values that hold: else a door that was open once would stay open."""
+
+    def __init__(self, most: int) -> None:
+        super().__init__(most)
+        self._last: dict[int, Point] = {}
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        bits = self._bits
+        super().add(times, values)
+        if self._bits != bits:
+            narrow, self._last = self._last, {}
+            self._keep_last(narrow.values())
+        by_interval = {time_ms >> self._bits: (value, time_ms) for time_ms, value in zip(times, values, strict=True)}
+        self._keep_last(by_interval.values())
+
+    def _keep_last(self, points: Iterable[Point]) -> None:
+        for value, time_ms in points:
+            interval = time_ms >> self._bits
+            if interval not in self._last or self._last[interval][1] <= time_ms:
+                self._last[interval] = value, time_ms
+
+    def points(self) -> list[Point]:
+        last = set(self._last.values())
+        return sorted(last.union(super().points()), key=lambda point: (point[1], point in last, point[0]))
+
+
 class Unthinned:
     """Every point, for a download."""
 

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from highway.readings.reducers import Increase, Stepped, Steps, Thinned, Unthinned
+from highway.readings.reducers import Increase, Stepped, Steps, Thinned, ThinnedChanges, Unthinned
 from highway.readings.times import step_start_ms
 
 HOUR_MS = 3_600_000
@@ -46,6 +46,11 @@ def test_thinned_points_are_the_extremes_of_the_shortest_intervals_that_fit(seed
     extremes = {extreme(points)[::-1] for points in intervals.values() for extreme in (min, max)}
     assert points_of(Thinned(most), runs) == sorted(extremes)
     assert points_of(Unthinned(), runs) == readings
+    # A value that holds must be the true one at the end of each interval.
+    changes = points_of(ThinnedChanges(most), runs)
+    ends = {interval: points[-1][::-1] for interval, points in intervals.items()}
+    assert set(changes) == extremes | set(ends.values())
+    assert {time_ms >> bits: (time_ms, value) for time_ms, value in changes} == ends
 
 
 @pytest.mark.parametrize("seed", range(60))

@@ -6,8 +6,7 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from highway.alarms.values.open_alarms import OpenAlarm
-from highway.broker.access.authorisation import ALARMS
+from highway.broker.access.authorisation import is_alarm
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
 from highway.mqtt.topics import matches
@@ -19,6 +18,7 @@ from .lags import lags_of
 from .openapi import COUNT, json_of, operation, query
 from .problems import Problem
 from .records import parse_number
+from .row_alarms import RowAlarms
 from .turns import in_turns
 
 logger = logging.getLogger("highway.server")
@@ -46,8 +46,12 @@ class _Clients(NamedTuple):
     users: dict[bytes | str, str | None]  # of the last publishers, by topic
 
 
-def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms: int, *, has_alarm: bool) -> int:
+def _state(
+    topic: bytes, device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms: int, alarms: RowAlarms
+) -> int:
     age_ms = now_ms - device.last_ms
+    if topic in alarms.silent_elsewhere:
+        return _SILENT
     if limit_ms is not None:
         if age_ms > limit_ms:
             return _SILENT
@@ -55,9 +59,14 @@ def _state(device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms
         overdue_ms = device.overdue_after_ms
         if overdue_ms is not None and age_ms > overdue_ms:
             return _OVERDUE
-    if has_alarm:
+    if topic in alarms.with_wrong_value:
         return _ALARM
     return _REFUSED if refusal is not None and _is_current(refusal, device.last_ms, now_ms) else _OK
+
+
+def _state_without_device(topic: bytes, alarms: RowAlarms) -> int:
+    """Return the state of a topic that is known only by its open alarm."""
+    return _ALARM if topic in alarms.with_wrong_value else _SILENT
 
 
 def _is_current(refusal: Refusal, active_ms: int, now_ms: int) -> bool:
@@ -80,14 +89,14 @@ async def _last_refusals(api: Api) -> dict[str, Refusal]:
     return refusals
 
 
-async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> list[_Rows]:
+async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
     """Return the rows of each state whose topic, client id or last refusal contains a text."""
     watch, sessions, core = api.monitor.devices, api.broker.sessions, api.broker.core
     active_elsewhere = dict(await api.sampler.ask_nodes("active_times", list(refusals)))
-    rules, alarms, now_ms = watch.rules(), api.monitor.values.open, core.clock.now_ms()
+    rules, now_ms = watch.rules(), core.clock.now_ms()
     found = [_Rows([], []) for _ in STATES]
     listed = set()
-    without_device = dict.fromkeys(alarms)  # a will is no sign of life, but may raise an alarm
+    without_device = dict.fromkeys(alarms.topics())  # a will is no sign of life, and a gateway may send only alarms
     async for step in watch.in_steps():
         for name, device in step:
             without_device.pop(name, None)
@@ -95,8 +104,10 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
             refusal = refusals.get(device.client_id)
             if not search or search in name.decode().casefold() or search in _text_of(device.client_id, refusal):
                 limit_ms = None if rules is None else rules[name].silent_after_ms
-                found[_state(device, limit_ms, refusal, now_ms, has_alarm=name in alarms)].topics.append(name)
-    found[_ALARM].topics.extend([name async for name in in_turns(without_device) if search in name.decode().casefold()])
+                found[_state(name, device, limit_ms, refusal, now_ms, alarms)].topics.append(name)
+    async for name in in_turns(without_device):
+        if search in name.decode().casefold():
+            found[_state_without_device(name, alarms)].topics.append(name)
     async for client_id in in_turns([*reversed(refusals), *sessions]):
         if client_id not in listed and search in _text_of(client_id, refusals.get(client_id)):
             listed.add(client_id)
@@ -108,28 +119,30 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal]) -> lis
     return found
 
 
-async def topics_by_state(api: Api, search: str) -> dict[str, list[bytes]]:
+async def topics_by_state(api: Api, search: str, alarms: RowAlarms) -> dict[str, list[bytes]]:
     """Return the topics of sensors in each state that a search for a casefolded text finds."""
-    found = await _find_rows(api, search, await _last_refusals(api))
-    of_gateways = (b"$SYS/", ALARMS)  # their states, and the alarms that they forward
-    alarms = api.monitor.values.open
+    found = await _find_rows(api, search, await _last_refusals(api), alarms)
+
+    def is_sensor(topic: bytes) -> bool:
+        is_of_gateway = topic.startswith(b"$SYS/") or is_alarm(topic)  # its state, or an alarm that it forwards
+        return not is_of_gateway or any(alarms.of(topic))
+
     return {
-        state: [topic for topic in rows.topics if not topic.startswith(of_gateways) or topic in alarms]
+        state: [topic async for topic in in_turns(rows.topics) if is_sensor(topic)]
         for state, rows in zip(STATES, found, strict=True)
     }
 
 
-def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal]) -> list[_Rows]:
+def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
     """Return the row of one topic like `_find_rows`, without a look at the others."""
     found = [_Rows([], []) for _ in STATES]
     rules, device = api.monitor.devices.rules(), api.broker.core.devices.topics.get(topic)
     if device is not None:
         limit_ms = None if rules is None else rules[topic].silent_after_ms
         refusal, now_ms = refusals.get(device.client_id), api.broker.core.clock.now_ms()
-        state = _state(device, limit_ms, refusal, now_ms, has_alarm=topic in api.monitor.values.open)
-        found[state].topics.append(topic)
-    elif topic in api.monitor.values.open:
-        found[_ALARM].topics.append(topic)
+        found[_state(topic, device, limit_ms, refusal, now_ms, alarms)].topics.append(topic)
+    elif any(alarms.of(topic)):
+        found[_state_without_device(topic, alarms)].topics.append(topic)
     return found
 
 
@@ -150,21 +163,8 @@ async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     return _Clients(ids, dict(await api.sampler.ask_nodes("summaries", list(absent))), users)
 
 
-def describe_open(alarm: OpenAlarm) -> models.OpenAlarm:
-    """Return an open alarm as the API shows it."""
-    return {
-        "field": alarm.field,
-        "state": alarm.state,
-        "value": alarm.value,
-        "limit": alarm.limit,
-        "since": alarm.since,
-        "unit": alarm.unit,
-        "urgent": alarm.urgent,
-    }
-
-
 def _describe(
-    api: Api, state: str, name: bytes | str, clients: _Clients, refusals: dict[str, Refusal]
+    api: Api, state: str, name: bytes | str, clients: _Clients, refusals: dict[str, Refusal], alarms: RowAlarms
 ) -> models.Device:
     """Return the row of a topic (bytes) or of a client id."""
     known, rules = api.broker.core.devices, api.monitor.devices.rules()
@@ -185,7 +185,9 @@ def _describe(
         "last_ms": None if device is None else device.last_ms,
         "interval_ms": None if device is None else device.interval_ms,
         "silent_after_ms": rules[topic].silent_after_ms if topic and rules is not None else None,
-        "alarms": list(map(describe_open, api.monitor.values.open.get(topic, ()))),
+        "alarms": alarms.on_values(topic),
+        "silence": alarms.silence(topic),
+        "only_changes": feed is not None and api.broker.core.settings.description_of(feed.log.name).only_changes,
         "client": client_id or None,
         "user": publisher or summary.get("user"),
         "online": summary.get("online", False) if client_id else None,
@@ -219,11 +221,11 @@ async def devices(api: Api, request: web.Request) -> web.Response:
     await api.monitor.devices.complete()
     counts: Counter[str] = Counter()
     page: list[tuple[str, bytes | str]] = []
-    refusals = await _last_refusals(api)
+    refusals, alarms = await _last_refusals(api), await RowAlarms.now(api)
     if "topic" in options:
-        found = _row_of(api, options["topic"].encode(errors="surrogateescape"), refusals)
+        found = _row_of(api, options["topic"].encode(errors="surrogateescape"), refusals, alarms)
     else:
-        found = await _find_rows(api, options.get("search", "").casefold(), refusals)
+        found = await _find_rows(api, options.get("search", "").casefold(), refusals, alarms)
     for state, rows in zip(STATES, found, strict=True):
         names: list[bytes | str] = [*rows.topics, *rows.clients]
         counts[state] = len(names)
@@ -235,7 +237,7 @@ async def devices(api: Api, request: web.Request) -> web.Response:
         "total": sum(counts[state] for state in set(wanted)),
         "states": counts,
         "complete": api.monitor.devices.is_complete,
-        "devices": [_describe(api, state, name, clients, refusals) async for state, name in in_turns(page)],
+        "devices": [_describe(api, state, name, clients, refusals, alarms) async for state, name in in_turns(page)],
     }
     return web.json_response(answer)
 

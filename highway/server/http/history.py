@@ -19,7 +19,17 @@ from highway.broker.logs.feed import Feed
 from highway.config.units import parse_duration
 from highway.mqtt.topics import has_wildcard
 from highway.readings.decoding import FIELD_PATTERN, charted_fields
-from highway.readings.reducers import AGGREGATES, INCREASE, Increase, Reducer, Stepped, Steps, Thinned, Unthinned
+from highway.readings.reducers import (
+    AGGREGATES,
+    INCREASE,
+    Increase,
+    Reducer,
+    Stepped,
+    Steps,
+    Thinned,
+    ThinnedChanges,
+    Unthinned,
+)
 from highway.readings.runs import Run
 from highway.readings.selection import NO_END, Period
 from highway.readings.series import Series
@@ -27,6 +37,7 @@ from highway.readings.times import CLOCK_TOLERANCE_MS, zone_named
 
 from .api import Api, topic_filter_in
 from .last_values import RecentSearch, limited
+from .name_order import in_order
 from .openapi import COUNT, FROM, json_of, list_of, operation, query
 from .problems import Problem
 from .records import parse_number
@@ -148,7 +159,8 @@ class _Query:
     def _add(self, topic: bytes, run: Run, description: Description) -> None:
         from_ms, until_ms = self.period
         if run.times[0] < from_ms:
-            (self.series.get(topic) or self._begin_series(topic)).add_earlier(run.within(0, from_ms), description)
+            found = self.series.get(topic) or self._begin_series(topic, description)
+            found.add_earlier(run.within(0, from_ms), description)
             run = run.within(from_ms, NO_END)
         self.undated += run.undated
         present = run.within(0, self._horizon_ms + 1)
@@ -157,7 +169,7 @@ class _Query:
             run = present
         if not run.times:
             return
-        found = self.series.get(topic) or self._begin_series(topic)
+        found = self.series.get(topic) or self._begin_series(topic, description)
         before = len(found.reduced)
         with _finite_sums(topic):
             found.add(run, description)
@@ -169,20 +181,24 @@ class _Query:
         if self._intervals > MAX_INTERVALS or self._topic_bytes > MAX_TOPIC_BYTES:
             raise Problem(422, "too much", f"the answer would have too many points; {_ASK_FOR_LESS}")
 
-    def _begin_series(self, topic: bytes) -> Series:
+    def _begin_series(self, topic: bytes, description: Description) -> Series:
         if len(self.series) >= MAX_SERIES:
             raise Problem(422, "too much", f"more than {MAX_SERIES:,} topics match; use a narrower filter")
         field = self._field or self._default_fields.get(topic)
-        self.series[topic] = Series(self._new_points(), field, self._counts_messages, self._horizon_ms)
+        self.series[topic] = Series(self._new_points(description), field, self._counts_messages, self._horizon_ms)
         self._topic_bytes += len(topic)
         return self.series[topic]
 
-    def _new_points(self) -> Reducer:
+    def _new_points(self, description: Description) -> Reducer:
         if self._aggregate == INCREASE:
             return Increase(Steps(self._step_ms, self._zone))
         if self._aggregate:
             return Stepped(Steps(self._step_ms, self._zone), self._aggregate)
-        return Unthinned() if self._most is None else Thinned(max(1, self._most // 2))
+        if self._most is None:
+            return Unthinned()
+        if description.only_changes:
+            return ThinnedChanges(max(1, self._most // 3))
+        return Thinned(max(1, self._most // 2))
 
 
 @contextmanager
@@ -262,7 +278,7 @@ async def series(api: Api, request: web.Request) -> web.Response:
     asked = _Query(api, request)
     await asked.run()
     parts, turns = [], Turns()
-    async for topic in in_turns(sorted(asked.series)):
+    async for topic in in_turns(await in_order(list(asked.series))):
         found = asked.series[topic]
         members = {
             "topic": topic.decode(),

@@ -140,6 +140,8 @@ async def values(api: Api, request: web.Request) -> web.Response:
         recent = (await search.run(list(api.broker.logs.holding([topic])), {topic})).get(topic)
     if recent is None:
         return web.json_response({"topic": topic.decode(), "field": None, "future": 0, "values": [], "complete": True})
-    found = [describe_value(field, last) for field, last in recent.values.items()]
+    # The described fields keep their order while one of them has no value in the last readings.
+    described = [field.name for field in recent.description.fields if field.name in recent.values]
+    found = [describe_value(name, recent.values[name]) for name in dict.fromkeys([*described, *recent.values])]
     answer = {"topic": topic.decode(), "field": recent.default_field, "future": recent.future, "values": found}
     return web.json_response(answer | {"complete": not recent.is_behind_backlog})

@@ -267,6 +267,15 @@ class OpenAlarm(TypedDict):
     since: int
     unit: str | None
     urgent: bool
+    acknowledged_ms: int | None
+
+
+class Silence(TypedDict):
+    """The open alarm for a silent topic. `since` is the Unix time in ms of its last message."""
+
+    since: int
+    urgent: bool
+    acknowledged_ms: int | None
 
 
 class Alarm(TypedDict):
@@ -331,6 +340,8 @@ class Device(TypedDict):
     interval_ms: int | None
     silent_after_ms: int | None
     alarms: list[OpenAlarm]
+    silence: Silence | None
+    only_changes: bool
     client: str | None
     user: str | None
     online: bool | None
@@ -350,7 +361,7 @@ class Devices(TypedDict):
 
 
 class Sensor(TypedDict):
-    """A topic with its last values. `state` and `alarms` are those of its device.
+    """A topic with its last values. `state`, `alarms` and `silence` are those of its device.
 
     `future` counts the readings left out as dated ahead. A text is cut after 200 characters. With `only_changes`, a
     value holds until the next one.
@@ -361,6 +372,7 @@ class Sensor(TypedDict):
     state: str
     last_ms: int | None
     alarms: list[OpenAlarm]
+    silence: Silence | None
     values: list[LastValue]
     future: int
     only_changes: bool

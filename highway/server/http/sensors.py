@@ -1,11 +1,9 @@
-"""The list of sensors: a row for each topic in the list of devices, with its last values, alarms first.
+"""The list of sensors: a row for each topic that has a device or an open alarm, with its last values, alarms first.
 
 The broker keeps no values, since that would cost time for every message. Each request reads those of its rows from the
 logs, so they are the same after a restart and at every node.
 """
 
-import heapq
-import re
 from collections import defaultdict
 from itertools import islice
 
@@ -17,22 +15,22 @@ from highway.readings.times import CLOCK_TOLERANCE_MS
 
 from . import models
 from .api import Api
-from .devices import describe_open, topics_by_state
+from .devices import topics_by_state
 from .last_values import MAX_SEARCH_S, RecentSearch, describe_value, limited
+from .name_order import in_order
 from .openapi import COUNT, json_of, operation, query
 from .records import parse_number
+from .row_alarms import RowAlarms
 from .turns import in_turns
 
 DEFAULT_ROWS = 50
 MAX_ROWS = 500
 _MAX_OTHER_VALUES = 12  # of a topic without described ones
 _MAX_TEXT_CHARS = 200
-_SORTED_AT_ONCE = 1000  # topics; that takes about two milliseconds
 # A search is thorough until it has done this much work, about a quarter of a second. The unit is a message that it passes.
 _THOROUGH_WORK = 100_000
 _WORK_OF_A_READING = 20
 _HURRIED_READINGS = 2  # the last message of a sensor may be a will, which has no values
-_NUMBER = re.compile(rb"0*([0-9]+)")
 
 
 class _RowSearch(RecentSearch):
@@ -69,41 +67,23 @@ def _values_of(recent: Recent) -> list[models.LastValue]:
     return values
 
 
-def _describe(api: Api, topic: bytes, state: str, recent: Recent | None) -> models.Sensor:
+def _describe(api: Api, topic: bytes, state: str, recent: Recent | None, alarms: RowAlarms) -> models.Sensor:
     device, feed = api.broker.core.devices.topics.get(topic), api.broker.router.route(topic).feed
     return {
         "topic": topic.decode(),
         "log": None if feed is None else feed.log.name,
         "state": state,
         "last_ms": None if device is None else device.last_ms,
-        "alarms": list(map(describe_open, api.monitor.values.open.get(topic, ()))),
+        "alarms": alarms.on_values(topic),
+        "silence": alarms.silence(topic),
         "values": [] if recent is None else _values_of(recent),
         "future": 0 if recent is None else recent.future,
         "only_changes": feed is not None and api.broker.core.settings.description_of(feed.log.name).only_changes,
     }
 
 
-def _with_length(number: re.Match[bytes]) -> bytes:
-    digits = number[1]
-    return b"%03d%b" % (len(digits), digits)
-
-
-def _sort_key(topic: bytes) -> tuple[bytes, bytes]:
-    """Compare numbers by their values, so that rack2 comes before rack10."""
-    return _NUMBER.sub(_with_length, topic), topic
-
-
-async def _by_name(topics: list[bytes], start: int, stop: int) -> list[bytes]:
-    """Return a part of the sorted topics, and let live messages pass meanwhile."""
-    starts = range(0, len(topics), _SORTED_AT_ONCE)
-    parts = [sorted(map(_sort_key, topics[at : at + _SORTED_AT_ONCE])) async for at in in_turns(starts)]
-    first = islice(heapq.merge(*parts), stop)
-    return [topic async for _, topic in in_turns(first)][start:]
-
-
-async def _by_urgency(api: Api, by_state: dict[str, list[bytes]]) -> list[tuple[str, list[bytes]]]:
+async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> list[tuple[str, list[bytes]]]:
     """Return groups of topics, each with its state. Wrong values come first, or an outage could hide a warm freezer."""
-    alarms = api.monitor.values.open
     with_alarm, others = [("alarm", by_state["alarm"])], []
     for state in ("silent", "overdue"):  # these hide the state `alarm`
         with_alarm.append((state, [topic async for topic in in_turns(by_state[state]) if topic in alarms]))
@@ -124,17 +104,20 @@ async def sensors(api: Api, request: web.Request) -> web.Response:
     limit = min(parse_number(request.query.get("limit", str(DEFAULT_ROWS)), "limit"), MAX_ROWS)
     skip = parse_number(request.query.get("skip", "0"), "skip")
     await api.monitor.devices.complete()
-    by_state = await topics_by_state(api, request.query.get("search", "").casefold())
+    alarms = await RowAlarms.now(api)
+    by_state = await topics_by_state(api, request.query.get("search", "").casefold(), alarms)
     page: dict[bytes, str] = {}
-    for state, topics in await _by_urgency(api, by_state):
+    for state, topics in await _by_urgency(by_state, alarms.with_wrong_value):
         if skip < len(topics) and len(page) < limit:
-            page |= dict.fromkeys(await _by_name(topics, skip, skip + limit - len(page)), state)
+            page |= dict.fromkeys(await in_order(topics, skip, skip + limit - len(page)), state)
         skip = max(0, skip - len(topics))
     readings = await _last_readings(api, request, list(page))
     answer: models.Sensors = {
         "total": sum(map(len, by_state.values())),
         "states": {state: len(topics) for state, topics in by_state.items()},
         "complete": api.monitor.devices.is_complete,
-        "sensors": [_describe(api, topic, state, readings.get(topic)) async for topic, state in in_turns(page.items())],
+        "sensors": [
+            _describe(api, topic, state, readings.get(topic), alarms) async for topic, state in in_turns(page.items())
+        ],
     }
     return web.json_response(answer)

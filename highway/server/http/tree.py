@@ -7,7 +7,7 @@ request, task and table are gone.
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -25,14 +25,16 @@ from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.storage import RecordBatch, pick
 
 from .api import Api
+from .name_order import order_key, sortable, topic_of
 from .openapi import COUNT, json_of, operation, query
 from .records import PREVIEW_BYTES, parse_number, preview_members
 from .turns import in_turns
 
-# 400 B each. Further topics are left out.
+# 500 B each. Further topics are left out.
 MAX_TOPICS = 250_000
 _PART = 1000  # inserting into one list of all topics would take 30 µs
 _AFTER_SLASH = b"0"  # the character after "/"
+_AFTER_TOPIC = b"\1"  # the character after the one that ends the key in an entry
 
 
 class TopicTable:
@@ -46,8 +48,8 @@ class TopicTable:
         # Commit time in ms, offset, log, size of the payload, and its start. The first two have the order of the
         # messages. The garbage collector needs 30 ms for 100,000 objects, but skips plain tuples of such values.
         self._latest: dict[bytes, tuple[int, int, str, int, bytes]] = {}
-        self._parts: list[list[bytes]] = [[]]  # all topics in order
-        self._starts = [b""]  # each part has the topics from its start on, and before the next start
+        self._parts: list[list[bytes]] = [[]]  # all topics in order, as entries that `sortable` has made
+        self._starts = [b""]  # each part has the entries from its start on, and before the next start
 
     def __len__(self) -> int:
         return len(self._latest)
@@ -69,25 +71,30 @@ class TopicTable:
         self._latest[topic] = commit_ms, offset, log, len(payload), payload[:PREVIEW_BYTES]
 
     def _insert(self, topic: bytes) -> None:
-        index, place = self._find(topic)
+        entry = sortable(topic)
+        index, place = self._find(entry)
         part = self._parts[index]
-        part.insert(place, topic)
+        part.insert(place, entry)
         if len(part) > 2 * _PART:
             self._parts[index : index + 1] = part[:_PART], part[_PART:]
             self._starts.insert(index + 1, part[_PART])
 
-    def _find(self, name: bytes) -> tuple[int, int]:
-        """Return the part in which a name belongs, and its place there."""
-        index = bisect_right(self._starts, name) - 1
-        return index, bisect_left(self._parts[index], name)
+    def _find(self, key: bytes) -> tuple[int, int]:
+        """Return the part in which a key or an entry belongs, and its place there."""
+        index = bisect_right(self._starts, key) - 1
+        return index, bisect_left(self._parts[index], key)
 
-    def _count_before(self, name: bytes) -> int:
-        index, place = self._find(name)
+    def _count_before(self, key: bytes) -> int:
+        index, place = self._find(key)
         return sum(map(len, self._parts[:index])) + place
 
-    def next(self, name: bytes, count: int = 1) -> list[bytes]:
-        """Return up to `count` topics from a name on."""
-        index, place = self._find(name)
+    def since(self, name: bytes) -> Iterator[bytes]:
+        """Return the present topics from a name on."""
+        return map(topic_of, self._entries(order_key(name), len(self)))
+
+    def _entries(self, key: bytes, count: int) -> list[bytes]:
+        """Return up to `count` entries from a key on."""
+        index, place = self._find(key)
         found = self._parts[index][place : place + count]
         for part in self._parts[index + 1 :]:
             if len(found) >= count:
@@ -97,7 +104,8 @@ class TopicTable:
 
     def row(self, path: bytes) -> dict[str, Any]:
         """Describe a topic with its newest message, or a level that has topics below it, for the API."""
-        below = self._count_before(path + _AFTER_SLASH) - self._count_before(path + b"/")
+        key = order_key(path)
+        below = self._count_before(key + _AFTER_SLASH) - self._count_before(key + b"/")
         row: dict[str, Any] = {"path": path.decode(), "topics": below}
         stored = self._latest.get(path)
         if stored is not None:
@@ -112,16 +120,16 @@ class TopicTable:
     def below(self, parent: bytes | None, page: bytes | None, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Return the next levels below a parent, or the first levels of all topics; and where the next page begins."""
         prefix = b"" if parent is None else parent + b"/"
-        at, found = prefix if page is None else page, list[dict[str, Any]]()
-        while (names := self.next(at)) and names[0].startswith(prefix):
+        at, found = order_key(prefix if page is None else page), list[dict[str, Any]]()
+        while (entries := self._entries(at, 1)) and (name := topic_of(entries[0])).startswith(prefix):
             if len(found) == limit:
-                return found, at
-            level, slash, _ = names[0][len(prefix) :].partition(b"/")
+                return found, name
+            level, slash, _ = name[len(prefix) :].partition(b"/")
             path = prefix + level
             # "a-b" stands between "a" and "a/b", and the second must not show "a" again.
             if not slash or path not in self._latest:
                 found.append(self.row(path))
-            at = path + (_AFTER_SLASH if slash else b"\0")
+            at = order_key(path) + (_AFTER_SLASH if slash else _AFTER_TOPIC)
         return found, None
 
 
@@ -238,7 +246,7 @@ async def _running(api: Api) -> _Reader:
 async def _search(table: TopicTable, text: bytes, page: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
     """Return the next topics that contain a text in lower case, and where the next page begins."""
     found: list[dict[str, Any]] = []
-    async for name in in_turns(table.next(page, len(table))):
+    async for name in in_turns(table.since(page)):
         if text in name.lower():
             if len(found) == limit:
                 return found, name

@@ -49,6 +49,17 @@ def test_levels_are_listed_once_whatever_sorts_between_them() -> None:
     assert all_below(table, b"none", 100) == []
 
 
+def test_numbers_are_in_their_order_on_every_level_and_page() -> None:
+    levels = ["rack", "rack0", "rack2", "rack2b", "rack02", "rack10", "rack" + "9" * 30, "racks"]
+    topics = [f"{level}/{number}".encode() for level in levels for number in (9, 10)]
+    table = TopicTable(lambda commit_ms: commit_ms)
+    add_all(table, 0, [*reversed(topics), b"rack2"])
+    for limit in (1, 3, 100):
+        assert [(path, count) for path, _, count in all_below(table, None, limit)] == [(level, 2) for level in levels]
+        assert [path for path, _, _ in all_below(table, b"rack2", limit)] == ["rack2/9", "rack2/10"]
+    assert list(table.since(b"rack10/10")) == topics[-5:]
+
+
 def test_the_newest_message_stays_in_whatever_order_the_log_is_read() -> None:
     chosen = random.Random(1)
     topics = [b"plant/%d/%d" % (chosen.randrange(50), chosen.randrange(200)) for _ in range(30_000)]

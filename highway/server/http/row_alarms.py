@@ -1,0 +1,63 @@
+"""The open alarms of the rows of devices and sensors, those that gateways have raised included."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from highway.alarms.alarm import SILENT, Alarm
+
+from . import models
+from .api import Api
+
+
+class RowAlarms:
+    """What one request knows of the open alarms. Only those of the rows that it shows are looked at one by one."""
+
+    def __init__(self, api: Api, of_gateways: dict[bytes, list[Alarm]]) -> None:
+        self._board = api.monitor.board
+        self._of_gateways = of_gateways
+        wrong_elsewhere = (topic for topic, alarms in of_gateways.items() if any(one.field for one in alarms))
+        self.with_wrong_value = {*api.monitor.values.open, *wrong_elsewhere}  # or with a missing one
+        self.silent_elsewhere = {topic for topic, alarms in of_gateways.items() if not all(one.field for one in alarms)}
+
+    @classmethod
+    async def now(cls, api: Api) -> "RowAlarms":
+        """Return the alarms, once the new messages of gateways are read. The list of devices tells their prefixes."""
+        gateways = api.monitor.board.gateways
+        await gateways.catch_up(api.broker.core.devices.topics)
+        of_gateways: defaultdict[bytes, list[Alarm]] = defaultdict(list)
+        async for alarm in gateways.open(b"#"):
+            of_gateways[alarm.sensor].append(alarm)
+        return cls(api, dict(of_gateways))
+
+    def topics(self) -> list[bytes]:
+        """Return all topics that have an open alarm."""
+        return list(dict.fromkeys([*self._board.own_sensors(), *self._of_gateways]))
+
+    def of(self, topic: bytes) -> Iterator[Alarm]:
+        yield from self._board.own(topic)
+        yield from self._of_gateways.get(topic, ())
+
+    def on_values(self, topic: bytes) -> list[models.OpenAlarm]:
+        """Return the alarms on the values of a topic, as the API shows them."""
+        return [
+            {
+                "field": alarm.field,
+                "state": alarm.state,
+                "value": alarm.value,
+                "limit": alarm.limit,
+                "since": alarm.since_ms,
+                "unit": alarm.unit,
+                "urgent": alarm.urgent,
+                "acknowledged_ms": self._board.acknowledgements.time_of(alarm),
+            }
+            for alarm in self.of(topic)
+            if alarm.state != SILENT
+        ]
+
+    def silence(self, topic: bytes) -> models.Silence | None:
+        """Return the alarm for the silence of a topic, as the API shows it."""
+        alarm = next((alarm for alarm in self.of(topic) if alarm.state == SILENT), None)
+        if alarm is None:
+            return None
+        acknowledged_ms = self._board.acknowledgements.time_of(alarm)
+        return {"since": alarm.since_ms, "urgent": alarm.urgent, "acknowledged_ms": acknowledged_ms}
