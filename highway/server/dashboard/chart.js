@@ -3,12 +3,14 @@
 
 import { color, h, show } from "./dom.js";
 import { day, rate, tickLabels, time } from "./format.js";
+import { drawBands, drawLimits } from "./marks.js";
 
 const FONT = "12px system-ui, sans-serif";
 const DIGIT_PX = 7.5;
 const DATE = "{YYYY}-{MM}-{DD}";
 const MAX_DOTS = 200; // more would hide the line
 const NULL_EXPAND = 2; // for uPlot.join: an outage includes the times of the other lines within it
+const LIMIT_ROOM = 0.15; // of the range of the values, at each end, for the label of a limit
 const MIN_DRAG_PX = 8; // less is a click
 
 // For uPlot: [seconds between two labels, label, what to add in a new year, month, day, hour, minute, second, mode].
@@ -21,13 +23,14 @@ function timeLabels(withDates) {
 // The lines share one list of times. A line has `undefined` at the times of the others, and `null` in an outage.
 const isPoint = (value) => typeof value === "number";
 
-// The index of a line's point that is nearest to a time, searched from the index `near`.
-function nearestPoint({ data }, line, near, at) {
+// The index of a line's point that is nearest to a time, searched from the index `near`. If its values hold, the one in force.
+function nearestPoint({ data }, line, near, at, holds) {
   const [times, values] = [data[0], data[line]];
   let [before, after] = [near, near];
-  while (before >= 0 && !isPoint(values[before])) before -= 1;
+  while (before >= 0 && (!isPoint(values[before]) || (holds && times[before] > at))) before -= 1;
   while (after < times.length && !isPoint(values[after])) after += 1;
   if (before < 0) return after < times.length ? after : null;
+  if (holds) return before;
   return after < times.length && times[after] - at < at - times[before] ? after : before;
 }
 
@@ -70,12 +73,20 @@ function zoom(onZoom) {
   return { hooks: { setSelect } };
 }
 
+// The range of the axis of readings, which has the limits too.
+function valueRange(min, max, limits) {
+  const values = [min, max, ...limits.map(({ value }) => value)].filter(isPoint);
+  return values.length ? uPlot.rangeNum(Math.min(...values), Math.max(...values), limits.length ? LIMIT_ROOM : 0.1, true) : [null, null];
+}
+
 export class Chart {
   // A line for each of `colors`. With `seconds` it shows a rate over at most that time, otherwise readings with their dates.
-  // `onZoom` gets the first and the last second that the pointer was dragged over.
-  constructor(box, { colors, seconds = 0, format = rate, onZoom = null }) {
+  // `onZoom` gets the first and the last second that the pointer was dragged over. `holds` tells for each line whether
+  // it is drawn as steps. `limits` are those of `drawLimits`.
+  constructor(box, { colors, seconds = 0, format = rate, onZoom = null, holds = [], limits = [] }) {
     this.box = box;
-    this.settings = { colors, seconds, format, onZoom };
+    this.settings = { colors, seconds, format, onZoom, holds, limits };
+    this.bands = [];
     this.data = [[], ...colors.map(() => [])];
     this.build = this.build.bind(this);
     this.sizes = new ResizeObserver(() => this.plot && this.plot.setSize(this.size()));
@@ -91,7 +102,7 @@ export class Chart {
 
   build() {
     if (this.plot) this.plot.destroy();
-    const { colors, seconds, format, onZoom } = this.settings;
+    const { colors, seconds, format, onZoom, holds, limits } = this.settings;
     const axis = { stroke: color("muted"), font: FONT, ticks: { show: false } };
     const grid = { stroke: color("line"), width: 1 };
     const x = {
@@ -101,18 +112,20 @@ export class Chart {
         return this.range ?? [Math.max(last - seconds, Math.min(first, last - 60)), last];
       },
     };
-    const y = seconds ? { range: (_, __, max) => [0, max * 1.12 || 1] } : {};
+    const y = { range: (_, min, max) => (seconds ? [0, max * 1.12 || 1] : valueRange(min, max, limits)) };
     const labelWidth = (_, labels) => Math.max(52, ...(labels ?? []).map((label) => 12 + DIGIT_PX * label.length));
-    const lines = colors.map(color).map((stroke) => ({
+    const lines = colors.map(color).map((stroke, line) => ({
       stroke,
+      ...(holds[line] ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}),
       width: 1.75,
       fill: seconds ? `${stroke}22` : undefined,
-      points: { show: false, filter: seconds ? undefined : dots, size: 4, fill: stroke },
+      points: { show: false, filter: seconds || holds[line] ? undefined : dots, size: 4, fill: stroke },
     }));
+    const pointAt = (plot, line, near, at) => nearestPoint(plot, line, near, at, holds[line - 1]);
     const options = {
       ...this.size(),
       padding: [8, seconds ? 30 : 36, 0, 0], // half of the widest time label fits on the right
-      cursor: { y: false, drag: { setScale: false, x: Boolean(onZoom) }, points: { size: 7 }, dataIdx: nearestPoint },
+      cursor: { y: false, drag: { setScale: false, x: Boolean(onZoom) }, points: { size: 7 }, dataIdx: pointAt },
       legend: { show: false },
       scales: { x, y },
       axes: [
@@ -120,6 +133,7 @@ export class Chart {
         { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits) },
       ],
       series: [{}, ...lines],
+      hooks: { drawClear: [(plot) => drawBands(plot, this.bands)], draw: [(plot) => drawLimits(plot, limits)] },
       plugins: [tip(colors, (at, value) => `${seconds ? time(at * 1000).slice(0, 8) : day(Math.round(at * 1000))}   ${format(value)}`), ...(onZoom ? [zoom(onZoom)] : [])],
     };
     this.plot = new uPlot(options, this.data, this.box);
@@ -130,6 +144,13 @@ export class Chart {
     this.range = range;
     this.data = lines.length > 1 ? uPlot.join(lines, lines.map(() => [0, NULL_EXPAND])) : lines[0];
     this.plot.setData(this.data);
+  }
+
+  // `bands` are those of `drawBands`.
+  setBands(bands) {
+    if (!bands.length && !this.bands.length) return;
+    this.bands = bands;
+    this.plot.redraw(false);
   }
 
   close() {

@@ -5,7 +5,7 @@ import { h, put, show, showChanged } from "./dom.js";
 import { ago, day, number, span } from "./format.js";
 import { Guard, checkRights } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
-import { PILLS, alarmLine, stateCounts } from "./states.js";
+import { PILLS, alarmText, stateCounts } from "./states.js";
 
 const ROWS = 50;
 const REFRESH_MS = 5000;
@@ -99,7 +99,7 @@ export class DevicesPage {
     const ban = h("button", { type: "button", hidden: !client }, "Ban");
     show(actions, h("div", { class: "group" }, ban, forget));
     const set = (device) => {
-      showChanged(alarms, device.alarms.map(alarmLine));
+      showChanged(alarms, device.alarms.map((alarm) => h("div", { class: "alarmed" }, alarmText(alarm))));
       put(pill, device.state);
       pill.className = `pill ${PILLS[device.state]}`;
       put(last, device.last_ms === null ? "–" : ago(device.last_ms));

@@ -5,18 +5,24 @@ import { request } from "./api.js";
 import { download, parseExactly, toCsv } from "./csv.js";
 import { choose, h, put, show } from "./dom.js";
 import { number } from "./format.js";
+import { showsReadings, withHeldValues } from "./held.js";
 import { POINTS, Panels, labelled } from "./panels.js";
+import { AlarmList, alarmsDuring } from "./past.js";
 import { DEFAULT_FROM, PeriodControls, between } from "./period.js";
 import { Refresher } from "./refresher.js";
 import { MAX_SERIES, SeriesControls } from "./series.js";
 
 const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"]];
-const AGGREGATES = ["mean", "min", "max", "sum", "count", "last"];
+const AGGREGATES = ["mean", "min", "max", "sum", "count", "last", "increase"];
+const WITHOUT_LIMITS = ["sum", "count", "increase"]; // these are no values of the field
+const GATEWAY_TIMEOUT = 504; // a proxy has given up before the broker, whose advice is then lost
+const READ_LESS = "The query took too long for a proxy. Give the topic entry `history`, or choose a shorter range.";
 const IDLE_MS = 30_000; // between two refreshes without a message on the page's topic
 const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 const isTime = (position) => /^@|^\d+[smhd]$/.test(position); // and not an offset or a number of messages
 const counted = (count, what) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
+const complaint = ({ status, message }) => (status === GATEWAY_TIMEOUT ? READ_LESS : message);
 const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
 
 // What an answer has and what it leaves out, a sentence for each series.
@@ -31,9 +37,16 @@ function describe({ undated, future, series }, asked, isNamed, hasEnd) {
 }
 
 // A count has no unit, and the last reading isn't what a step shows.
-function seriesOf(answers, { step, aggregate }) {
+function seriesOf(answers, view) {
   const found = answers.flatMap((answer) => answer.series);
-  return step ? found.map((one) => ({ ...one, last: null, unit: aggregate === "count" ? null : one.unit })) : found;
+  if (!view.step) return found;
+  return found.map((one) => ({
+    ...one,
+    last: null,
+    unit: view.aggregate === "count" ? null : one.unit,
+    limits: WITHOUT_LIMITS.includes(view.aggregate) ? {} : one.limits,
+    only_changes: one.only_changes && showsReadings(view),
+  }));
 }
 
 // [first, last] ms: the period that was asked for, or without a start in time that of the points. null if there is neither.
@@ -42,7 +55,8 @@ function rangeOf(answers, series, view) {
   const [{ from_ms: from = null, until_ms: until } = {}] = answers;
   if (from === null && !times.length) return null;
   const first = Math.min(from ?? Infinity, ...times); // a step may begin before the start
-  const hasEnd = from !== null || isTime(view.until);
+  const holdsUntilNow = !view.until && series.some((one) => one.only_changes);
+  const hasEnd = from !== null || isTime(view.until) || holdsUntilNow;
   const last = Math.max(hasEnd ? until : -Infinity, ...times);
   return last > first ? [first, last] : [first - 1000, first + 1000];
 }
@@ -57,18 +71,21 @@ export class HistoryCard {
     const fail = (text) => put(this.problem, text);
     this.period = new PeriodControls((settings, replaces) => this.change(settings, replaces), fail);
     this.series = new SeriesControls((series) => this.change({ series }), fail);
-    this.panels = new Panels((first, last) => this.change(between(first, last)));
+    const zoom = (first, last) => this.change(between(first, last));
+    this.panels = new Panels(zoom);
+    this.alarms = new AlarmList(zoom);
+    this.loading = h("div", { class: "loading", id: "loading", role: "status" });
     this.step = h("select", { id: "step", onchange: () => this.changeSteps() }, STEPS.map(([value, label]) => h("option", { value }, label)));
     this.aggregate = h("select", { id: "aggregate", onchange: () => this.changeSteps() }, AGGREGATES.map((value) => h("option", { value }, value)));
     this.problem = h("p", { class: "problem", id: "plot-problem", role: "alert" });
     this.note = h("div", { class: "note", id: "plot-note" });
     this.element = h("section", { class: "card history", "aria-label": "Chart" },
-      this.period.element, this.problem, this.panels.element, this.note,
+      this.period.element, this.problem, this.loading, this.panels.element, this.note, this.alarms.element,
       h("div", { class: "below" },
         h("div", {}, h("h2", {}, "Series"), this.series.element),
         h("div", { class: "controls" },
           h("label", {}, "Step", this.step), h("label", {}, "Of each step", this.aggregate),
-          h("button", { type: "button", onclick: () => this.save() }, "Download CSV"))));
+          h("button", { type: "button", onclick: (event) => this.save(event.target) }, "Download CSV"))));
     this.followAddress();
   }
 
@@ -107,7 +124,7 @@ export class HistoryCard {
     this.aggregate.parentElement.hidden = !view.step;
     this.element.hidden = !view.series[0].topic;
     put(this.problem, "");
-    this.element.ariaBusy = "true";
+    this.setBusy(true);
     if (this.element.hidden) this.refresher.stop();
     else this.refresher.now();
   }
@@ -128,27 +145,55 @@ export class HistoryCard {
     }
   }
 
-  async ask({ topic, field }, points, signal) {
+  queryFor(points) {
     const { from, until, step, aggregate, time_zone: zone } = this.view;
     const steps = step ? { step, aggregate, time_zone: zone || OWN_ZONE } : { points };
-    const query = Object.entries({ topic, field, from: from || DEFAULT_FROM, until, ...steps }).filter(([, value]) => value);
+    return { from: from || DEFAULT_FROM, until, ...steps };
+  }
+
+  async ask({ topic, field }, parameters, signal) {
+    const query = Object.entries({ topic, field, ...parameters }).filter(([, value]) => value);
     return (await request(`series?${new URLSearchParams(query)}`, { signal })).text();
   }
 
   async load(signal) {
     const asked = this.view.series;
-    const results = await Promise.allSettled(asked.map(async (one) => JSON.parse(await this.ask(one, POINTS, signal))));
+    const results = await Promise.allSettled(asked.map((one) => this.loadSeries(one, signal)));
     if (signal.aborted) return;
     const answers = results.map(({ value }) => value);
-    const errors = results.filter(({ reason }) => reason).map(({ reason }) => reason.message);
+    const errors = results.filter(({ reason }) => reason).map(({ reason }) => complaint(reason));
     if (answers.some((answer) => answer && answer.from_ms >= answer.until_ms)) errors.push("The start must be before the end. Change one of them.");
     // A refresh only replaces its own complaint, not one about what was typed.
     if (errors.length || this.hasFailed) put(this.problem, [...new Set(errors)].join(" "));
     this.hasFailed = errors.length > 0;
     answers.forEach((answer, at) => this.learnFields(answer?.series ?? [], at));
-    this.draw(answers);
-    this.element.ariaBusy = "false";
+    const range = this.draw(answers);
+    this.setBusy(false);
     this.onSeries(asked);
+    await this.loadAlarms(answers.some(Boolean) ? asked : [], range, signal);
+  }
+
+  async loadSeries(asked, signal) {
+    const answer = JSON.parse(await this.ask(asked, this.queryFor(POINTS), signal));
+    if (!showsReadings(this.view)) return answer;
+    const ask = async (query) => JSON.parse(await this.ask(asked, query, signal));
+    // If the search before the range takes too long, the line begins with the first change within it.
+    return { ...answer, series: await withHeldValues(answer, ask).catch(() => answer.series) };
+  }
+
+  async loadAlarms(series, range, signal) {
+    try {
+      const found = await alarmsDuring(series.map(({ topic }) => topic), range, signal);
+      this.panels.setAlarms(found.alarms);
+      this.alarms.set(found, this.pageTopic);
+    } catch (error) {
+      if (!signal.aborted) this.alarms.fail(error);
+    }
+  }
+
+  setBusy(isBusy) {
+    this.element.ariaBusy = String(isBusy);
+    show(this.loading, isBusy && h("span", {}, "Loading\u2026"));
   }
 
   // A default field becomes part of the view, so that the next address names it.
@@ -160,6 +205,7 @@ export class HistoryCard {
     this.series.setFields(at, found.flatMap(({ fields }) => fields), asked.field);
   }
 
+  // Returns the range that is shown.
   draw(answers) {
     const { view } = this;
     const good = answers.filter(Boolean);
@@ -176,20 +222,27 @@ export class HistoryCard {
       notes.push(`The ${view.aggregate || "mean"} of each ${view.step}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the readings within the range." : ""}`);
     }
     show(this.note, notes.map((text) => h("div", {}, text)));
+    return range;
   }
 
   // The file has every reading or step of the view, also those that the chart has no room for.
-  async save() {
+  async save(button) {
     const { view } = this;
+    const label = button.textContent;
+    if (this.isSaving) return;
+    this.isSaving = true;
+    put(button, "Loading\u2026");
     put(this.problem, "");
     try {
-      const texts = await Promise.all(view.series.map((one) => this.ask(one, "all", this.closing.signal)));
+      const texts = await Promise.all(view.series.map((one) => this.ask(one, this.queryFor("all"), this.closing.signal)));
       const series = seriesOf(texts.map(parseExactly), view);
       if (!series.some(({ points }) => points.length)) throw new Error("Download CSV needs readings. Choose a range that has some.");
       download(view.series[0].topic, toCsv(series, view.step ? view.aggregate || "mean" : "value", view.time_zone || OWN_ZONE));
     } catch (error) {
-      put(this.problem, error.message);
+      put(this.problem, complaint(error));
     }
+    put(button, label);
+    this.isSaving = false;
   }
 
   close() {

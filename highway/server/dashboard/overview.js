@@ -1,23 +1,19 @@
 // The overview: what needs attention, seven numbers, two charts, the logs and their subscribers.
 
 import { Chart } from "./chart.js";
-import { h, put, show, svg } from "./dom.js";
+import { h, put, show, showChanged, svg } from "./dom.js";
 import { frequency, number, short, size, sizeText, span } from "./format.js";
 
 const WINDOW_S = 3600;
 const SPARK = 60; // samples of a log's rate
 const BUSY = 10; // messages in the last second from which that second tells the rate
 const MAX_BARS = 40;
-const KINDS = {
-  "read-only": "Read-only", disk: "Disk", damaged: "Damaged", reload: "Reload", certificate: "Certificate",
-  bridge: "Bridge", missed: "Missed", stuck: "Stuck", behind: "Behind", unreadable: "Unreadable", silent: "Silent",
-  alarm: "Alarm", unchecked: "Unchecked", backup: "Backup",
-};
+const TITLES = { task: "Failed task", stopped: "Log stopped" }; // where the word of a kind says too little
 const PAGES = { silent: "#/devices", alarm: "#/sensors" }; // with the details of a kind
 
 export function attentionItem(item) {
   return h("li", { class: item.level, "data-kind": item.kind },
-    h("b", {}, KINDS[item.kind] || item.kind),
+    h("b", {}, TITLES[item.kind] ?? item.kind[0].toUpperCase() + item.kind.slice(1)),
     item.kind in PAGES ? h("a", { href: PAGES[item.kind] }, item.text) : h("span", {}, item.text),
     item.when_ms ? h("span", { class: "when" }, `${span(Math.max(0, (Date.now() - item.when_ms) / 1000))} ago`) : null);
 }
@@ -111,7 +107,7 @@ export class Overview {
 
   update({ samples, latest, state, rates: logRates }) {
     const items = state.attention.map(attentionItem);
-    show(this.attention, items.length
+    showChanged(this.attention, items.length
       ? h("ul", { class: "attention" }, items)
       : h("div", { class: "calm" }, "Nothing needs attention"));
     const rates = {};

@@ -4,7 +4,7 @@ import { choose, h } from "./dom.js";
 import { day } from "./format.js";
 
 export const DEFAULT_FROM = "-100";
-const RANGES = [[DEFAULT_FROM, "last 100"], ["1h", "1 hour"], ["1d", "1 day"], ["7d", "7 days"], ["30d", "30 days"], ["earliest", "all"]];
+const RANGES = [[DEFAULT_FROM, "last 100"], ["1h", "1 hour"], ["1d", "1 day"], ["7d", "7 days"], ["30d", "30 days"], ["365d", "1 year"], ["earliest", "all"]];
 const CUSTOM = "custom";
 const MIN_SPAN_MS = 10;
 const LAST_MS = Date.UTC(2200, 0, 1); // no reading is dated later

@@ -1,10 +1,11 @@
 // The top of a sensor's page: its state, and the last value of each field.
 
+import { AlarmDesk, OpenAlarms } from "./alarms.js";
 import { request } from "./api.js";
-import { h, put, show, showChanged } from "./dom.js";
+import { h, put, show } from "./dom.js";
 import { ago, day, fieldName, number, span, valueText } from "./format.js";
 import { Refresher } from "./refresher.js";
-import { PILLS, alarmLine } from "./states.js";
+import { pillOf } from "./states.js";
 
 const IDLE_MS = 10_000; // a sensor goes silent without a message
 const TILE_CHARS = 9; // a longer value gets the room of two
@@ -22,12 +23,15 @@ export class SensorCard {
     this.most = FIRST_VALUES;
     this.pill = h("span", { id: "sensor-state", hidden: true });
     this.about = h("p", { class: "note", id: "sensor-about" });
-    this.alarmLines = h("div", { class: "notes", id: "sensor-alarms" });
+    const notes = h("div", { class: "notes", id: "sensor-alarms" });
+    this.desk = new AlarmDesk(notes, () => this.refresher.now(), topic);
+    this.open = new OpenAlarms(this.desk, topic, true);
+    notes.append(this.open.element);
     this.problem = h("p", { class: "problem", role: "alert" });
     this.list = h("div", { class: "values", id: "values" });
     this.more = h("button", { type: "button", hidden: true, onclick: () => { this.most = Infinity; this.showValues(); } });
     this.element = h("section", { class: "card sensor" },
-      h("div", { class: "head" }, h("h1", { class: "mono" }, topic), this.pill), this.about, this.alarmLines, this.problem, this.list, this.more);
+      h("div", { class: "head" }, h("h1", { class: "mono" }, topic), this.pill), this.about, this.desk.element, this.problem, this.list, this.more);
     this.refresher = new Refresher((signal) => this.load(signal), () => IDLE_MS);
     this.refresher.now();
   }
@@ -43,30 +47,33 @@ export class SensorCard {
 
   async load(signal) {
     const ask = async (path) => (await request(`${path}?${new URLSearchParams({ topic: this.topic })}`, { signal })).json();
+    this.desk.refresh();
     try {
       const [{ values, future, complete }, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
       this.values = values;
       this.alarms = device?.alarms ?? [];
-      showChanged(this.alarmLines, this.alarms.map(alarmLine));
+      this.open.set(device ?? { alarms: [] });
       this.showValues();
       this.showState(device, future, complete);
       put(this.problem, "");
     } catch (error) {
-      if (!signal.aborted) put(this.problem, error.message);
+      if (!signal.aborted) put(this.problem, `These values are not up to date: ${error.message}`);
     }
+    this.element.classList.toggle("outdated", Boolean(this.problem.textContent));
   }
 
   showState(device, future, complete) {
     this.pill.hidden = !device;
-    this.pill.className = `pill ${PILLS[device?.state] ?? ""}`;
+    Object.assign(this.pill, pillOf(device ?? {}, this.values));
     put(this.pill, device?.state ?? "");
     const facts = device ? [
-      `Last message ${ago(device.last_ms)}`,
+      device.last_ms === null ? "No sign of life is known" : `Last message ${ago(device.last_ms)}`,
       device.interval_ms && `usually every ${span(device.interval_ms / 1000)}`,
       device.silent_after_ms && `silent after ${span(device.silent_after_ms / 1000)}`,
       device.client && `client ${device.client} is ${device.online ? "online" : "offline"}`,
       device.refusal && `refused ${ago(device.refusal.when_ms)}: ${device.refusal.reason}`,
     ] : [this.values.length ? "Not in the list of devices" : "No message on this topic yet"];
+    if (this.pill.title && this.values.length) facts.push("its last messages have no fresh, valid value");
     if (future) facts.push(`${number(future)} dated in the future and left out: check the sensor's clock`);
     if (!complete) facts.push("its last messages arrived late: the chart may have newer values");
     put(this.about, facts.filter(Boolean).join(" \u00b7 "));

@@ -1,11 +1,12 @@
 // The page of all sensors: a row for each topic with its state and its last values, alarms first.
 
 import { currentAddress, topicAddress } from "./address.js";
+import { AlarmDesk, OpenAlarms } from "./alarms.js";
 import { request } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
 import { ago, day, fieldName, number, valueText } from "./format.js";
 import { Refresher } from "./refresher.js";
-import { PILLS, alarmLine, stateCounts } from "./states.js";
+import { pillOf, stateCounts } from "./states.js";
 
 const ROWS = 50;
 const REFRESH_MS = 3000;
@@ -13,32 +14,34 @@ const TYPING_MS = 200;
 const OLDER_MS = 60_000; // a value that is so much older than the newest one of its row shows its own age
 
 function valueOf(value, newestMs, alarms) {
-  const hasAlarm = alarms.some(({ field }) => field === value.field);
-  return h("div", { class: hasAlarm ? "alarmed" : null, "data-field": value.field, title: `${value.text}\n${day(value.time)}` },
-    h("small", { class: "muted" }, fieldName(value.field), value.time < newestMs - OLDER_MS ? ` \u00b7 ${ago(value.time)}` : null),
+  const own = alarms.filter(({ field }) => field === value.field);
+  const isOld = value.time < newestMs - OLDER_MS || own.some(({ state }) => state === "missing");
+  return h("div", { class: own.length ? "alarmed" : isOld && "old", "data-field": value.field, title: `${value.text}\n${day(value.time)}` },
+    h("small", { class: "muted" }, fieldName(value.field), isOld ? ` \u00b7 ${ago(value.time)}` : null),
     h("span", { class: value.number === null ? "reading words" : "reading" }, h("b", {}, valueText(value)), " ", h("small", {}, value.unit)));
 }
 
 class Row {
-  constructor(topic) {
+  constructor(topic, desk) {
     this.link = h("a", { class: "mono" }, topic);
-    this.notes = h("div", { class: "notes" });
+    this.alarms = new OpenAlarms(desk, topic);
+    this.future = h("div", { class: "muted" });
     this.pill = h("span");
     this.values = h("div", { class: "current" });
     this.age = h("td", { class: "right muted" });
-    this.element = h("tr", { "data-topic": topic }, h("td", {}, this.link, this.notes), h("td", {}, this.pill), h("td", {}, this.values), this.age);
+    const notes = h("div", { class: "notes" }, this.alarms.element, this.future);
+    this.element = h("tr", { "data-topic": topic }, h("td", {}, this.link, notes), h("td", {}, this.pill), h("td", {}, this.values), this.age);
   }
 
-  set({ topic, log, state, last_ms: lastMs, values, future, alarms }) {
+  set(sensor) {
+    const { topic, log, state, last_ms: lastMs, values, future, alarms } = sensor;
     const newestMs = values.length ? Math.max(...values.map(({ time }) => time)) : lastMs;
     if (log) this.link.href = topicAddress(log, topic);
     this.element.dataset.state = state;
-    this.pill.className = `pill ${PILLS[state]}`;
+    Object.assign(this.pill, pillOf(sensor, values));
     put(this.pill, state);
-    showChanged(this.notes, [
-      ...alarms.map(alarmLine),
-      future ? h("div", { class: "muted" }, "readings dated in the future are left out") : null,
-    ]);
+    this.alarms.set(sensor);
+    put(this.future, future ? "readings dated in the future are left out" : "");
     showChanged(this.values, values.length ? values.map((value) => valueOf(value, newestMs, alarms)) : h("span", { class: "muted" }, "no values"));
     put(this.age, newestMs === null ? "–" : ago(newestMs));
     this.age.title = lastMs === null ? "" : `Last message: ${day(lastMs)}`;
@@ -52,7 +55,7 @@ export class SensorsPage {
     this.skip = Math.max(0, parseInt(asked.get("skip"), 10) || 0);
     this.rows = new Map(); // topic -> Row
     this.search = h("input", { type: "search", id: "search", class: "wide", value: asked.get("search"), "aria-label": "Search", placeholder: "Topic or client", spellcheck: "false", autocomplete: "off", oninput: () => this.turn(0, TYPING_MS) });
-    this.status = h("span", { class: "muted", id: "status" });
+    this.status = h("span", { class: "muted", id: "status" }, "loading\u2026");
     this.problem = h("p", { class: "problem", role: "alert" });
     this.body = h("tbody");
     this.table = h("table", { class: "sensors", hidden: true },
@@ -62,9 +65,10 @@ export class SensorsPage {
     this.next = h("button", { type: "button", onclick: () => this.turn(this.skip + ROWS) }, "Next");
     this.place = h("span", { class: "muted", id: "place" });
     this.pager = h("div", { class: "pager", hidden: true }, this.previous, this.place, this.next);
+    this.desk = new AlarmDesk(this.table, () => this.refresher.now());
     show(page, h("section", { class: "card" },
       h("div", { class: "head" }, h("strong", {}, "Sensors"), this.status, h("span", { class: "spacer" }), this.search),
-      this.problem, this.table, this.empty, this.pager));
+      this.problem, this.desk.element, this.empty, this.pager));
     // A tab in the background costs the broker nothing.
     this.refresher = new Refresher((signal) => this.load(signal), () => (document.hidden ? null : REFRESH_MS));
     this.onVisible = () => document.hidden || this.refresher.soon();
@@ -92,6 +96,7 @@ export class SensorsPage {
   }
 
   async load(signal) {
+    this.desk.refresh();
     try {
       const query = new URLSearchParams({ ...this.asked(), limit: ROWS });
       this.set(await (await request(`sensors?${query}`, { signal })).json());
@@ -99,12 +104,13 @@ export class SensorsPage {
     } catch (error) {
       if (!signal.aborted) put(this.problem, `These values are not up to date: ${error.message}`);
     }
+    this.table.classList.toggle("outdated", Boolean(this.problem.textContent));
   }
 
   // Keeps the elements of existing rows, so that a refresh keeps the focus.
   set({ sensors, states, total, complete }) {
     if (this.skip && !sensors.length && complete) this.turn(0); // the list has become shorter
-    const rows = new Map(sensors.map(({ topic }) => [topic, this.rows.get(topic) ?? new Row(topic)]));
+    const rows = new Map(sensors.map(({ topic }) => [topic, this.rows.get(topic) ?? new Row(topic, this.desk)]));
     for (const sensor of sensors) rows.get(sensor.topic).set(sensor);
     if ([...rows.keys()].join("\0") !== [...this.rows.keys()].join("\0")) show(this.body, [...rows.values()].map(({ element }) => element));
     this.rows = rows;

@@ -1,7 +1,8 @@
-// The states of a topic and its alarms on values, as all pages show them.
+// The states of a topic and its alarms, as all pages show them.
 
-import { h } from "./dom.js";
 import { ago, fieldName, number, rounded } from "./format.js";
+
+const STALE_MS = 300_000; // between a value and the last message; the clock of a sensor may be somewhat behind
 
 export const PILLS = { alarm: "bad", silent: "bad", overdue: "warn", refused: "warn", ok: "good" };
 
@@ -11,8 +12,27 @@ export function stateCounts(states, complete) {
   return `${counts.join(", ") || "none"}${complete ? "" : " so far"}`;
 }
 
-// Such as "temp above -15 °C · began 12 min ago".
-export function alarmLine({ field, state, limit, unit, since }) {
-  const words = [fieldName(field), state === "equals" ? "is" : state, typeof limit === "number" ? rounded(limit) : String(limit), unit];
-  return h("div", { class: "alarmed" }, `${words.filter(Boolean).join(" ")} \u00b7 began ${ago(since)}`);
+// The look of the state of a device or a sensor that has these last values. Only a fresh value makes it green.
+export function pillOf({ state, last_ms: lastMs, only_changes: holds }, values) {
+  const isFresh = values.some(({ time }) => holds || time >= lastMs - STALE_MS);
+  if (state === "ok" && !isFresh) return { className: "pill", title: "Messages arrive, but without a fresh, valid value" };
+  return { className: `pill ${PILLS[state] ?? ""}`, title: "" };
+}
+
+// All open alarms of a device or a sensor: those on values, then its silence.
+export function openAlarmsOf({ alarms, silence }) {
+  return silence ? [...alarms, { ...silence, field: "", state: "silent", limit: null }] : alarms;
+}
+
+// Such as "temp above -15 °C", "temp missing" or "silent".
+export function alarmWords({ field, state, limit, unit }) {
+  const bound = limit === null ? [] : [typeof limit === "number" ? rounded(limit) : String(limit), unit];
+  return [fieldName(field), state === "equals" ? "is" : state, ...bound].filter(Boolean).join(" ");
+}
+
+// Such as "temp above -15 °C · began 12 min ago · acknowledged 3 min ago".
+export function alarmText(alarm) {
+  const { since, urgent, acknowledged_ms: acknowledged } = alarm;
+  const parts = [alarmWords(alarm), urgent && "urgent", `began ${ago(since)}`, acknowledged && `acknowledged ${ago(acknowledged)}`];
+  return parts.filter(Boolean).join(" \u00b7 ");
 }

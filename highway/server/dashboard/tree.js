@@ -62,8 +62,10 @@ class Row {
 
   async loadChart() {
     this.field = this.item.latest.field; // a chart never mixes fields
-    const response = await this.level.page.request(`history?${new URLSearchParams({ topic: this.item.path, field: this.field ?? "", from: "1h", points: WIDTH })}`);
-    this.points = (await response.json()).map(({ time, value }) => [time, value]);
+    const response = await this.level.page.request(`series?${new URLSearchParams({ topic: this.item.path, field: this.field ?? "", from: "1h", points: WIDTH })}`);
+    const [found] = (await response.json()).series;
+    this.holds = found?.only_changes ?? false;
+    this.points = (found?.points ?? []).map(({ time, value }) => [time, value]);
     this.draw();
   }
 
@@ -79,6 +81,11 @@ class Row {
       const y = range ? HEIGHT - 1 - ((HEIGHT - 2) * (value - low)) / range : HEIGHT / 2;
       return `${x.toFixed(1)} ${y.toFixed(1)}`;
     });
+    if (this.holds && places.length) {
+      const steps = places.slice(1).map((place) => `H${place.replace(" ", "V")}`);
+      this.line.setAttribute("d", `M${places[0]}${steps.join("")}H${WIDTH}`);
+      return;
+    }
     const times = this.points.map(([time]) => time);
     const breaks = outages(times, times.length ? thinningMs(times, WIDTH) : 0);
     const path = places.map((place, at) => (at ? `${breaks[at] ? "h1M" : "L"}${place}` : `M${place}`)).join("");

@@ -269,6 +269,22 @@ def test_attention_list_has_a_failed_reload(tmp_path: Path, show: Callable[..., 
         expect(page.locator(".calm")).to_be_visible()
 
 
+def test_attention_list_names_every_kind_of_trouble(broker, http_port, show):
+    with Events(http_port, "/api/v1/events") as stream:
+        _, state = [stream.next() for _ in range(3)][-1]
+    text = f"The task 'watch' has failed 3 times: KeyError: {HOSTILE.decode()}{'x' * 150}"
+    state["attention"] = [
+        {"level": "error", "kind": "task", "text": text, "when_ms": state["time_ms"] - 600_000},
+        {"level": "warning", "kind": "history", "text": "The history of log plant is behind"},
+    ]
+    page = show(width=360)
+    page.route("**/api/v1/events", lambda route: route.fulfill(body=f"event: state\ndata: {json.dumps(state)}\n\n"))
+    page.reload()
+    expect(page.locator("#attention b")).to_have_text(["Failed task", "History"])
+    expect(page.locator("#attention .error span")).to_have_text([text, "10 min ago"])
+    assert page.evaluate("document.documentElement.scrollWidth") <= 360
+
+
 def test_the_page_shows_a_lost_connection_and_reconnects(tmp_path: Path, show: Callable[..., Page]) -> None:
     port = free_port()
     process = BrokerProcess(tmp_path, topics=TOPICS, http={"port": port}).start()

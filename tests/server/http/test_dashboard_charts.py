@@ -14,15 +14,19 @@ from urllib.parse import parse_qs, quote
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.http import request
 from tests.harness.publisher import publish_all
 
 HOUR, DAY = 3600, 86_400
 NOW = int(time.time())
 JUNE = int(datetime.fromisoformat("2021-06-01T00:00:00Z").timestamp())
 FIELDS = {"temp": {"path": "t", "type": "float", "unit": "°C"}, "bar": {"type": "float", "unit": "bar"}}
+LIMITS = {"above": -15, "below": -30}
 TOPICS = [
     {"topic": "plant/#", "log": "plant", "time_field": "ts", "fields": FIELDS, "silent_after": "1d"},
+    {"topic": "cold/#", "log": "cold", "time_field": "ts", "fields": {"temp": {"unit": "°C", "alarm": LIMITS}}},
+    {"topic": "door/#", "log": "door", "time_field": "ts", "only_changes": True, "fields": {"open": {}}},
     {"topic": "#", "log": "other", "time_field": "ts"},
 ]
 FORMULA = '=1-1,"<b>?&'
@@ -35,6 +39,11 @@ READINGS: dict[str, list[dict[str, Any]]] = {
         {"ts": NOW + 300 * DAY, "t": 9999},
     ],
     "plant/press/inner": [{"ts": NOW - HOUR * n, "t": 30} for n in range(6 * 24, 0, -1)],
+    "plant/valve": [{"ts": NOW - HOUR * n, "bar": 90 - n} for n in range(72, 0, -1)],
+    "cold/box": [{"ts": JUNE + HOUR * n, "temp": -10 if 24 <= n < 48 else -20} for n in range(96)],
+    "door/back": [{"ts": NOW - days * DAY, "open": days % 2} for days in (9, 6, 3)],
+    # More changes than a chart has room for. The door ends closed, as it began.
+    "door/busy": [{"ts": JUNE + n // 3 * HOUR + n % 3, "open": n % 3 % 2} for n in range(3300)],
     "meter": [{"ts": JUNE + HOUR * n, "kwh": 1} for n in range(72)],
     "shifts": [{"ts": JUNE + day * DAY + HOUR * n, "parts": 9} for day in (1, 3, 5) for n in range(8)],
     # More than a chart has room for, and two for each time.
@@ -51,6 +60,18 @@ PAINTED = """plot => {
   return [...columns.join("").matchAll(/x+/g)].map(run => [run.index / width, (run.index + run[0].length) / width]);
 }"""
 
+# The shares of the height that have a red line, and the first and the last share of the width with a red band.
+RED = """plot => {
+  const [canvas, over] = [plot.querySelector("canvas"), plot.querySelector(".u-over")];
+  const area = [over.offsetLeft, over.offsetTop, over.clientWidth, over.clientHeight];
+  const {data, width, height} = canvas.getContext("2d").getImageData(...area);
+  const opacity = (x, y) => { const at = 4 * (y * width + x); return data[at] > 2 * data[at + 2] ? data[at + 3] : 0; };
+  const [columns, rows] = [width, height].map(length => [...Array(length).keys()]);
+  const lines = rows.filter(y => columns.filter(x => opacity(x, y) > 200).length > width / 3);
+  const band = columns.filter(x => opacity(x, 2) > 0);
+  return [lines.map(y => y / height), band.length ? [band[0] / width, band.at(-1) / width] : []];
+}"""
+
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory, http_port: int) -> Iterator[BrokerProcess]:
@@ -63,7 +84,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory, http_port: int) -> Iterator
 @pytest.fixture
 def sensor(broker: BrokerProcess, show: Callable[..., Page]) -> Callable[..., Page]:
     def sensor(topic: str, query: str = "", width: int = 1280) -> Page:
-        log = "plant" if topic.startswith("plant/") else "other"
+        log = topic.partition("/")[0] if "/" in topic else "other"
         return drawn(show(f"#/log/{log}/{quote(topic, safe='')}?{query}", width=width))
 
     return sensor
@@ -136,6 +157,68 @@ def test_an_outage_is_a_gap_and_a_reading_from_the_future_is_left_out(sensor):
 def test_a_day_without_readings_is_a_gap_however_often_there_is_one(sensor):
     page = sensor("shifts", f"from=@{JUNE * 1000}&until=@{(JUNE + 7 * DAY) * 1000}&step=1d&time_zone=UTC")
     assert painted_days(page) == pytest.approx([1, 1, 3, 3, 5, 5], abs=0.06)
+
+
+def test_a_chart_has_the_limits_and_the_past_alarms(broker, sensor):
+    wait_until(lambda: request(broker.data / "admin.sock", "/api/v1/alarms/past").json()["alarms"])
+    page = sensor("cold/box", f"from=@{JUNE * 1000}&until=@{(JUNE + 4 * DAY) * 1000}")
+    expect(page.locator("#past-alarms li span")).to_have_text(["temp above -15 °C", "for 24.0 h"])
+    plot = page.get_by_role("img", name="alarm above -15 °C, alarm below -30 °C")
+    wait_until(lambda: plot.evaluate(RED)[1])
+    (upper, lower), band = plot.evaluate(RED)
+    assert 0.2 < upper < 0.5 < lower < 1  # the lower limit is shown, although no value is near it
+    assert band == pytest.approx([0.25, 0.5], abs=0.01)
+    page.locator("#past-alarms button").click()
+    assert hours_of_june(page) == [12, 60]
+    page.select_option("#step", "1h")
+    page.select_option("#aggregate", "count")
+    assert drawn(page).locator(".plot").evaluate(RED)[0] == []
+    page.fill("#start", local(JUNE + 50 * HOUR))
+    expect(page.locator("#past-alarms")).to_be_hidden()
+
+
+def test_a_value_holds_until_the_next_change_and_from_before_the_range(sensor):
+    def value_at(share):
+        plot = page.locator("#plot .u-over")
+        plot.hover(position={"x": share * plot.bounding_box()["width"], "y": 50})
+        return page.locator("#plot .tip").inner_text().split()[-1]
+
+    page = sensor("door/back", "from=7d")
+    assert painted_days(page) == pytest.approx([0, 7], abs=0.06)
+    assert [value_at(days / 7) for days in (0.1, 0.9, 1.1, 3.9, 4.1, 6.9)] == ["1", "1", "0", "0", "1", "1"]
+    page.select_option("#range", "1d")  # it has no message
+    assert painted_days(drawn(page)) == pytest.approx([0, 1], abs=0.01)
+    assert value_at(0.5) == "1"
+    page = sensor("door/busy", f"from=@{JUNE * 1000}&until=@{(JUNE + 100 * DAY) * 1000}")
+    assert value_at(0.9) == "0"
+
+
+def test_a_year_opens_on_a_field_that_the_sensor_has_and_shows_its_increase(sensor):
+    page = sensor("plant/valve")
+    page.select_option("#range", label="1 year")
+    expect(drawn(page).locator("#field")).to_have_value("bar")
+    assert painted_days(page) == pytest.approx([362, 365], abs=1)
+    page.select_option("#step", "1d")
+    page.select_option("#aggregate", "increase")
+    header, *rows = downloaded(page)
+    assert (header[4], sum(float(row[4]) for row in rows)) == ("increase", 71)
+
+
+def test_a_slow_chart_says_that_it_is_loading_and_then_what_helps(sensor):
+    page, waiting = sensor("meter"), []
+
+    def hold_back(route):
+        waiting.append(route)
+
+    page.route("**/api/v1/series?*", hold_back)
+    advice = "the query takes more than 60 s; give the topic entry `history`"
+    for start, status, body, words in (("365d", 422, {"detail": advice}, advice), ("30d", 504, {}, "a shorter range")):
+        page.select_option("#range", start)
+        expect(page.locator("#loading")).to_have_text("Loading…")
+        wait_until(lambda: page.title() and waiting)  # the browser's events arrive only during a call
+        waiting.pop().fulfill(status=status, json=body)
+        expect(page.locator("#plot-problem")).to_contain_text(words)
+        expect(page.locator("#loading")).to_be_empty()
 
 
 def test_the_small_chart_in_the_tree_has_a_gap_too(broker, show):

@@ -9,7 +9,7 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from highway.server.http.sensors import _by_name
+from highway.server.http.name_order import in_order
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
@@ -42,7 +42,7 @@ def broker(tmp_path_factory, http_port):
     with BrokerProcess(tmp_path_factory.mktemp("sensors"), topics=TOPICS, http={"port": http_port}) as process:
         with process.client("gateway") as gateway:
             numbers = random.Random(1).sample(range(MANY), MANY)
-            gateway.send(b"".join(packets.publish(f"plain/{n:04}", b"%d" % n) for n in numbers))
+            gateway.send(b"".join(packets.publish(f"plain/{n}", b"%d" % n) for n in numbers))
             gateway.publish("$SYS/broker/connection/site7/state", b"1")  # what a bridge says of itself is no sensor
             gateway.publish("yard/gate", b'{"temp": 3}')
             gateway.publish("hall/north", NORTH)
@@ -52,13 +52,13 @@ def broker(tmp_path_factory, http_port):
 
 
 def test_numbers_in_names_are_ordered_by_their_values():
-    topics = [b"rack", b"rack2", b"rack02/a", b"rack2/a", b"rack2/b9", b"rack2/b10", b"rack10", b"racks"]
-    assert asyncio.run(_by_name(topics[::-1], 1, 8)) == topics[1:]
+    topics = [b"rack", b"rack2", b"rack2/a", b"rack2/b9", b"rack2/b10", b"rack02/a", b"rack10", b"racks"]
+    assert asyncio.run(in_order(topics[::-1], 1, 8)) == topics[1:]
 
 
 def test_rows_are_ordered_by_state_and_then_by_name(broker):
     pages = [ask(broker, f"sensors?limit=500&skip={skip}") for skip in range(0, MANY + 500, 500)]
-    plain = [f"plain/{n:04}" for n in range(MANY)]
+    plain = [f"plain/{n}" for n in range(MANY)]
     rows = [row for page in pages for row in page["sensors"]]
     assert [row["topic"] for row in rows] == ["yard/gate", HOSTILE_TOPIC, "hall/north", *plain]
     assert [values_of(row) for row in rows[3:]] == [[(".", n)] for n in range(MANY)]
@@ -112,7 +112,9 @@ def test_the_dashboard_opens_on_rounded_values_with_their_units(broker, show, wi
     page = show(width=width)
     expect(page.locator("nav [aria-current=page]")).to_have_text("Sensors")
     expect(page.locator("#status")).to_have_text("1 silent, 2,102 ok")
-    expect(page.locator("tbody tr").first).to_have_text(re.compile(r"^yard/gatesilenttemp3 °C[\d.]+ \w+ ago$"))
+    expect(page.locator("tbody tr").first).to_have_text(
+        re.compile(r"^yard/gatesilent · .*silenttemp3 °C[\d.]+ \w+ ago$")
+    )
     expect(page.locator('[data-topic="hall/north"] .reading')).to_have_text(NORTH_SHOWN)
     assert page.locator(".reading, nav a").evaluate_all(IS_CUT) == []
     assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -146,13 +148,14 @@ def test_back_returns_to_the_search_and_its_page(broker, show):
     expect(page.locator("#place")).to_have_text("1 to 50 of 2,103")
     page.fill("#search", "nothing")
     expect(page.locator(".empty")).to_have_text("No topic matches the search.")
-    page.fill("#search", "Plain/01")
-    expect(page.locator("#place")).to_have_text("1 to 50 of 100")
+    page.fill("#search", "Plain/3")
+    expect(page.locator("#place")).to_have_text("1 to 50 of 111")
     page.get_by_role("button", name="Next").click()
-    page.get_by_role("link", name="plain/0150").click()
-    expect(page.locator("h1")).to_have_text("plain/0150")
+    page.get_by_role("link", name="plain/350").click()
+    expect(page.locator("h1")).to_have_text("plain/350")
     page.go_back()
-    expect(page.locator("#place")).to_have_text("51 to 100 of 100")
+    expect(page.locator("#place")).to_have_text("51 to 100 of 111")
+    page.get_by_role("button", name="Next").click()
     expect(page.get_by_role("button", name="Next")).to_be_disabled()
 
 
@@ -164,7 +167,10 @@ def test_the_page_updates_by_itself_and_says_when_it_cannot(tmp_path, show):
         old = json.dumps({"ts": int(time.time()) - 7200, "leak": 1}).encode()
         publish_all(broker.port, "hall/south", [old, b'{"temp": 5}'])
         expect(page.locator("[data-field]")).to_have_text(["temp5 °C", "leak · 2.0 h ago1 A"])
-    expect(page.locator(".problem")).to_contain_text("These values are not up to date")
+        pill = page.locator("tbody td > .pill")
+        green = pill.evaluate("pill => getComputedStyle(pill).color")
+    expect(page.locator(".card > .problem")).to_contain_text("These values are not up to date")
+    expect(pill).not_to_have_css("color", green)
 
 
 def test_an_open_alarm_comes_first_and_shows_on_every_page_until_it_ends(tmp_path, show):
@@ -193,6 +199,72 @@ def test_an_open_alarm_comes_first_and_shows_on_every_page_until_it_ends(tmp_pat
         page.reload()
         expect(page.locator("#sensor-state")).to_have_text("ok")
         expect(page.locator(".sensor .alarmed")).to_have_count(0)
+
+
+def test_every_open_alarm_has_a_row_and_can_be_acknowledged_and_muted(tmp_path, show):
+    port, now, tokens = free_port(), int(time.time()), {"token": "f" * 24, "read_token": "r" * 24}
+    for name, token in tokens.items():
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_text(token)
+    fields = {"temp": {"unit": "°C", "valid": [-55, 84], "alarm": {"above": -15}}, "battery": {"unit": "V"}}
+    cold = {"topic": "cold/+", "log": "cold", "time_field": "ts", "silent_after": "30m", "fields": fields}
+    topics = [cold, TOPICS[1], {"topic": "#", "log": "other"}]
+    http = {"port": port, **{name: {"file": name} for name in tokens}}
+    forwarded = {"field": "leak", "state": "equals", "value": True, "limit": True, "time_ms": now * 1000}
+
+    def enter(token):
+        page.fill("input[type=password]", tokens[token])
+        page.keyboard.press("Enter")
+
+    with BrokerProcess(tmp_path, topics=topics, http=http) as broker, broker.client("gateway") as gateway:
+        gateway.publish("yard/gate", b'{"temp": 3}')
+        for minutes, temp in ((70, -8), (60, -8), (50, -8), (40, 85), (20, 85), (0, 85)):
+            gateway.publish("cold/box", json.dumps({"ts": now - 60 * minutes, "temp": temp, "battery": 3}).encode())
+        gateway.publish("cold/late", json.dumps({"ts": now - 3600, "temp": -20}).encode())
+        gateway.publish("site7/$highway/alarms/cellar", json.dumps(forwarded).encode())
+        broker.client("dying", will=("cold/will", b'{"temp": 0}', 0, False)).close()
+        wait_until(lambda: ask(broker, "alarms")["total"] == 5)
+
+        page = show("#/sensors", port=port)
+        enter("read_token")
+        rows, box = page.locator("tbody tr"), page.locator('[data-topic="cold/box"]')
+        expect(rows.locator("a")).to_have_text(["cold/box", "cold/will", "site7/cellar", "yard/gate", "cold/late"])
+        expect(rows.locator(".line > span")).to_contain_text(
+            ["temp above -15 °C · began", "temp missing · began", "temp above", "leak is true", "silent"]
+        )
+        expect(rows.locator("td > .pill")).to_have_text(["alarm", "alarm", "alarm", "silent", "ok"])
+        expect(rows.locator(".good")).to_have_count(0)  # the only `ok` has a value that is an hour old
+        expect(page.locator(".needs")).to_contain_text("Acknowledge and Mute need the token of http: token:")
+        expect(box.get_by_role("button", name="Acknowledge")).to_be_disabled()
+        page.click("text=Enter another token")
+        enter("token")
+
+        for topic, lines in (("cold/box", 2), ("site7/cellar", 1), ("yard/gate", 1)):
+            row = page.locator(f'[data-topic="{topic}"]')
+            row.get_by_role("button", name="Acknowledge").click()
+            expect(row.locator(".line", has_text="acknowledged")).to_have_count(lines)
+        waiting = [alarm["topic"] for alarm in ask(broker, "alarms")["alarms"] if alarm["acknowledged_ms"] is None]
+        assert waiting == ["cold/will"]
+
+        for answer, part, words in (("soon", "#alarm-problem", "'soon'"), ("2h", "#mutes", "cold/box is muted until")):
+            page.once("dialog", lambda dialog, answer=answer: dialog.accept(answer))
+            box.get_by_role("button", name="Mute").click()
+            expect(page.locator(part)).to_contain_text(words)
+        expect(box.locator(".notes .pill")).to_have_text("muted")
+        (mute,) = ask(broker, "alarms/mutes")
+        assert (mute["topic"], mute["until_ms"] - mute["since_ms"]) == ("cold/box", 7_200_000)
+
+        for topic_filter in ("%2B/box/%23", "yard/%2B"):
+            request(broker.data / "admin.sock", f"/api/v1/alarms/mutes?topic={topic_filter}&for=1h", method="POST")
+        page.set_viewport_size({"width": 360, "height": 900})
+        box.get_by_role("link").click()
+        expect(page.locator("#values .reading")).to_contain_text(["-8 °C", "3 V"])
+        assert page.evaluate("document.documentElement.scrollWidth") <= 360
+        for left in (2, 1):
+            expect(page.locator("#mutes .line")).to_have_count(left)
+            page.get_by_role("button", name="End mute").first.click()
+        expect(page.get_by_role("button", name="Mute", exact=True)).to_be_visible()
+        assert [mute["topic"] for mute in ask(broker, "alarms/mutes")] == ["yard/+"]
 
 
 def test_numbers_are_rounded_for_reading(broker, show):

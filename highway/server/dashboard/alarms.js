@@ -1,0 +1,123 @@
+// The open alarms of sensors with their buttons, and the mutes.
+
+import { get, request } from "./api.js";
+import { h, put, show, showChanged } from "./dom.js";
+import { day } from "./format.js";
+import { Guard, checkRights } from "./guard.js";
+import { alarmText, openAlarmsOf } from "./states.js";
+
+const toMinute = (ms) => day(ms).slice(0, 16);
+
+// Whether the filter of a mute means a topic. Unlike in MQTT, `#` also stands for those that begin with `$`.
+function selects(filter, topic) {
+  if (filter === "#") return true;
+  if (/^[+#]/.test(filter) && topic.startsWith("$")) return false;
+  const [wanted, levels] = [filter.split("/"), topic.split("/")];
+  const isOpenEnded = wanted.at(-1) === "#";
+  if (isOpenEnded) wanted.pop();
+  const hasLength = isOpenEnded ? levels.length >= wanted.length : levels.length === wanted.length;
+  return hasLength && wanted.every((level, at) => level === "+" || level === levels[at]);
+}
+
+// Sends what the buttons of one page ask for, and knows the mutes.
+export class AlarmDesk {
+  // `content` gets the buttons; put `element` in its place. `reload` shows the page anew. With `topic`, only its mutes are listed.
+  constructor(content, reload, topic = null) {
+    this.reload = reload;
+    this.topic = topic;
+    this.mutes = [];
+    this.list = h("div", { class: "mutes", id: "mutes" });
+    this.problem = h("p", { class: "problem", id: "alarm-problem", role: "alert" });
+    this.guard = new Guard("Acknowledge and Mute need", [this.list, content]);
+    this.element = h("div", { class: "desk" }, this.guard.note, this.problem, this.guard.element);
+  }
+
+  // The page doesn't wait for this, because a node that is cut off from its cluster can't tell the mutes.
+  async refresh() {
+    if (this.isAsking) return;
+    this.isAsking = true;
+    const [mutes] = await Promise.all([get("alarms/mutes").catch(() => this.mutes), checkRights(this.guard)]);
+    this.isAsking = false;
+    if (JSON.stringify(mutes) === JSON.stringify(this.mutes)) return;
+    this.mutes = mutes;
+    showChanged(this.list, (this.topic === null ? mutes : this.mutesOf(this.topic)).map((mute) => this.muteLine(mute)));
+    this.showAnew();
+  }
+
+  mutesOf(topic) {
+    return this.mutes.filter((mute) => selects(mute.topic, topic));
+  }
+
+  muteLine({ topic, until_ms: until }) {
+    return h("div", { class: "line" },
+      h("span", {}, h("span", { class: "mono" }, topic), ` is muted until ${toMinute(until)}: nobody is notified`),
+      h("button", { type: "button", onclick: () => this.send("DELETE", "alarms/mutes", { topic }) }, "End mute"));
+  }
+
+  acknowledge(topic, field) {
+    this.send("POST", "alarms/ack", { topic, field });
+  }
+
+  mute(topic) {
+    const duration = prompt(`Notify nobody of this sensor's alarms for a while?\n\n${topic.slice(0, 200)}\n\nHow long, such as 30m, 2h or 1d:`, "2h");
+    if (duration !== null) this.send("POST", "alarms/mutes", { topic, for: duration.trim() });
+  }
+
+  async send(method, path, query) {
+    put(this.problem, "");
+    try {
+      await request(`${path}?${new URLSearchParams(query)}`, { method });
+    } catch (error) {
+      put(this.problem, error.message);
+      this.problem.scrollIntoView({ block: "center" }); // the button may be far down a list
+    }
+    this.showAnew();
+  }
+
+  showAnew() {
+    if (this.element.isConnected) this.reload();
+  }
+}
+
+// The open alarms of one sensor.
+export class OpenAlarms {
+  // With `isAlwaysMutable`, the sensor can be muted before it has an alarm, such as for a defrost.
+  constructor(desk, topic, isAlwaysMutable = false) {
+    this.desk = desk;
+    this.topic = topic;
+    this.isAlwaysMutable = isAlwaysMutable;
+    this.lines = new Map(); // state and field -> line
+    this.list = h("div");
+    this.muted = h("span", { class: "pill warn", hidden: true });
+    this.mute = h("button", { type: "button", hidden: true, title: "Stop all notifications of this sensor for a while", onclick: () => desk.mute(topic) }, "Mute");
+    this.element = h("div", { class: "alarms" }, this.list, this.muted, this.mute);
+  }
+
+  // `row` is a device or a sensor. Keeps the elements of existing alarms, so that a refresh swallows no click.
+  set(row) {
+    const alarms = openAlarmsOf(row);
+    const key = ({ state, field }) => `${state} ${field}`;
+    const lines = new Map(alarms.map((alarm) => [key(alarm), this.lines.get(key(alarm)) ?? this.line(alarm.field)]));
+    if ([...lines.keys()].join("\0") !== [...this.lines.keys()].join("\0")) show(this.list, [...lines.values()].map(({ element }) => element));
+    this.lines = lines;
+    // One button acknowledges all alarms of a field, which may be wrong and missing at once.
+    const withButton = new Map(alarms.filter((alarm) => alarm.acknowledged_ms === null).map((alarm) => [alarm.field, alarm]));
+    for (const alarm of alarms) lines.get(key(alarm)).set(alarm, withButton.get(alarm.field) === alarm);
+    const ends = this.desk.mutesOf(this.topic).map(({ until_ms: until }) => until);
+    this.muted.hidden = !ends.length;
+    put(this.muted, ends.length ? "muted" : "");
+    this.muted.title = ends.length ? `Until ${toMinute(Math.max(...ends))}` : "";
+    this.mute.hidden = ends.length > 0 || !(alarms.length || this.isAlwaysMutable);
+    this.element.classList.toggle("idle", !alarms.length && !ends.length);
+  }
+
+  line(field) {
+    const text = h("span", { class: "alarmed" });
+    const button = h("button", { type: "button", title: "Stop the reminders of this alarm", onclick: () => this.desk.acknowledge(this.topic, field) }, "Acknowledge");
+    const set = (alarm, hasButton) => {
+      put(text, alarmText(alarm));
+      button.hidden = !hasButton;
+    };
+    return { element: h("div", { class: "line" }, text, button), set };
+  }
+}

@@ -1,0 +1,30 @@
+// For sensors that report only changes: the value that holds at the start of a chart, from a reading before it.
+
+const DAY_MS = 86_400_000;
+
+// The mean of a step's changes says nothing about the steps that follow. Its last value does.
+export const showsReadings = ({ step, aggregate }) => !step || aggregate === "last";
+
+// Returns the series of an answer, with `held` where an earlier value holds at the start, also if the range has no message.
+// `ask` gets other parameters of the history, and returns the answer for the same topic and field.
+export async function withHeldValues({ from_ms: fromMs, series }, ask) {
+  if (fromMs === null) return series;
+  const known = series.length ? series : (await ask({ from: "-1" })).series;
+  const wanted = known.filter((one) => one.only_changes);
+  const held = new Map(); // topic -> series with its last value before the start
+  // Most sensors have changed within a day, which is much less to read.
+  for (const from of [`@${Math.max(0, fromMs - DAY_MS)}`, "earliest"]) {
+    if (wanted.every(({ topic }) => held.has(topic))) break;
+    const earlier = await ask({ from, until: `@${fromMs}`, aggregate: "last" });
+    for (const one of earlier.series) {
+      if (one.only_changes && one.points.length) held.set(one.topic, one);
+    }
+  }
+  const unchanged = [...held.values()]
+    .filter(({ topic }) => !series.some((one) => one.topic === topic))
+    .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0 }));
+  return [...series, ...unchanged].map((one) => {
+    const before = held.get(one.topic);
+    return before?.field === one.field ? { ...one, held: before.points[0].value } : one;
+  });
+}

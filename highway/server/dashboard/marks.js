@@ -1,0 +1,52 @@
+// What a chart draws beside its lines: the limits of alarms, and a band for the time of each alarm.
+
+import { color } from "./dom.js";
+
+const FONT_PX = 12;
+const DASH_PX = 6;
+const LEAST_BAND_PX = 2; // a short alarm stays visible in the chart of a year
+const BAND_OPACITY = 0.14;
+
+// Calls `paint` with the canvas, cut to the plot. The canvas has more pixels than the page on a fine screen.
+function within(plot, paint) {
+  const { ctx, bbox } = plot;
+  ctx.save();
+  ctx.beginPath();
+  ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height);
+  ctx.clip();
+  paint(ctx, bbox, devicePixelRatio);
+  ctx.restore();
+}
+
+// `bands`: [{first, last, color}], in seconds.
+export function drawBands(plot, bands) {
+  within(plot, (canvas, { top, height }, ratio) => {
+    canvas.globalAlpha = BAND_OPACITY;
+    for (const band of bands) {
+      const [left, right] = [band.first, band.last].map((second) => plot.valToPos(second, "x", true));
+      canvas.fillStyle = color(band.color);
+      canvas.fillRect(left, top, Math.max(LEAST_BAND_PX * ratio, right - left), height);
+    }
+  });
+}
+
+// `limits`: [{side, value, label}]. A label stands on the side on which values are wrong.
+export function drawLimits(plot, limits) {
+  within(plot, (canvas, { left, width }, ratio) => {
+    canvas.strokeStyle = canvas.fillStyle = color("bad");
+    canvas.lineWidth = ratio;
+    canvas.setLineDash([DASH_PX * ratio, DASH_PX * ratio]);
+    canvas.font = `${FONT_PX * ratio}px system-ui, sans-serif`;
+    canvas.textAlign = "left";
+    canvas.textBaseline = "middle";
+    for (const { side, value, label } of limits) {
+      const y = Math.round(plot.valToPos(value, "y", true)) + 0.5;
+      canvas.beginPath();
+      canvas.moveTo(left, y);
+      canvas.lineTo(left + width, y);
+      canvas.stroke();
+      const distance = (FONT_PX / 2 + 2) * ratio;
+      canvas.fillText(label, left + DASH_PX * ratio, side === "above" ? y - distance : y + distance);
+    }
+  });
+}

@@ -1,0 +1,62 @@
+// The alarms of the sensors in a chart, during the time that it shows.
+
+import { request } from "./api.js";
+import { h, put, show, showChanged } from "./dom.js";
+import { day, number, span } from "./format.js";
+import { alarmWords } from "./states.js";
+
+const OF_ALARMS = "$highway/alarms/"; // these topics have the messages of alarms, and no alarms of their own
+const MOST = 200; // of each topic
+
+const toSecond = (ms) => day(ms).slice(0, 19);
+
+// Returns {alarms, complete}, the newest first. `range` is [first, last] ms, or null for all times.
+export async function alarmsDuring(topics, range, signal) {
+  const [first, last] = range ?? [0, Infinity];
+  const during = range ? { from: `@${Math.floor(Math.max(0, first))}`, until: `@${Math.ceil(last) + 1}` } : {};
+  const ask = async (path, query) => (await request(`${path}?${new URLSearchParams({ ...query, limit: MOST })}`, { signal })).json();
+  const sensors = [...new Set(topics)].filter((topic) => !topic.startsWith(OF_ALARMS));
+  const answers = await Promise.all(sensors.flatMap((topic) => [ask("alarms", { topic }), ask("alarms/past", { topic, ...during })]));
+  // An alarm is in both answers if it has ended between them.
+  const key = ({ topic, field, state, since_ms: since }) => JSON.stringify([topic, field, state, since]);
+  const unique = new Map(answers.flatMap(({ alarms }) => alarms).map((alarm) => [key(alarm), alarm]));
+  const alarms = [...unique.values()].filter((alarm) => alarm.since_ms <= last);
+  alarms.sort((one, other) => other.since_ms - one.since_ms);
+  return { alarms, complete: answers.every(({ complete, total = 0 }) => complete && total <= MOST) };
+}
+
+export class AlarmList {
+  // `onZoom` gets the first and the last ms around an alarm that was pressed.
+  constructor(onZoom) {
+    this.onZoom = onZoom;
+    this.title = h("h2");
+    this.list = h("ul");
+    this.element = h("div", { class: "past", id: "past-alarms", hidden: true }, this.title, this.list);
+  }
+
+  // Alarms on other topics than `pageTopic` are named.
+  set({ alarms, complete }, pageTopic) {
+    this.element.hidden = !alarms.length;
+    put(this.title, `Alarms in this range${complete ? "" : `: the last ${number(alarms.length)}`}`);
+    showChanged(this.list, alarms.map((alarm) => this.item(alarm, pageTopic)));
+  }
+
+  fail(error) {
+    this.element.hidden = false;
+    put(this.title, `The alarms of this range can't be shown: ${error.message}`);
+    show(this.list);
+  }
+
+  item(alarm, pageTopic) {
+    const { topic, since_ms: since, until_ms: until } = alarm;
+    const zoom = () => {
+      const end = until ?? Date.now();
+      const margin = Math.max(60_000, (end - since) / 2);
+      this.onZoom(since - margin, Math.min(Date.now(), end + margin));
+    };
+    return h("li", {},
+      h("button", { type: "button", title: "Zoom to this alarm", onclick: zoom }, toSecond(since)),
+      h("span", { class: until === null ? "alarmed" : null }, topic === pageTopic ? "" : `${topic} \u00b7 `, alarmWords(alarm)),
+      h("span", { class: "muted" }, until === null ? "still open" : `for ${span(Math.max(0, until - since) / 1000)}`));
+  }
+}
