@@ -15,6 +15,7 @@ REQUIREMENTS = {
     "parquet": "pyarrow>=18",
     "postgresql": "asyncpg>=0.30",
     "query": "duckdb>=2 pyarrow>=18",
+    "sparkplug": "protobuf>=5.29",
 }
 
 _DEBIAN_PACKAGE = Path("/usr/lib/highway")

@@ -126,6 +126,8 @@ class Devices:
     def __init__(self) -> None:
         self.topics: dict[bytes, Device] = {}  # with the router's record of each topic that it has seen
         self.refusals: OrderedDict[str, Refusal] = OrderedDict()  # by client id or address, the oldest first
+        # Publishers without a connection, which pass stored messages on. Each tells up to which time it has done so.
+        self.relays: dict[str, Callable[[], int]] = {}
         self.has_changed = False  # since they were stored
         # Routes whose plain messages aren't noted again within `resolution_s`. Noting all would slow them by an eighth.
         self.just_noted: set[object] = set()

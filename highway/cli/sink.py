@@ -2,15 +2,17 @@
 
 import copy
 from pathlib import Path
+from typing import Any
 
 import click
 
-from highway.cli.admin_socket import listed
+from highway.cli.admin_socket import ask, in_path, listed
 from highway.cli.bridge import bridge
-from highway.cli.config_search import config_option, find_configuration, unused_file_hint
+from highway.cli.config_search import config_option, find_configuration, find_data_directory, unused_file_hint
 from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_objects, remark
+from highway.log_lines import counted
 
 
 @click.group(cls=Noun)
@@ -34,9 +36,10 @@ for _command in sink.commands.values():
 @config_option()
 @json_option
 def test(name: str, config_file: Path | None) -> int:
-    """Send a trial with the sink NAME, according to the configuration. No broker needs to run.
+    """Send a trial with the sink NAME, according to the configuration.
 
-    A `notify` sink sends a sentence to each of its URLs, and an `http` sink posts an empty list.
+    A `notify` sink sends a sentence to each of its URLs, and an `http` sink posts an empty list; no broker needs to run.
+    An `unpack` sink shows what the newest message in the running broker would become, and stores nothing.
     With sudo, it first checks that the user of the installed broker can read the secrets and certificates.
     Exit code 1 when a trial fails, 3 when the sink doesn't exist.
     """
@@ -49,10 +52,25 @@ def test(name: str, config_file: Path | None) -> int:
     sinks = load_for_service(source).file.sinks
     if name not in sinks:
         raise CommandError(f"there is no sink {name!r}; existing sinks: {listed(list(sinks))}", Exit.NOT_FOUND)
+    if sinks[name].unpack is not None:
+        section = sinks[name].model_dump(include={"topics", "unpack"})
+        return _show(ask(find_data_directory(config_file), "POST", f"sinks/{in_path(name)}/trial", body=section))
     if sinks[name].notify is None and sinks[name].http is None:
         raise click.UsageError(
-            "only `notify` and `http` sinks have a trial; `highway sink list` shows the others' errors"
+            "only `notify`, `http` and `unpack` sinks have a trial; `highway sink list` shows the others' errors"
         )
     trials = [{"target": target, "error": error or None} for target, error in try_sink(name, sinks[name])]
     print_objects(trials, lambda trial: {"TARGET": trial["target"], "RESULT": trial["error"] or "sent"})
     return Exit.FAILURE if any(trial["error"] for trial in trials) else Exit.SUCCESS
+
+
+def _show(trial: dict[str, Any]) -> int:
+    """Print the trial of an `unpack` sink, and return the exit code."""
+    readings, reason = trial["readings"], trial["reason"]
+    remark(f"the newest message is on {trial['topic']!r}, at offset {trial['offset']} of the log {trial['log']}")
+    if reason and not readings:
+        raise CommandError(f"the sink would set the message aside: {reason}", Exit.FAILURE)
+    print_objects(readings, lambda one: {"TOPIC": one["topic"], "PAYLOAD": one["payload"]}, "it has no values to store")
+    if reason:
+        remark(f"{counted(trial['unconverted'], 'item')} left out: {reason}")
+    return Exit.SUCCESS

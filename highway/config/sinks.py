@@ -16,6 +16,7 @@ from highway.config.problems import KeyPath
 from highway.config.secret_files import SecretError
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
 from highway.config.topic_entries import Coverage
+from highway.config.unpack import UnpackSection
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
 from highway.exporting.rows import RESERVED_NAMES
@@ -23,7 +24,7 @@ from highway.extras import install_command
 from highway.mqtt.topics import intersection
 from highway.tls import client_context
 
-TARGETS = ("parquet", "postgresql", "influxdb", "http", "notify")
+TARGETS = ("parquet", "postgresql", "influxdb", "http", "notify", "unpack")
 _LIBRARIES = {
     "notify": "apprise",
     "parquet": "pyarrow",
@@ -162,7 +163,7 @@ class NotifySection(Section):
 
 
 class SinkSection(Section):
-    """A target for the messages of some topics. It needs exactly one of the keys from `parquet` to `notify`."""
+    """A target for the messages of some topics. It needs exactly one of the keys from `parquet` to `unpack`."""
 
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
@@ -173,7 +174,8 @@ class SinkSection(Section):
     payload: bool | None = None
     """Write the whole payload, too. Default: only if the sink names no columns."""
     start: Literal["earliest", "latest"] = "earliest"
-    """Where a new sink starts: with the oldest stored message, or with the next one. Default for `notify`: latest."""
+    """Where a new sink starts: with the oldest stored message, or with the next one. Default for `notify` and
+    `unpack`: latest."""
     backoff: Backoff = (1000, 60_000)
     """Pause before another attempt after a failure: the first and the longest."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
@@ -183,11 +185,14 @@ class SinkSection(Section):
     influxdb: InfluxdbSection | None = None
     http: HttpSinkSection | None = None
     notify: NotifySection | None = None
+    unpack: UnpackSection | None = None
 
     @model_validator(mode="before")
     @classmethod
     def _spare_people_old_messages(cls, keys: Any) -> Any:
-        return {"start": "latest", **keys} if isinstance(keys, dict) and keys.get("notify") is not None else keys
+        """Old readings that are unpacked would raise old alarms."""
+        reaches_people = isinstance(keys, dict) and any(keys.get(key) is not None for key in ("notify", "unpack"))
+        return {"start": "latest", **keys} if reaches_people else keys
 
     @property
     def has_payload(self) -> bool:
@@ -210,7 +215,7 @@ def with_described_columns(
     for name, section in sinks.items():
         descriptions = _descriptions_for(section.topics, entries)
         chosen = section.columns
-        if "columns" not in section.model_fields_set and section.notify is None:
+        if "columns" not in section.model_fields_set and section.notify is None and section.unpack is None:
             chosen = {field.name: ColumnSection() for one in descriptions for field in one.fields}
         columns = {}
         for column_name, column in chosen.items():

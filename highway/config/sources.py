@@ -36,6 +36,7 @@ from highway.config.spelling import respell
 from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import check_topic_entries
 from highway.config.units import parse_address
+from highway.config.unpack_checks import check_unpacking
 from highway.config.validation_errors import add_model_problems
 from highway.config.variables import expand
 from highway.config.yaml_errors import MISSING_SPACE
@@ -112,6 +113,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     ]
     model = model.model_copy(update={"sinks": with_described_columns(document, model.sinks, entries)})
     check_sinks(document, model.sinks, model.bridges)
+    check_unpacking(document, model)
     check_cluster(document, model)
     document.fail_if_wrong()
     warn_of_likely_mistakes(document, model)

@@ -157,7 +157,8 @@ bridge_messages_total{bridge, result}: counter, messages
     Messages of a bridge or sink, by result. The other side has `acknowledged` a message, or the bridge has `resent` or
     `received` it. A message was not sent if it `expired`, `looped`, was `skipped` after refusals, or was `lost` to
     retention. `unconverted` counts values that don't fit their column of a sink, and messages with none of the sink's
-    fields.
+    fields; for `unpack`, the items that give no reading. `sequence_gaps` counts the places at which Sparkplug messages
+    are missing.
 """
 
 # A line `name{labels}: kind, unit`, and the help text in the indented lines below it.

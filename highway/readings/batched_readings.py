@@ -57,8 +57,8 @@ def _payloads(payload: bytes, readings: str, arrival_ms: int, repeated_bytes: in
     if is_senml:
         found = iter(senml.readings_of(items, arrival_ms) or [content])
     else:
-        shared = _beside(items, content, len(path))
-        found = (shared | _as_object(item) for item in items)
+        shared = fields_beside(items, content, len(path))
+        found = (shared | as_object(item) for item in items)
     payloads, size = [], 0
     try:
         for reading in found:
@@ -71,18 +71,19 @@ def _payloads(payload: bytes, readings: str, arrival_ms: int, repeated_bytes: in
     return payloads
 
 
-def _beside(items: list[Any], content: Any, depth: int) -> dict[str, Any]:
+def fields_beside(items: object, content: Any, depth: int) -> dict[str, Any]:
     """Return the fields of a payload without its list, which is at most `depth` levels down."""
     if content is items:
         return {}
     return {
-        key: _beside(items, value, depth - 1) if depth > 1 and isinstance(value, dict | list) else value
-        for key, value in _as_object(content).items()
+        key: fields_beside(items, value, depth - 1) if depth > 1 and isinstance(value, dict | list) else value
+        for key, value in as_object(content).items()
         if value is not items
     }
 
 
-def _as_object(item: Any) -> dict[str, Any]:
+def as_object(item: Any) -> dict[str, Any]:
+    """Return the fields of one item of the list."""
     if isinstance(item, list):
         return {str(index): value for index, value in enumerate(item)}
     return item if isinstance(item, dict) else {"value": item}

@@ -19,6 +19,7 @@ from highway.sinks.influxdb import InfluxdbTarget
 from highway.sinks.notify import NotifySink
 from highway.sinks.parquet import ParquetSink
 from highway.sinks.postgresql import PostgresqlTarget
+from highway.sinks.unpack.sink import UnpackSink
 from highway.sinks.urls import Urls
 
 logger = logging.getLogger("highway.bridge")
@@ -88,6 +89,8 @@ class Bridges:
         client_id = f"{name}-{self._data_name}"
         if isinstance(section, BridgeSection):
             return Bridge(self._broker, name, section, client_id, self._is_sent_out)
+        if section.unpack is not None:
+            return UnpackSink(self._broker, name, section, client_id)
         if section.parquet is not None:
             return ParquetSink(self._broker, name, section, client_id)
         if section.notify is not None:

@@ -125,6 +125,13 @@ def over_http(site, payloads):
         site.harness.broker.dispatcher.publish(PublishPacket(TOPIC.encode(), 0x32, payload), [])
 
 
+def as_unpacked_readings(site, payloads):
+    dispatcher = site.harness.broker.dispatcher
+    for payload in payloads:
+        dispatcher.add_reading(dispatcher.route(TOPIC.encode()), 1, b"", payload, "sink", None)
+    dispatcher.buffer.flush()
+
+
 # Each way, with the method that adds its messages to the batch if the entry has no key that looks at them.
 WAYS = {
     alone_in_a_read: (Publisher, "_take_single"),
@@ -137,6 +144,7 @@ WAYS = {
     in_a_bundle: (AppendBuffer, "add_bundle"),
     as_wills: (Dispatcher, "_add_checked"),
     over_http: (Dispatcher, "_add_checked"),
+    as_unpacked_readings: (Dispatcher, "_add_checked"),
 }
 every_way = pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 

@@ -194,7 +194,9 @@ class TestInstalled:
             assert "make deb" in query.stderr
         else:
             assert "true" in query.stdout.lower(), query.stderr
-            system.run("/usr/lib/highway/bin/python -c 'import apprise, asyncpg, jwt, nats, pyarrow.parquet'")
+            system.run(
+                "/usr/lib/highway/bin/python -c 'import apprise, asyncpg, google.protobuf, jwt, nats, pyarrow.parquet'"
+            )
 
 
 def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system: System) -> None:

@@ -112,7 +112,9 @@ class GatewayProgress:
         now_ms, heard = self._core.clock.now_ms(), {}
         for gateway in gateways:
             session = self._session_of(gateway)
-            if session and session.connection and self._core.time.age_ms(session.since_ms) >= SETTLE_MS:
+            if relay := self._core.devices.relays.get(gateway):  # a sink that unpacks
+                heard[gateway] = relay()
+            elif session and session.connection and self._core.time.age_ms(session.since_ms) >= SETTLE_MS:
                 heard[gateway] = min(self._oldest.get(gateway, now_ms), self._oldest_before.get(gateway, now_ms))
         return heard
 

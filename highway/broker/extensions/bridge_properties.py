@@ -146,7 +146,7 @@ class Trail(NamedTuple):
     """The way of a message so far."""
 
     hops: int = 0
-    original_ms: int = 0  # Unix time; 0 if the message has crossed no bridge
+    original_ms: int = 0  # Unix time; 0 if the message has no trail
     max_hops: int = 0  # of the bridge that has fetched it, if that allows more hops: brokers further on may fetch it
     is_reversed: bool = False
 
@@ -175,7 +175,7 @@ def _split_trail(block: bytes) -> tuple[bytes, Trail]:
         start = end - 2
         found = dict(pairs[start:end])
         hops, original_ms = number_in(found.get("hops", "")), number_in(found.get("original-time", ""))
-        if not hops or not original_ms:
+        if not original_ms or not (hops or found.get("hops") == "0"):  # 0: a reading that a sink has unpacked
             continue
         trail = Trail(hops, original_ms, is_reversed=pairs[start][0] != "hops")
         if start and pairs[start - 1][0] == "highway-max-hops":
@@ -206,7 +206,7 @@ def is_will(flags: int, block: bytes) -> bool:
 def has_copied_trail(block: bytes) -> bool:
     """Return whether the properties of a client that is no bridge have the trail of another message."""
     _, trail = split_trail(block)
-    return trail.hops > 0 and not trail.is_reversed
+    return trail.original_ms > 0 and not trail.is_reversed
 
 
 def origin(kind: BridgeKind, generations: Generations, offset: int, flags: int, commit_ms: int, wall_ms: int) -> bytes:

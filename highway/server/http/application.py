@@ -29,6 +29,7 @@ from . import (  # noqa: F401  they fill ROUTES
     rights,
     sensors,
     sessions,
+    sink_trials,
     status,
     tree,
     users,

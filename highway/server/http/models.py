@@ -574,6 +574,25 @@ class Bridge(TypedDict):
     set_aside_offsets: list[Gap]
     set_aside_incoming: NotRequired[list[RefusedMessage]]
     sessions_lost: NotRequired[int]
+    sequence_gaps: NotRequired[int]
+
+
+class UnpackedReading(TypedDict):
+    """A message that an `unpack` sink would store."""
+
+    topic: str
+    payload: str
+
+
+class UnpackTrial(TypedDict):
+    """A stored message, and what an `unpack` sink makes of it. `reason` says why it leaves something out."""
+
+    log: str
+    offset: int
+    topic: str
+    readings: list[UnpackedReading]
+    unconverted: int
+    reason: str | None
 
 
 class Retried(TypedDict):

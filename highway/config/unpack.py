@@ -1,0 +1,80 @@
+"""`unpack:` of a sink, and the template of its topics."""
+
+import re
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
+from highway.config.descriptions import PayloadField
+from highway.config.sections import Section
+from highway.readings.decoding import FIELD_PATTERN
+
+KEY = "$key"
+SOURCE_LEVEL = re.compile(r"\$topic\.([0-9]{1,3})")
+SPARKPLUG_NAMESPACE = "spBv1.0"
+SPARKPLUG_NAMES = GROUP, NODE, DEVICE = "group", "node", "device"
+TIME_FIELD = "time"  # of the readings that the sink makes from Sparkplug and from the line protocol
+
+_PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
+
+
+def placeholder_in(level: str) -> str | None:
+    """Return the name between the braces of a template's level; None if the level is fixed."""
+    found = _PLACEHOLDER.fullmatch(level)
+    return None if found is None else found[1]
+
+
+def _check_template(template: str) -> str:
+    levels = template.split("/")
+    for level in levels:
+        _check_level(level)
+    if placeholder_in(levels[0]) or levels[0].startswith("$"):
+        raise ValueError("the first level must be a fixed name that doesn't begin with '$', as in sensors/{id}")
+    shortest = "/".join("x" if placeholder_in(level) else level for level in levels)
+    if len(shortest.encode()) > MAX_TOPIC_BYTES:
+        raise ValueError(f"the topics would have more than {MAX_TOPIC_BYTES} bytes, which is the limit")
+    return template
+
+
+def _check_level(level: str) -> None:
+    name = placeholder_in(level)
+    if name is None:
+        if "{" in level or "}" in level:
+            raise ValueError(f"{level!r} is invalid: a placeholder must be a whole level, as in sensors/{{id}}")
+        if not level or "+" in level or "#" in level or not level.isprintable():
+            remedy = "write a name without '+' and '#', or a placeholder such as {id} or {$topic.1}"
+            raise ValueError(f"{level!r} is not a valid level: {remedy}")
+    elif name.startswith("$") and name != KEY and not SOURCE_LEVEL.fullmatch(name):
+        raise ValueError(f"{level} is unknown: write {{$key}}, or {{$topic.1}} for a level of the source's topic")
+    elif not re.fullmatch(FIELD_PATTERN, name):
+        raise ValueError(f"{level} names no field: write it as {{id}} or {{device.id}}")
+
+
+class UnpackSection(Section):
+    """Topics of this broker, one for each sensor, which get the readings of shared or encoded messages as JSON."""
+
+    to: Annotated[str, AfterValidator(_check_template)]
+    """Topic of a reading, such as `radio/{model}/{id}`. A placeholder is a whole level. `{$topic.1}` is a level of
+    the source's topic, counted from 0."""
+    format: Literal["json", "sparkplug", "influx"] = "json"
+    """json: the placeholders are fields of the reading. sparkplug: Sparkplug B, with `{group}`, `{node}` and
+    `{device}`. influx: the line protocol, with `{measurement}` and the names of tags."""
+    each: PayloadField | None = None
+    """json: the list or object whose items are the readings; `{$key}` is the index or key of an item. Default: a
+    message is one reading, and stays unchanged."""
+    max_topics: int = Field(10_000, ge=1, le=MAX_TOPICS)
+    """The sink begins no further topic while `highway devices` lists so many that match `to`."""
+
+    @property
+    def placeholders(self) -> list[str]:
+        """The names in the braces of `to`."""
+        return list(filter(None, map(placeholder_in, self.to.split("/"))))
+
+    @property
+    def topic_filters(self) -> list[bytes]:
+        """Filters that match all topics of the readings."""
+        shapes = [self.to.split("/")]
+        if self.format == "sparkplug" and DEVICE in self.placeholders:  # the topic of a node lacks that level
+            shapes.append([level for level in shapes[0] if placeholder_in(level) != DEVICE])
+        return ["/".join("+" if placeholder_in(level) else level for level in levels).encode() for levels in shapes]

@@ -1,0 +1,118 @@
+"""Check the `unpack` sinks against their formats, against each other, and against the topic entries."""
+
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
+
+from highway.config.problems import KeyPath
+from highway.config.schema import ConfigFile, TopicSection
+from highway.config.sinks import SinkSection
+from highway.config.unpack import (
+    DEVICE,
+    KEY,
+    SOURCE_LEVEL,
+    SPARKPLUG_NAMES,
+    SPARKPLUG_NAMESPACE,
+    TIME_FIELD,
+    UnpackSection,
+)
+from highway.config.yaml_loader import Document
+from highway.extras import install_command
+from highway.mqtt.topics import intersection, matches
+
+_ANY = "\x01"  # stands for a level that no filter names
+
+
+def check_unpacking(document: Document, model: ConfigFile) -> None:
+    """Add to the problems of `document` what is wrong with the `unpack` sinks."""
+    for name, sink in model.sinks.items():
+        if sink.unpack is None:
+            continue
+        path: KeyPath = ("sinks", name)
+        for key in ("columns", "time_field", "payload", "timeout"):
+            if getattr(sink, key) not in ({}, SinkSection.model_fields[key].default):
+                document.warn((*path, key), "this has no effect on `unpack`: remove it")
+        _check_placeholders(document, (*path, "unpack"), sink.unpack, sink.topics)
+        _check_targets(document, (*path, "unpack", "to"), sink.unpack, model)
+        if sink.unpack.format != "sparkplug":
+            continue
+        if not has_protobuf():
+            # This is no error, because the broker works without the sink, and the messages wait.
+            remedy = f"install it with: {install_command('sparkplug')}"
+            document.warn((*path, "unpack"), f"the extra `sparkplug` is missing, so this sink can't work; {remedy}")
+        for number, topic_filter in enumerate(sink.topics):
+            if problem := _problem_of_logs(topic_filter, model):
+                document.add((*path, "topics", number), problem)
+
+
+def has_protobuf() -> bool:
+    """Return whether the library of the extra `sparkplug` is installed."""
+    return find_spec("google") is not None and find_spec("google.protobuf") is not None
+
+
+def _check_placeholders(document: Document, path: KeyPath, unpack: UnpackSection, sources: Sequence[str]) -> None:
+    if unpack.each is not None and unpack.format != "json":
+        document.add((*path, "each"), f"this is only for JSON, not for `format: {unpack.format}`: remove it")
+    for name in unpack.placeholders:
+        if level := SOURCE_LEVEL.fullmatch(name):
+            if not any(source.endswith("#") or source.count("/") >= int(level[1]) for source in sources):
+                document.add((*path, "to"), f"the sink's topics have no level {level[1]}: the first one is 0")
+        elif unpack.format == "sparkplug" and name not in SPARKPLUG_NAMES:
+            document.add((*path, "to"), f"{{{name}}} is unknown: Sparkplug has {{group}}, {{node}} and {{device}}")
+        elif name == KEY and unpack.each is None:
+            document.add((*path, "to"), "{$key} needs `each`, which names the list or object with the readings")
+    if unpack.format == "sparkplug" and DEVICE not in unpack.placeholders:
+        document.warn((*path, "to"), "without {device}, the sink leaves out the devices of each node")
+
+
+def _check_targets(document: Document, path: KeyPath, unpack: UnpackSection, model: ConfigFile) -> None:
+    def is_target(topic_filter: str) -> bool:
+        return any(intersection(target, topic_filter.encode()) for target in unpack.topic_filters)
+
+    for name, sink in model.sinks.items():
+        if sink.unpack is not None and (shared := next(filter(is_target, sink.topics), None)):
+            document.add(path, f"the sink {name} would unpack these topics again, with {shared}: choose other topics")
+    entries = [entry for entry in model.topics if is_target(entry.topic)]
+    if not entries and model.unmatched != "store":
+        document.add(path, f"no log stores these topics: add a topic entry for {unpack.topic_filters[0].decode()}")
+    if unpack.format != "json" and entries and entries[0].description().time_field is None:
+        remedy = f"add `time_field: {TIME_FIELD}` to the topic entry {entries[0].topic}"
+        document.warn(path, f"the readings will count at the time of their message, and not at their own: {remedy}")
+
+
+def _problem_of_logs(topic_filter: str, model: ConfigFile) -> str:
+    """Return why the logs can't tell which birth came before a message; "" if they can."""
+    needed = "Sparkplug needs all messages of a node in one log"
+    for topic_names in _sample_nodes(topic_filter, model.topics):
+        numbers = {_entry_number(topic_name, model.topics) for topic_name in topic_names}
+        for entry in (model.topics[number] for number in numbers if number is not None):
+            keys = entry if "cleanup" in entry.model_fields_set else model.defaults
+            is_per_topic = entry.per_topic if "per_topic" in entry.model_fields_set else model.defaults.per_topic
+            if len(numbers) > 1:
+                return f"{needed}, but the topic entry {entry.topic} takes only some: let it end in `#` after the group"
+            if is_per_topic:
+                return f"{needed}: write `per_topic: false` in the topic entry {entry.topic}"
+            if keys.cleanup == "compact":
+                return f"{needed}: write `cleanup: delete` in the topic entry {entry.topic}"
+    return ""
+
+
+def _entry_number(topic_name: bytes, entries: Sequence[TopicSection]) -> int | None:
+    return next((number for number, entry in enumerate(entries) if matches(entry.topic.encode(), topic_name)), None)
+
+
+def _sample_nodes(topic_filter: str, entries: Sequence[TopicSection]) -> Iterator[list[bytes]]:
+    """Yield the topics of a node and a device, for each entry that shares topics with a filter."""
+    for entry in entries:
+        shared = intersection(topic_filter.encode(), entry.topic.encode()) or b""
+        levels = [_ANY if level in ("+", "#") else level for level in shared.decode().split("/")]
+        if SPARKPLUG_NAMESPACE not in levels:
+            continue
+        end = levels.index(SPARKPLUG_NAMESPACE) + 1
+        group, kind, node, device, *_ = [*levels[end:], *[_ANY] * 4]
+        if group == "STATE" or kind.endswith("CMD"):  # the sink ignores these
+            continue
+        start = "/".join([*levels[:end], group])
+        kinds = ("BIRTH", "DATA", "DEATH")
+        of_node = [f"{start}/N{one}/{node}" for one in kinds]
+        of_device = [f"{start}/D{one}/{node}/{device}" for one in kinds]
+        yield [topic.encode() for topic in of_node + of_device]

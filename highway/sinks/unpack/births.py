@@ -1,0 +1,217 @@
+"""The birth certificates that a sink has read, by node, device and offset.
+
+A message is decoded with the last birth below its offset, so it gives the same readings after a restart, a seek or a
+retry. A birth outlives its message, because a node may stay connected for longer than the retention. If messages are
+gone before they were searched, one of them may have been a birth, so no older birth counts for the messages after them.
+
+Keys in the broker's key-value store:
+
+    S/<sink> NUL b<node> NUL <device> NUL <offset>   JSON: the log, `bdSeq`, and the digest of the metrics
+    S/<sink> NUL m<digest>                           JSON: the name, alias and type of each metric. Births share it
+    S/<sink> NUL l<log>                              JSON: `Progress`
+
+Owner: the event loop.
+"""
+
+import json
+from bisect import bisect_left, bisect_right, insort
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from hashlib import sha256
+from operator import attrgetter
+from typing import NamedTuple, TypeAlias
+
+from highway.broker.core import Puts
+from highway.storage import KeyValues
+from highway.stored_keys import SPARKPLUG_BIRTHS
+
+# Publishers choose the names, so both have limits. In memory, the metrics take up to ten times their stored size.
+MAX_BYTES = 32 * 1024 * 1024
+MAX_BIRTHS = 1000  # of one node or device; more than a read of the log returns
+_BIRTH_BYTES = 200  # beside its names
+
+_OFFSET = attrgetter("offset")
+
+Declaration: TypeAlias = tuple[str, int | None, int]  # the name, alias and data type of a metric
+
+
+class Birth(NamedTuple):
+    """One NBIRTH or DBIRTH."""
+
+    offset: int
+    log: str
+    bd_seq: int | None
+    digest: str  # of its metrics; "" if it couldn't be read, which still ends the birth before it
+
+
+class Metrics(NamedTuple):
+    """What a birth declares."""
+
+    names: dict[int, str]  # by alias
+    types: dict[str, int]  # by name
+
+    @classmethod
+    def of(cls, declarations: Sequence[Declaration]) -> "Metrics":
+        names = {alias: name for name, alias, _ in declarations if alias is not None}
+        return cls(names, {name: datatype for name, _, datatype in declarations})
+
+
+@dataclass(slots=True)
+class Progress:
+    """How far a log has been searched for births."""
+
+    topic_filters: list[str]
+    end: int = 0
+    holes: list[int] = field(default_factory=list)  # the ends of the messages that were gone before the search
+
+
+def encode_declarations(declarations: Sequence[Declaration]) -> bytes:
+    """Return the stored form of the metrics of a birth."""
+    return json.dumps(declarations, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+class Births:
+    """The births of one sink. A node is named by its topic without the message type, and is its own device ""."""
+
+    def __init__(self, meta: KeyValues, sink_name: str) -> None:
+        """Load what is stored."""
+        self.progress: dict[str, Progress] = {}  # by log
+        self.is_full = False  # the last birth found no room
+        self._meta = meta
+        self._prefix = SPARKPLUG_BIRTHS + sink_name.encode() + b"\0"
+        self._nodes: dict[str, dict[str, list[Birth]]] = {}  # by node and device, the oldest first
+        self._encoded: dict[str, bytes] = {}  # the metrics, by digest
+        self._decoded: dict[str, Metrics] = {}
+        self._uses: Counter[str] = Counter()
+        self._bytes = 0
+        self._changes: dict[bytes, bytes | None] = {}
+        for key, value in meta.items(self._prefix):
+            rest = key.removeprefix(self._prefix).decode()
+            self._load(rest[0], rest[1:], value)
+
+    def _load(self, kind: str, name: str, value: bytes) -> None:
+        if kind == "l":
+            self.progress[name] = Progress(**json.loads(value))
+        elif kind == "m":
+            self._encoded[name] = value
+            self._bytes += len(value)
+        else:
+            node, device, offset = name.split("\0")
+            self._insert(node, device, Birth(int(offset), *json.loads(value)))
+
+    # Finding.
+
+    def last_below(self, node: str, device: str, offset: int) -> Birth | None:
+        """Return the last birth below an offset. A birth of a node ends the earlier ones of its devices."""
+        births = self._nodes.get(node, {}).get(device, [])
+        index = bisect_left(births, offset, key=_OFFSET)
+        if not index:
+            return None
+        birth = births[index - 1]
+        of_node = self.last_below(node, "", offset) if device else None
+        return None if of_node is not None and of_node.offset > birth.offset else birth
+
+    def is_certain(self, birth: Birth, log: str, offset: int) -> bool:
+        """Return whether no other birth can have come between this one and a message."""
+        holes = self.progress[log].holes
+        if birth.log != log:  # the node's topics have moved
+            holes = holes + self.progress[birth.log].holes
+        return not any(birth.offset < hole <= offset for hole in holes)
+
+    def devices_of(self, node: str) -> Iterator[str]:
+        """Yield the devices of a node that have had a birth."""
+        return filter(None, sorted(self._nodes.get(node, ())))
+
+    def metrics_of(self, birth: Birth) -> Metrics:
+        """Return what a birth with a digest declares."""
+        if birth.digest not in self._decoded:
+            self._decoded[birth.digest] = Metrics.of(json.loads(self._encoded[birth.digest]))
+        return self._decoded[birth.digest]
+
+    # Changing.
+
+    def add(self, node: str, device: str, log: str, offset: int, bd_seq: int | None, metrics: bytes) -> None:
+        """Note a birth with its encoded declarations; b"" if it couldn't be read."""
+        births = self._nodes.get(node, {}).get(device, [])
+        index = bisect_left(births, offset, key=_OFFSET)
+        if index < len(births) and births[index].offset == offset:
+            return
+        digest = sha256(metrics).hexdigest()[:32] if metrics else ""
+        is_new = bool(digest) and digest not in self._encoded
+        self.is_full = self._bytes + _size(node, device) + is_new * len(metrics) > MAX_BYTES
+        if self.is_full:
+            self._remove(node, device, len(births))  # their aliases may be wrong from here on
+            return
+        if is_new:
+            self._encoded[digest] = self._changes[self._key("m", digest)] = metrics
+            self._bytes += len(metrics)
+        birth = Birth(offset, log, bd_seq, digest)
+        self._insert(node, device, birth)
+        self._changes[self._key("b", node, device, str(offset))] = json.dumps(birth[1:]).encode()
+        self._remove(node, device, max(0, len(births) - MAX_BIRTHS))
+
+    def _insert(self, node: str, device: str, birth: Birth) -> None:
+        insort(self._nodes.setdefault(node, {}).setdefault(device, []), birth, key=_OFFSET)
+        self._uses[birth.digest] += 1
+        self._bytes += _size(node, device)
+
+    def _remove(self, node: str, device: str, count: int) -> None:
+        """Forget the oldest births of a node or device."""
+        if not count:
+            return
+        births = self._nodes[node][device]
+        for birth in births[:count]:
+            self._changes[self._key("b", node, device, str(birth.offset))] = None
+            self._bytes -= _size(node, device)
+            self._uses[birth.digest] -= 1
+            if birth.digest and not self._uses[birth.digest]:
+                del self._uses[birth.digest]
+                self._bytes -= len(self._encoded.pop(birth.digest))
+                self._decoded.pop(birth.digest, None)
+                self._changes[self._key("m", birth.digest)] = None
+        del births[:count]
+        if not births:
+            del self._nodes[node][device]
+        if not self._nodes[node]:
+            del self._nodes[node]
+
+    def note_hole(self, log: str, end: int, log_start: int) -> None:
+        """Note that some messages below `end` were gone before the search."""
+        holes = sorted({*self.progress[log].holes, end})
+        # Of the holes below the first message, only the last one makes a difference.
+        self.progress[log].holes = holes[max(0, bisect_right(holes, log_start) - 1) :]
+
+    def prune(self, starts: Mapping[str, int]) -> None:
+        """Forget the births whose successor is below the start of its log, because no stored message needs them."""
+
+        def is_deleted(birth: Birth) -> bool:
+            return birth.log not in starts or birth.offset < starts[birth.log]
+
+        for node, devices in list(self._nodes.items()):
+            node_offset = max((birth.offset for birth in devices.get("", ()) if is_deleted(birth)), default=-1)
+            for device, births in list(devices.items()):
+                needed_from = max([node_offset, *(birth.offset for birth in births if is_deleted(birth))])
+                outdated = bisect_left(births, needed_from, key=_OFFSET)
+                self._remove(node, device, _count_leading(births[:outdated], is_deleted))
+
+    def take_changes(self) -> Puts:
+        """Return what to store, in this order: the progress must not be ahead of the births."""
+        puts: Puts = list(self._changes.items())
+        self._changes = {}
+        for log, progress in self.progress.items():
+            key, value = self._key("l", log), json.dumps(asdict(progress)).encode()
+            if self._meta.get(key) != value:
+                puts.append((key, value))
+        return puts
+
+    def _key(self, kind: str, *names: str) -> bytes:
+        return self._prefix + (kind + "\0".join(names)).encode()
+
+
+def _size(node: str, device: str) -> int:
+    return _BIRTH_BYTES + len(node) + len(device)
+
+
+def _count_leading(births: Sequence[Birth], is_wanted: Callable[[Birth], bool]) -> int:
+    return next((index for index, birth in enumerate(births) if not is_wanted(birth)), len(births))

@@ -1,0 +1,51 @@
+"""`format: json`: a message is one reading, or has a list or an object of them."""
+
+from functools import partial
+from typing import Any
+
+from highway.config.unpack import KEY, UnpackSection
+from highway.readings.batched_readings import as_object, fields_beside
+from highway.readings.decoding import parse_payload, path_of, value_at
+
+from .readings import Format, Message, UnfitError, Unpacked, as_json
+from .template import MisfitError
+
+_LEAST_FIELD_BYTES = 5  # "":0,
+
+
+class JsonFormat(Format):
+    """Takes the placeholders from the fields of each reading."""
+
+    def __init__(self, section: UnpackSection) -> None:
+        super().__init__(section)
+        self._each = section.each
+        self._paths = {name: path_of(name) for name in section.placeholders}
+
+    def _decode(self, message: Message, unpacked: Unpacked) -> None:
+        content = parse_payload(message.payload)
+        source_levels = message.topic_name.decode().split("/")
+        if self._each is None:
+            try:
+                topic_name = self._template.fill(source_levels, partial(self._value_of, None, content))
+                unpacked.add(topic_name, message.payload)
+            except MisfitError as error:
+                unpacked.leave_out(str(error))
+            return
+
+        path = path_of(self._each)
+        items = value_at(content, path)
+        if not isinstance(items, list | dict) or not items:
+            raise UnfitError(f"the payload has no list or object `{self._each}` with items")
+        shared = fields_beside(items, content, len(path))
+        # Each item gets a copy of the shared fields, which takes time even if the item then has no topic.
+        unpacked.check_room(len(items), len(items) * len(shared) * _LEAST_FIELD_BYTES)
+        for key, item in items.items() if isinstance(items, dict) else enumerate(items):
+            fields = shared | as_object(item)
+            try:
+                topic_name = self._template.fill(source_levels, partial(self._value_of, key, fields))
+                unpacked.add(topic_name, as_json(fields))
+            except MisfitError as error:
+                unpacked.leave_out(str(error))
+
+    def _value_of(self, key: object, content: Any, name: str) -> object:
+        return key if name == KEY else value_at(content, self._paths[name])

@@ -1,0 +1,134 @@
+r"""`format: influx`: the line protocol of InfluxDB, which Telegraf sends by default.
+
+    measurement,tag=value,tag=value field=1.5,field=-2i,field=3u,field=true,field="text" 1797570000000000000
+
+Tags and the time are optional. In names and in the values of tags, a backslash escapes only a character that would end
+them; any other backslash is itself, as in `C:\Users`. In a string it escapes `"` and itself. Telegraf leaves line breaks
+in strings as they are, so a message can't be split into lines before it is parsed.
+"""
+
+import math
+import re
+from collections.abc import Iterator
+from typing import NamedTuple, TypeAlias
+
+from highway.config.unpack import TIME_FIELD
+from highway.readings.times import to_time_ms
+
+from .readings import Format, Message, UnfitError, Unpacked, as_json
+from .template import MisfitError
+
+Value: TypeAlias = str | int | float | bool
+
+MEASUREMENT = "measurement"
+
+# No repetition gives anything back, so a hostile line takes no longer than a valid one.
+_MEASUREMENT = r"(?:[^, \n\\]++|\\[, ]?+)++"
+_NAME = r"(?:[^,= \n\\]++|\\[,= ]?+)++"
+_VALUE = r'"(?:[^"\\]++|\\.)*+"|[^,"\s]++'
+_FIELD = rf"{_NAME}=(?:{_VALUE})"
+_LINE = re.compile(
+    rf"({_MEASUREMENT})((?:,{_NAME}={_NAME})*+) ++({_FIELD}(?:,{_FIELD})*+)(?: ++(-?[0-9]{{1,19}}))?[ \t\r]*+(?:\n|\Z)",
+    re.DOTALL,
+)
+_TAGS = re.compile(rf",({_NAME})=({_NAME})")
+_FIELDS = re.compile(rf"({_NAME})=({_VALUE}),?", re.DOTALL)
+_BLANKS_AND_COMMENTS = re.compile(r"(?:[ \t\r\n]++|#[^\n]*+)*+")
+_REST_OF_LINE = re.compile(r"[^\n]*+")
+_INTEGER = re.compile(r"-?[0-9]{1,19}i|[0-9]{1,20}u")
+_FLOAT = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
+_ESCAPE_IN_MEASUREMENT = re.compile(r"\\([, ])")
+_ESCAPE_IN_NAME = re.compile(r"\\([,= ])")
+_ESCAPE_IN_STRING = re.compile(r'\\(["\\])')
+
+_TRUE, _FALSE = ("t", "T", "true", "True", "TRUE"), ("f", "F", "false", "False", "FALSE")
+_BOOLEANS = dict.fromkeys(_TRUE, True) | dict.fromkeys(_FALSE, False)
+_RANGES = {"i": range(-(1 << 63), 1 << 63), "u": range(1 << 64)}
+_NS_PER_MS = 1_000_000
+
+
+class Point(NamedTuple):
+    """What one line says."""
+
+    measurement: str
+    tags: dict[str, str]
+    fields: dict[str, Value]
+    timestamp: int | None
+
+    def value_of(self, placeholder: str) -> str | None:
+        return self.measurement if placeholder == MEASUREMENT else self.tags.get(placeholder)
+
+
+def points_in(text: str) -> Iterator[Point | None]:
+    """Yield the point of each line, and None for a line that is invalid."""
+    position = _skip(_BLANKS_AND_COMMENTS, text, 0)
+    while position < len(text):
+        line = _LINE.match(text, position)
+        yield None if line is None else _point(*line.groups())
+        end = _skip(_REST_OF_LINE, text, position) if line is None else line.end()
+        position = _skip(_BLANKS_AND_COMMENTS, text, end)
+
+
+def _skip(pattern: re.Pattern[str], text: str, position: int) -> int:
+    found = pattern.match(text, position)
+    assert found is not None  # the pattern also matches nothing
+    return found.end()
+
+
+def _point(measurement: str, tag_set: str, field_set: str, timestamp: str | None) -> Point | None:
+    fields = {}
+    for name, written in _FIELDS.findall(field_set):
+        value = _value(written)
+        if value is None:
+            return None
+        fields[_unescaped(name)] = value
+    tags = {_unescaped(name): _unescaped(text) for name, text in _TAGS.findall(tag_set)}
+    return Point(_unescaped(measurement, _ESCAPE_IN_MEASUREMENT), tags, fields, int(timestamp) if timestamp else None)
+
+
+def _unescaped(text: str, escape: re.Pattern[str] = _ESCAPE_IN_NAME) -> str:
+    return escape.sub(r"\1", text) if "\\" in text else text
+
+
+def _value(written: str) -> Value | None:
+    if written.startswith('"'):
+        return _unescaped(written[1:-1], _ESCAPE_IN_STRING)
+    if _FLOAT.fullmatch(written):
+        number = float(written)
+        return number if math.isfinite(number) else None
+    if _INTEGER.fullmatch(written):
+        integer = int(written[:-1])
+        return integer if integer in _RANGES[written[-1]] else None
+    return _BOOLEANS.get(written)
+
+
+class InfluxFormat(Format):
+    """Makes a reading of each line: its fields, its tags, and its time in milliseconds."""
+
+    def _decode(self, message: Message, unpacked: Unpacked) -> None:
+        source_levels = message.topic_name.decode().split("/")
+        text = message.payload.rstrip(b"\0").decode("utf-8-sig", errors="replace")  # NUL ends a string in C
+        for count, point in enumerate(points_in(text), 1):
+            unpacked.check_room(count)
+            if point is None:
+                unpacked.leave_out("a line isn't valid line protocol")
+                continue
+            try:
+                topic_name = self._template.fill(source_levels, point.value_of)
+                unpacked.add(topic_name, as_json(_reading(point, message.time_ms)))
+            except MisfitError as error:
+                unpacked.leave_out(str(error))
+        if not unpacked.readings and not unpacked.misfits:
+            raise UnfitError("the payload has only comments and empty lines")
+
+
+def _reading(point: Point, message_ms: int | None) -> dict[str, Value]:
+    reading = point.fields | {name: text for name, text in point.tags.items() if name not in point.fields}
+    if TIME_FIELD in reading:
+        reading[f"{TIME_FIELD}_"] = reading.pop(TIME_FIELD)
+    if point.timestamp is not None:
+        # A message can't name its precision, as a request to InfluxDB does. But only one gives a plausible date.
+        reading[TIME_FIELD] = to_time_ms(point.timestamp) or point.timestamp // _NS_PER_MS
+    elif message_ms is not None:
+        reading[TIME_FIELD] = message_ms
+    return reading

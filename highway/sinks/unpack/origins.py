@@ -1,0 +1,57 @@
+"""What a reading inherits from its source message: the QoS, the time, the hops, and whether it is a sign of life."""
+
+from typing import NamedTuple
+
+from highway.broker.core import Core
+from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, FLAG_WILL, Trail, is_will, split_trail
+from highway.broker.message import has_no_publisher, mark_no_publisher, split_publisher
+from highway.storage import FLAG_QOS_MASK
+
+from .readings import Kind
+
+_FRESH_MS = 5000  # the readings of such a message get almost its commit time
+
+
+class Origin(NamedTuple):
+    """How the readings of one message are stored."""
+
+    flags: int
+    properties: bytes
+    time_ms: int | None  # when the source was first stored; None if the commit time of the readings stands for that
+    heard_ms: int | None  # when the sensor was alive; None if the source doesn't show that
+    is_forwarded: bool
+
+    def for_kind(self, kind: Kind) -> "Origin":
+        """Return the origin of one reading.
+
+        A state has no time of the sensor's clock. So it is marked like a will, which counts at its arrival and makes no
+        other reading late, however wrong that clock is.
+        """
+        if kind is Kind.VALUES:
+            return self
+        state = self._replace(flags=self.flags | FLAG_WILL)
+        return state if kind is Kind.ONLINE else state.without_life()
+
+    def without_life(self) -> "Origin":
+        """Return the origin with the mark by which the watch for silence skips a stored message."""
+        if self.heard_ms is None:
+            return self
+        flags, properties = mark_no_publisher(self.flags, self.properties)
+        return self._replace(flags=flags, properties=properties, heard_ms=None)
+
+
+def origin_of(core: Core, flags: int, commit_ms: int, stored: bytes) -> Origin:
+    """Return the origin of the readings in a record."""
+    _, block = split_publisher(flags, stored)
+    trail = Trail() if flags & FLAG_COPIED_TRAIL else split_trail(block)[1]
+    time_ms: int | None = trail.original_ms or core.time.original_ms(commit_ms)
+    if not trail.original_ms and core.time.doubt and core.time.age_ms(commit_ms) < _FRESH_MS:
+        time_ms = None  # when the clock is set, commit times are corrected, but trails are not
+    properties = b"" if time_ms is None else Trail(trail.hops, time_ms, trail.max_hops).encode()
+
+    now_ms = core.clock.now_ms()
+    will_flag = FLAG_WILL if is_will(flags, block) else 0
+    origin = Origin(
+        flags & FLAG_QOS_MASK | will_flag, properties, time_ms, min(time_ms or now_ms, now_ms), trail.hops > 0
+    )
+    return origin.without_life() if will_flag or has_no_publisher(flags, stored) else origin

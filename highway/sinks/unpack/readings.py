@@ -1,0 +1,124 @@
+"""What all formats have in common: a message, its readings, and their limits."""
+
+import enum
+from abc import ABC, abstractmethod
+from typing import Any, NamedTuple
+
+from pydantic_core import PydanticSerializationError, to_json
+
+from highway.broker.logs.feed import Feed
+from highway.config.unpack import UnpackSection
+
+from .template import MisfitError, Template
+
+MAX_READINGS = 10_000  # of one message
+_RECORD_BYTES = 80  # that a reading takes beside its topic and payload, mostly for its trail
+
+
+class UnfitError(Exception):
+    """A whole message can't be unpacked. The text says why, and quotes nothing of the message."""
+
+
+class Message(NamedTuple):
+    """A stored message to unpack."""
+
+    log: str
+    offset: int
+    topic_name: bytes
+    payload: bytes
+    time_ms: int | None  # when it was first stored; None while the clock is doubted
+
+
+class Kind(enum.Enum):
+    """What a reading says."""
+
+    VALUES = enum.auto()
+    ONLINE = enum.auto()
+    OFFLINE = enum.auto()
+
+
+class Reading(NamedTuple):
+    """A message for the topic of one sensor."""
+
+    topic_name: bytes
+    payload: bytes
+    kind: Kind
+
+
+class Unpacked:
+    """The readings of one message, and how many of its items are left out."""
+
+    __slots__ = ("max_bytes", "misfits", "readings", "reason", "size")
+
+    def __init__(self, max_bytes: int) -> None:
+        self.readings: list[Reading] = []
+        self.misfits = 0
+        self.reason = ""  # why the first misfit is one, or why the whole message is unfit
+        self.size = 0  # of the readings, in bytes
+        self.max_bytes = max_bytes
+
+    def check_room(self, count: int, size: int = 0) -> None:
+        """Raise UnfitError if so many readings, or so many bytes of them, are too much for one message."""
+        if count > MAX_READINGS:
+            raise UnfitError(f"the message has more than {MAX_READINGS:,} readings")
+        if size > self.max_bytes:
+            raise UnfitError(f"its readings have more than {self.max_bytes:,} bytes, twice `limits.max_packet`")
+
+    def add(self, topic_name: bytes, payload: bytes, kind: Kind = Kind.VALUES) -> None:
+        """Add a reading. Raises UnfitError if there are too many."""
+        self.size += _RECORD_BYTES + len(topic_name) + len(payload)
+        self.readings.append(Reading(topic_name, payload, kind))
+        self.check_room(len(self.readings), self.size)
+
+    def leave_out(self, reason: str) -> None:
+        """Count an item that gives no reading."""
+        self.misfits += 1
+        self.reason = self.reason or reason
+
+
+def as_json(fields: dict[str, Any]) -> bytes:
+    """Return the payload of a reading, with null for NaN, which JSON lacks. Raises MisfitError."""
+    try:
+        return to_json(fields, inf_nan_mode="null")
+    except (PydanticSerializationError, ValueError):
+        raise MisfitError("an item is nested too deeply, or has a text that isn't Unicode") from None
+
+
+class Format(ABC):
+    """Turns the messages of one sink into readings."""
+
+    def __init__(self, section: UnpackSection) -> None:
+        self._template = Template(section.to)
+
+    def wants(self, topic_name: bytes) -> bool:  # noqa: ARG002  for other formats
+        """Return whether the messages on one of the sink's topics may have readings."""
+        return True
+
+    async def follow(self, feed: Feed, end: int) -> None:  # noqa: B027  most formats need nothing
+        """Learn what the messages of a log below `end` say about later ones. Raises StorageError."""
+
+    def store(self) -> None:  # noqa: B027
+        """Store what `follow` has learnt, before the positions pass it. Raises StorageError."""
+
+    def trouble(self) -> str:
+        """Return what the operator has to correct; "" if there is nothing."""
+        return ""
+
+    def counts(self) -> dict[str, int]:
+        """Return the counters that only this format has."""
+        return {}
+
+    def unpack(self, message: Message, max_packet_bytes: int) -> Unpacked:
+        """Return what a message becomes, whatever its payload is."""
+        # The readings for one log are one append, which must fit into a message of NATS.
+        unpacked = Unpacked(2 * max_packet_bytes)
+        try:
+            self._decode(message, unpacked)
+        except UnfitError as error:
+            unpacked = Unpacked(0)
+            unpacked.reason = str(error)
+        return unpacked
+
+    @abstractmethod
+    def _decode(self, message: Message, unpacked: Unpacked) -> None:
+        """Add the readings of a message. Raises UnfitError."""

@@ -1,0 +1,43 @@
+"""`max_topics`: payloads name the topics, so a noisy radio or a hostile device could invent any number of them."""
+
+import re
+
+from highway.broker.devices import Devices
+from highway.config.unpack import UnpackSection
+
+
+class Room:
+    """The topics of one sink in the list of devices. Owner: the event loop."""
+
+    def __init__(self, devices: Devices, section: UnpackSection) -> None:
+        self.trouble = ""  # why a topic was refused, until there is room again
+        self._devices = devices
+        self._section = section
+        self._topics: set[bytes] | None = None  # counted for the first new topic, when the list has been loaded
+
+    def admits(self, topic_name: bytes) -> bool:
+        """Return whether a topic is known, or can be added."""
+        if topic_name in self._devices.topics:
+            if self._topics is not None:
+                self._topics.add(topic_name)
+            return True
+        if self._topics is None:
+            self._topics = self._listed()
+        if topic_name in self._topics or len(self._topics) < self._section.max_topics:
+            self._topics.add(topic_name)
+            return True
+        remedy = "raise it, or make room with `highway devices --forget`"
+        self.trouble = f"new sensors are left out, because `max_topics` is {self._section.max_topics:,}: {remedy}"
+        return False
+
+    def _listed(self) -> set[bytes]:
+        patterns = (re.escape(one).replace(rb"\+", b"[^/]+") for one in self._section.topic_filters)
+        return set(filter(re.compile(b"|".join(patterns)).fullmatch, self._devices.topics))
+
+    def release_forgotten(self) -> None:
+        """Make room for the topics that have left the list. Those that a full list couldn't take still count."""
+        if self._topics is None or len(self._topics) < self._section.max_topics or self._devices.is_full:
+            return
+        self._topics = set(filter(self._devices.topics.__contains__, self._topics))
+        if len(self._topics) < self._section.max_topics:
+            self.trouble = ""

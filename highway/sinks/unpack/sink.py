@@ -1,0 +1,230 @@
+"""Read the source messages, and store their readings.
+
+The position passes a message only when its readings are stored. After a crash, a reload or a seek the sink reads messages
+again, and `Writer` leaves out what the logs have.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from bisect import bisect_left
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from operator import itemgetter
+from typing import NamedTuple
+
+from highway.broker import Broker
+from highway.broker.logs.feed import Feed
+from highway.broker.publishing.append_buffer import MAX_BATCH_BYTES
+from highway.callbacks import result_of
+from highway.config.sinks import SinkSection
+from highway.forwarding.forwarder import TICK_S
+from highway.forwarding.readers import SCAN_RECORDS, RangeReader, Reader, Track
+from highway.forwarding.sources import LogSource
+from highway.log_lines import about
+from highway.record_fields import OFFSET, TOPIC
+from highway.sinks.sink import Sink
+from highway.storage import Durability, Record
+
+from .formats import format_of
+from .origins import Origin, origin_of
+from .readings import Format, Message, Unpacked
+from .room import Room
+from .writer import Routed, Writer
+
+logger = logging.getLogger("highway.bridge")
+
+_ROUND_S = 0.1  # of reading, after which the sink waits until the readings are stored
+_TURN_S = 0.005  # of unpacking, after which clients get their turn
+_REPORT_S = 60.0  # between two log lines about what is left out
+
+
+class Outcome(NamedTuple):
+    """What has become of a message. It counts when the readings are stored."""
+
+    track: Track
+    offset: int
+    topic_name: bytes
+    misfits: int
+    reason: str
+    is_refused: bool
+    is_repeated: bool
+
+
+class UnpackSink(Sink):
+    """Stores each reading of shared or encoded messages on the topic of its sensor."""
+
+    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str) -> None:
+        assert section.unpack is not None
+        super().__init__(broker, name, section, client_id, section.unpack.to)
+        self._core = broker.core
+        self._format: Format | None = None  # until the sink runs, because its library may be missing
+        self._room = Room(broker.core.devices, section.unpack)
+        self._reported_at = -_REPORT_S
+        self._knows_its_lag = False
+        self._core.devices.relays[client_id] = self._unpacked_until_ms
+
+    async def close(self) -> None:
+        await super().close()
+        self._core.devices.relays.pop(self.client_id, None)
+
+    # What operators and alarms see.
+
+    async def tick(self) -> None:
+        self._room.release_forgotten()
+        await super().tick()
+        self._knows_its_lag = True
+
+    async def retry(self) -> int:
+        self._room.release_forgotten()
+        return await super().retry()
+
+    def refusal(self) -> str:
+        return self._room.trouble or (self._format and self._format.trouble()) or super().refusal()
+
+    def results(self) -> dict[str, int]:
+        return super().results() | ({} if self._format is None else self._format.counts())
+
+    def _unpacked_until_ms(self) -> int:
+        """Return the time up to which no reading waits in a source message."""
+        if not self._knows_its_lag:
+            return 0
+        behind_s = self.lag_seconds + 2 * TICK_S if self.lag_records else 0  # the lag is as old as the last tick
+        return self._core.clock.now_ms() - round(behind_s * 1000)
+
+    # Reading.
+
+    async def _serve(self) -> None:
+        positions = self.positions
+        if self._format is None:
+            self._format = format_of(self._core, self.name, self.section)
+            positions.before_storing = self._format.store
+        while self._is_wanted():
+            await positions.look_for_logs()
+            self.state = "connected"
+            await self._unpack_round(self._format)
+            self.error = ""
+            if not positions.ready:
+                positions.wake.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(TICK_S):
+                        await positions.wake.wait()
+
+    async def _unpack_round(self, decoder: Format) -> None:
+        """Unpack the next messages, and move the positions when their readings are stored. Raises StorageError."""
+        positions = self.positions
+        holding: set[Reader] = set()
+        outcomes: list[Outcome] = []
+        ends_at = time.monotonic() + _ROUND_S
+        while positions.ready and time.monotonic() < ends_at:
+            reader = next(iter(positions.ready))
+            source = reader.track.source
+            assert isinstance(source, LogSource)
+            records = await positions.read(reader, SCAN_RECORDS)
+            if records:
+                positions.notify(reader)
+                holding.add(reader)
+                reader.hold(self, records[0][OFFSET])
+                records = self._in_order(reader, source.feed, records)
+            await decoder.follow(source.feed, min(reader.next_offset, source.end))
+            outcomes += await self._unpack(decoder, reader.track, records)
+            await asyncio.sleep(0)
+        if not holding:
+            return
+        await result_of(partial(self._core.storage.after, Durability.BALANCED))
+        for outcome in outcomes:
+            self._count(outcome)
+        for reader in holding:
+            reader.release(self)
+            positions.notify(reader)
+
+    def _in_order(self, reader: Reader, feed: Feed, records: Sequence[Record]) -> Sequence[Record]:
+        """Take back the messages whose topics may have older ones in a former log, which must be read first."""
+        for former in feed.former_logs if isinstance(reader, RangeReader) else ():
+            track = self.positions.logs.get(former.feed)
+            if track is None or track is reader.track or track.ranges[0] in self.positions.unreadable:
+                continue
+            is_unread = track.ranges[0].next_offset < min(former.end, track.source.end)
+            count = bisect_left(records, former.end, key=itemgetter(OFFSET))
+            if is_unread and count < len(records):
+                reader.unread(records[count][OFFSET])
+                records = records[:count]
+        return records
+
+    async def _unpack(self, decoder: Format, track: Track, records: Sequence[Record]) -> list[Outcome]:
+        """Append the readings of some messages, in as many turns as that takes."""
+        topics = {
+            topic for topic in {record[TOPIC] for record in records} if self.sends(topic) and decoder.wants(topic)
+        }
+        if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
+            await result_of(self._broker.dispatcher.note_bundles)  # for `_publisher_of`
+        # The messages of one append mostly have the same flags, time and properties.
+        origin_for = lru_cache(1)(partial(origin_of, self._core))
+        writer, outcomes = Writer(self._broker), []
+        size, ends_at = 0, time.monotonic() + _TURN_S
+        for offset, flags, commit_ms, topic_name, properties, payload in records:
+            if topic_name not in topics or not payload:
+                if offset in track.refusals.waiting:
+                    track.refusals.done(offset, topic_name)
+                continue
+            origin = origin_for(flags, commit_ms, properties)
+            message = Message(track.source.name, offset, topic_name, payload, origin.time_ms)
+            unpacked = decoder.unpack(message, self._core.settings.max_packet_bytes)
+            routed = self._route(unpacked)
+            family = f"{self.client_id}/{self._generations.name_at(commit_ms)}/{track.source.name}"
+            is_new = writer.add(family, offset, routed, origin, self._publisher_of(topic_name, origin))
+            is_refused, is_repeated = bool(unpacked.reason) and not routed, bool(routed) and not is_new
+            outcomes.append(
+                Outcome(track, offset, topic_name, unpacked.misfits, unpacked.reason, is_refused, is_repeated)
+            )
+            size += unpacked.size
+            if size >= MAX_BATCH_BYTES or time.monotonic() >= ends_at:
+                writer.flush()
+                await asyncio.sleep(0)
+                size, ends_at = 0, time.monotonic() + _TURN_S
+        writer.flush()
+        return outcomes
+
+    def _route(self, unpacked: Unpacked) -> list[Routed]:
+        """Return the readings that a log takes, and count the others as misfits. Raises StorageError."""
+        routed = []
+        for reading in unpacked.readings:
+            topic_name = reading.topic_name
+            if limit := self._broker.router.exceeded_by(topic_name):
+                unpacked.leave_out(f"the topic would exceed `limits.{limit}`")
+            elif not self._room.admits(topic_name):
+                unpacked.leave_out("the sink has reached `max_topics`")
+            elif (route := self._broker.dispatcher.route(topic_name)) is None:
+                unpacked.leave_out("no topic entry takes the topic")
+            else:
+                routed.append((route, reading))
+        return routed
+
+    def _publisher_of(self, source_topic: bytes, origin: Origin) -> str:
+        """Return the name for the list of devices. Alarms ask it whether older readings are still on their way."""
+        source = self._core.devices.topics.get(source_topic) if origin.is_forwarded else None
+        return source.client_id if source is not None and source.client_id else self.client_id
+
+    def _count(self, outcome: Outcome) -> None:
+        track, offset, topic_name, misfits, reason, is_refused, is_repeated = outcome
+        if is_refused:
+            was_refused = offset in track.refusals.waiting or offset in track.refusals.aside
+            track.refusals.set_aside(offset, topic_name, reason)
+            if was_refused:
+                return
+            self.counters.skipped += 1
+        else:
+            track.refusals.accepted(offset, topic_name)
+            if is_repeated:
+                self.counters.resent += 1
+                return
+            self.counters.acknowledged += 1
+        self.counters.unconverted += misfits
+        if reason and time.monotonic() - self._reported_at >= _REPORT_S:
+            self._reported_at = time.monotonic()
+            what = "message set aside" if is_refused else "part of a message left out"
+            place = about(log=track.source.name, topic=topic_name)
+            logger.warning("sink %s: %s: offset %d: %s", self.name, what, offset, reason, extra=place)

@@ -1,0 +1,72 @@
+"""Make the topic of a reading from `to`. No value can add a level or a wildcard, and different texts stay different."""
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+
+from highway.broker.devices import MAX_TOPIC_BYTES
+from highway.config.unpack import SOURCE_LEVEL, placeholder_in
+
+OMITTED = object()  # as the value of a placeholder: the topic lacks that level
+
+_RESERVED = re.compile("[%/+#]")
+_TOO_MANY_DIGITS = 10**MAX_TOPIC_BYTES
+_TOO_LONG = f"the topic would have more than {MAX_TOPIC_BYTES} bytes"
+
+
+class MisfitError(Exception):
+    """One item of a message can't become a reading. The text says why, and quotes nothing of the message."""
+
+
+class Template:
+    """The levels of `to`."""
+
+    def __init__(self, text: str) -> None:
+        # Each level with the name of its placeholder, and the number of the source's level if it stands for one.
+        self._levels: list[tuple[bytes, str | None, int | None]] = []
+        for level in text.split("/"):
+            name = placeholder_in(level)
+            of_source = SOURCE_LEVEL.fullmatch(name or "")
+            self._levels.append((level.encode(), name, int(of_source[1]) if of_source else None))
+
+    def fill(self, source_levels: list[str], value_of: Callable[[str], object]) -> bytes:
+        """Return the topic for the values of the placeholders. Raises MisfitError."""
+        levels = []
+        for fixed, name, number in self._levels:
+            if name is None:
+                levels.append(fixed)
+                continue
+            if number is None:
+                value = value_of(name)
+            elif number < len(source_levels):
+                value = source_levels[number]
+            else:
+                value = None
+            if value is not OMITTED:
+                levels.append(_level(name, value))
+        topic_name = b"/".join(levels)
+        if len(topic_name) > MAX_TOPIC_BYTES:
+            raise MisfitError(_TOO_LONG)
+        return topic_name
+
+
+def _level(name: str, value: object) -> bytes:
+    if type(value) is int:  # not a boolean
+        if abs(value) >= _TOO_MANY_DIGITS:
+            raise MisfitError(_TOO_LONG)
+        return b"%d" % value
+    if not isinstance(value, str) or not value:
+        raise MisfitError(f"{{{name}}} is missing, or is neither a text nor an integer")
+    if len(value) > MAX_TOPIC_BYTES:
+        raise MisfitError(_TOO_LONG)
+    return value.encode() if value.isprintable() and not _RESERVED.search(value) else _percent_encoded(value)
+
+
+@lru_cache(1024)
+def _percent_encoded(text: str) -> bytes:
+    parts = []
+    for character in text:
+        encoded = character.encode(errors="surrogatepass")  # JSON can spell half of a pair
+        is_plain = character.isprintable() and not _RESERVED.match(character)
+        parts.append(encoded if is_plain else b"".join(b"%%%02X" % byte for byte in encoded))
+    return b"".join(parts)

@@ -1,0 +1,74 @@
+"""`highway sink test` for an `unpack` sink: what the newest stored message would become. It stores nothing."""
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple
+
+from highway.broker import Broker
+from highway.broker.logs.feed import Feed
+from highway.config.sinks import SinkSection
+from highway.forwarding.readers import SCAN_RECORDS
+from highway.forwarding.sources import LogSource
+from highway.mqtt import matches
+from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, TOPIC
+from highway.storage import Record
+
+from .formats import format_of
+from .origins import origin_of
+from .readings import Message, Unpacked
+
+
+class Trial(NamedTuple):
+    """A message, and what it becomes."""
+
+    message: Message
+    unpacked: Unpacked
+
+
+async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Trial | None:
+    """Return the trial of a sink, which needn't run; None if its topics have no message. Raises HighwayError."""
+    core = broker.core
+    decoder = format_of(core, name, section)
+    topic_filters = frozenset(topic_filter.encode() for topic_filter in section.topics)
+
+    def is_wanted(record: Record) -> bool:
+        is_source = any(matches(topic_filter, record[TOPIC]) for topic_filter in topic_filters)
+        return is_source and bool(record[PAYLOAD]) and decoder.wants(record[TOPIC])
+
+    newest: dict[Feed, Record] = {}
+    for feed in broker.logs.holding(topic_filters):
+        if record := await _last(LogSource(feed, topic_filters), is_wanted):
+            newest[feed] = record
+    if not newest:
+        return None
+    for feed, record in newest.items():
+        await decoder.follow(feed, record[OFFSET] + 1)
+
+    feed = max(newest, key=lambda one: (newest[one][COMMIT_MS], newest[one][OFFSET]))
+    offset, flags, commit_ms, topic_name, properties, payload = newest[feed]
+    time_ms = origin_of(core, flags, commit_ms, properties).time_ms
+    message = Message(feed.log.name, offset, topic_name, payload, time_ms)
+    unpacked = decoder.unpack(message, core.settings.max_packet_bytes)
+    readings, unpacked.readings = unpacked.readings, []
+    for reading in readings:
+        if limit := broker.router.exceeded_by(reading.topic_name):
+            unpacked.leave_out(f"the topic would exceed `limits.{limit}`")
+        else:
+            unpacked.readings.append(reading)
+    return Trial(message, unpacked)
+
+
+async def _last(source: LogSource, is_wanted: Callable[[Record], bool]) -> Record | None:
+    """Return the last wanted message of a log. Logs are read forwards, so it searches ever longer parts from the end."""
+    end, length = source.end, SCAN_RECORDS
+    while end > source.start:
+        start = offset = max(source.start, end - length)
+        found = None
+        while offset < end:
+            records, offset = await source.read(offset, end, SCAN_RECORDS)
+            found = next(filter(is_wanted, reversed(records)), found)
+            await asyncio.sleep(0)
+        if found is not None:
+            return found
+        end, length = start, 2 * length
+    return None
