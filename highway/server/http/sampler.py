@@ -11,6 +11,7 @@ from typing import Any
 
 from highway.alarms.monitor import Monitor
 from highway.broker import Broker
+from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.broker.operations import administration
 from highway.config.units import UNLIMITED, format_duration, format_size
@@ -116,6 +117,9 @@ class Sampler:
         self.free_bytes = self._broker.core.storage.free_bytes
         self._totals = {feed.log.name: feed.log.totals() for feed in feeds}
         stored = sum(totals.stored_bytes for totals in self._totals.values())
+        logs = self._broker.core.storage.logs
+        histories = (logs.get(history_log_of(name)) for name in self._totals)
+        stored += sum(history.stored_bytes for history in histories if history is not None)
         self._disk.append((self._broker.core.clock.monotonic(), stored))
 
     def rates(self) -> dict[str, list[float]]:
