@@ -54,7 +54,7 @@ def test_a_mistake_is_refused_with_its_place(load, unpack, expected):
 
 def test_topics_that_no_log_takes_are_refused(load):
     with pytest.raises(ConfigError, match=r"add a topic entry for out/\+"):
-        load('to: "out/{id}"', "unmatched: refuse\ntopics: [{topic: in/#}]")
+        load('to: "out/{id}"', "unmatched: reject\ntopics: [{topic: in/#}]")
 
 
 @pytest.mark.parametrize(
