@@ -4,10 +4,12 @@ import asyncio
 import json
 import re
 from pathlib import Path
+from secrets import token_hex
 from urllib.parse import urlencode
 
 import pytest
 
+from highway.broker.descriptions import Description
 from highway.cli.exits import Exit
 from highway.readings import block_encoding
 from highway.server.http import run_search
@@ -209,3 +211,25 @@ async def test_the_guides_statement_for_daily_use_gives_the_increase(site):
     assert "convert" not in warning
     answer = await chart(site, topic="meter/hall", step="1d", aggregate="increase", time_zone="Europe/Berlin")
     assert [point["value"] for point in answer["series"][0]["points"]] == [12.2, 11.5]
+
+
+@with_site
+async def test_each_message_has_its_columns_in_a_span_that_retention_has_cut(site):
+    for hour in range(24):  # the clock of this sensor stands still
+        payloads = [
+            b'{"ts": %d, "kwh": %d, "pad": "%s"}' % (FIRST_S, hour * 4 + n, token_hex(200).encode()) for n in range(4)
+        ]
+        site.store(LOG, *payloads, topic=b"meter/stopped")
+        site.pass_time(1800)
+    await site.write_all()
+    site.pass_time(3.75 * DAY_S)
+    site.checkpoint()
+    kept = len(site.contents(LOG))
+    assert 0 < kept < 96
+    statement = "select kwh, payload is not null from readings order by kwh"
+    rows, _ = query(copy_files(site, site.copy), statement, "--topic", "meter/stopped")
+    assert rows == [(number, number >= 96 - kept) for number in range(96)]
+
+    site.description = Description()  # the messages now have other times than their blocks
+    rows, _ = query(copy_files(site, site.copy), statement, "--topic", "meter/stopped")
+    assert [number for number, _ in rows] == list(range(96))
