@@ -3,7 +3,8 @@
     v/<bridge> NUL <topic here>     a digest of the payload, and `r` if the bridge has retained it
 
 The retained message of this broker doesn't always tell it: `retain: drop` keeps none, and a client may replace or
-delete it.
+delete it. And with MQTT 3.1.1, many brokers clear the RETAIN flag of a new message. So there, each message counts on a
+topic that has had a retained one.
 """
 
 from collections import OrderedDict
@@ -18,10 +19,11 @@ from highway.stored_keys import BRIDGE_FETCHED_VALUE
 from .local_client import Command, client_prefix
 
 MAX_RECENT = 1000
+_DIGEST_BYTES = 8
 
 
 def _digest(payload: bytes) -> bytes:
-    return blake2b(payload, digest_size=8).digest()
+    return blake2b(payload, digest_size=_DIGEST_BYTES).digest()
 
 
 class FetchedValues:
@@ -33,44 +35,55 @@ class FetchedValues:
         self._publisher = client_prefix(bridge)
         self._keeps_retain = section.retain == "keep"
         self._outbound_rules = [rule for rule in section.rules() if not rule.inbound]
-        self._recent: OrderedDict[bytes, bytes] = (
-            OrderedDict()
-        )  # digests by topic, also of values that aren't stored yet
+        # Records by topic, also of values that aren't stored yet.
+        self._recent: OrderedDict[bytes, bytes] = OrderedDict()
 
-    def arrived(self, topic_name: bytes, payload: bytes) -> None:
-        """Note a message with RETAIN that is about to be published here."""
-        self._recent[topic_name] = _digest(payload)
+    def would_change(self, topic_name: bytes, payload: bytes) -> bool:
+        """Return whether a topic is known to have had a retained value, and its last value is another one."""
+        has_value = (
+            topic_name in self._recent
+            or self._core.retained.get(topic_name) is not None
+            or self._core.storage.meta.get(self._prefix + topic_name) is not None
+        )
+        return has_value and not self.is_last(topic_name, payload)
+
+    def arrived(self, topic_name: bytes, payload: bytes, *, has_flag: bool) -> None:
+        """Note a value that is about to be published here. `has_flag` tells whether it came with RETAIN."""
+        self._recent[topic_name] = self._record(payload, has_flag=has_flag)
         self._recent.move_to_end(topic_name)
         if len(self._recent) > MAX_RECENT:
             self._recent.popitem(last=False)
 
-    def stored(self, command: Command) -> None:
-        """Record a message that had RETAIN, after this broker has taken it."""
+    def stored(self, command: Command, *, has_flag: bool) -> None:
+        """Record a value, after this broker has taken it."""
         # Nothing would remove the record of a value that expires.
         is_lasting = bool(command.payload) and not expires(command.properties)
-        key, record = self._prefix + command.topic_name, self._record(command.payload) if is_lasting else None
+        key = self._prefix + command.topic_name
+        record = self._record(command.payload, has_flag=has_flag) if is_lasting else None
         if self._core.storage.meta.get(key) != record:
             self._core.store([(key, record)], Durability.FAST)
 
-    def _record(self, payload: bytes) -> bytes:
+    def _record(self, payload: bytes, *, has_flag: bool = True) -> bytes:
         """Return the record of a value. After a change to `retain: keep` it differs, so that the value comes again."""
-        return _digest(payload) + (b"r" if self._keeps_retain else b"")
+        return _digest(payload) + (b"r" if self._keeps_retain and has_flag else b"")
 
     def has_just_arrived(self, topic_name: bytes, payload: bytes) -> bool:
         """Return whether a payload is the last value of a topic on this connection."""
-        return self._recent.get(topic_name) == _digest(payload)
+        return self._recent.get(topic_name) == self._record(payload)
 
     def is_last(self, topic_name: bytes, payload: bytes) -> bool:
         """Return whether a payload is the last value that this broker has got on a topic."""
         if topic_name in self._recent:
             return self.has_just_arrived(topic_name, payload)
         own = self._core.retained.get(topic_name)
+        is_fetched = own is not None and own.publisher.startswith(self._publisher)
+        record = self._core.storage.meta.get(self._prefix + topic_name)
         if own is not None and own.payload == payload:
-            return True
+            last_was_not_retained = is_fetched and record is not None and len(record) == _DIGEST_BYTES
+            return not last_was_not_retained or record == _digest(payload)
         if self._keeps_retain:
             # A retained message is stored in one step with its message. The record follows, so a crash may take it.
-            is_fetched = own is not None and own.publisher.startswith(self._publisher)
             goes_both_ways = rule_for(self._outbound_rules, topic_name) is not None  # so a newer value may have left
             if is_fetched or goes_both_ways:
                 return False
-        return self._core.storage.meta.get(self._prefix + topic_name) == self._record(payload)
+        return record == self._record(payload)

@@ -35,7 +35,7 @@ from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.log_lines import about
-from highway.mqtt import PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
+from highway.mqtt import V5, PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
 from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.topics import matches
 from highway.storage import Durability
@@ -207,14 +207,18 @@ class Inbound:
         except ProtocolError as error:
             self._refused(command, due, str(error))
         else:
-            if packet.retain:
-                self._note_value(command)
+            if packet.retain or self._may_have_lost_flag(command):
+                self._note_value(command, has_flag=packet.retain)
 
-    def _note_value(self, command: Command) -> None:
-        """Remember a message that had RETAIN, so that its copy is no news."""
+    def _may_have_lost_flag(self, command: Command) -> bool:
+        """Return whether a message without RETAIN may have changed a retained value: 3.1.1 [MQTT-3.3.1-9]."""
+        return self._connection.version != V5 and self._values.would_change(command.topic_name, command.payload)
+
+    def _note_value(self, command: Command, *, has_flag: bool) -> None:
+        """Remember a value, so that its copy is no news, and that of an earlier value is."""
         if self.client.is_open and self._broker.core.storage.fault is None:  # otherwise it isn't stored
-            self._values.arrived(command.topic_name, command.payload)
-            self.when_stored(partial(self._values.stored, command))
+            self._values.arrived(command.topic_name, command.payload, has_flag=has_flag)
+            self.when_stored(partial(self._values.stored, command, has_flag=has_flag))
 
     def _translate(self, packet: PublishPacket) -> Command | None:
         """Return a message in the form in which it is published here; None if it isn't wanted."""

@@ -41,6 +41,14 @@ class Site:
                 sensor.publish(topic, payload, qos=qos, retain=True)
             sensor.ping()
 
+    def read_without_flag(self, topic, *payloads):
+        """Publish readings as they come from a broker that clears the RETAIN flag of new messages."""
+        self.expected[topic].extend(payloads)
+        with RawClient.connected(self.port, "sensor") as sensor:
+            for payload in payloads:
+                sensor.publish(topic, payload, qos=1)
+            sensor.ping()
+
     def cut(self):
         self.proxy.refuse()
         self.gateway.wait_for(lambda status: status["state"] != "connected")
@@ -132,6 +140,24 @@ def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_agai
             site.reconnect()
             site.read("plant/changed", b"2")
             site.check()
+
+
+@pytest.mark.parametrize("retain", ["keep", "drop"])
+def test_a_return_to_the_fetched_value_is_news_after_a_message_without_the_flag(new_site, retain):
+    site = new_site("mosquitto", protocol="3.1.1", retain=retain)
+    for topic in ("door", "late door", "steady", "closed again"):
+        site.read(f"plant/{topic}", b"closed")
+    site.start()
+    site.read_without_flag("plant/door", b"open")
+    site.read_without_flag("plant/steady", b"closed")
+    site.read_without_flag("plant/closed again", b"open", b"closed")
+    site.check()
+
+    site.cut()
+    site.read_without_flag("plant/late door", b"open")
+    for topic in ("door", "late door"):
+        site.read(f"plant/{topic}", b"closed", qos=0)  # only its copy brings it
+    site.reconnect()
 
 
 @pytest.mark.parametrize(
