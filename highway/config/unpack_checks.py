@@ -74,8 +74,8 @@ def _check_targets(document: Document, path: KeyPath, unpack: UnpackSection, mod
     entries = [entry for entry in model.topics if is_target(entry.topic)]
     if not entries and model.unmatched != "store":
         document.add(path, f"no log stores these topics: add a topic entry for {unpack.topic_filters[0].decode()}")
-    if unpack.format != "json" and entries and entries[0].description().time_field is None:
-        remedy = f"add `time_field: {TIME_FIELD}` to the topic entry {entries[0].topic}"
+    if unpack.format != "json" and entries and all(entry.description().time_field is None for entry in entries):
+        remedy = f"add `time_field: {TIME_FIELD}` to their topic entry"
         document.warn(path, f"the readings will count at the time of their message, and not at their own: {remedy}")
 
 

@@ -22,21 +22,24 @@ Value: TypeAlias = str | int | float | bool
 
 MEASUREMENT = "measurement"
 
-# No repetition gives anything back, so a hostile line takes no longer than a valid one.
-_MEASUREMENT = r"(?:[^, \n\\]++|\\[, ]?+)++"
-_NAME = r"(?:[^,= \n\\]++|\\[,= ]?+)++"
-_VALUE = r'"(?:[^"\\]++|\\.)*+"|[^,"\s]++'
-_FIELD = rf"{_NAME}=(?:{_VALUE})"
+MAX_LINE_CHARS = 256 * 1024  # matching takes memory for each escape and field; InfluxDB allows 64 KiB for a string
+
+# Atomic groups give nothing back, so a hostile line takes no longer than a valid one. Possessive repetitions of groups
+# would say the same, but match wrongly before Python 3.11.5.
+_MEASUREMENT = r"(?>(?:[^, \n\\]+|\\[, ]?)+)"
+_NAME = r"(?>(?:[^,= \n\\]+|\\[,= ]?)+)"
+_VALUE = r'(?>"(?>(?:[^"\\]+|\\.)*)"|[^,"\s]+)'
+_TAG_SET = rf"(?>(?:,{_NAME}={_NAME})*)"
+_FIELD_SET = rf"(?>{_NAME}={_VALUE}(?:,{_NAME}={_VALUE})*)"
 _LINE = re.compile(
-    rf"({_MEASUREMENT})((?:,{_NAME}={_NAME})*+) ++({_FIELD}(?:,{_FIELD})*+)(?: ++(-?[0-9]{{1,19}}))?[ \t\r]*+(?:\n|\Z)",
+    rf"({_MEASUREMENT})({_TAG_SET}) +({_FIELD_SET})(?: +(-?[0-9]{{1,19}}))?[ \t\r]*(?:\n|\Z)",
     re.DOTALL,
 )
 _TAGS = re.compile(rf",({_NAME})=({_NAME})")
 _FIELDS = re.compile(rf"({_NAME})=({_VALUE}),?", re.DOTALL)
-_BLANKS_AND_COMMENTS = re.compile(r"(?:[ \t\r\n]++|#[^\n]*+)*+")
-_REST_OF_LINE = re.compile(r"[^\n]*+")
+_BLANKS_AND_COMMENTS = re.compile(r"(?:[ \t\r\n]+|#[^\n]*){1,1000}")
 _INTEGER = re.compile(r"-?[0-9]{1,19}i|[0-9]{1,20}u")
-_FLOAT = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
+_FLOAT = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _ESCAPE_IN_MEASUREMENT = re.compile(r"\\([, ])")
 _ESCAPE_IN_NAME = re.compile(r"\\([,= ])")
 _ESCAPE_IN_STRING = re.compile(r'\\(["\\])')
@@ -61,18 +64,19 @@ class Point(NamedTuple):
 
 def points_in(text: str) -> Iterator[Point | None]:
     """Yield the point of each line, and None for a line that is invalid."""
-    position = _skip(_BLANKS_AND_COMMENTS, text, 0)
+    position = 0
     while position < len(text):
-        line = _LINE.match(text, position)
-        yield None if line is None else _point(*line.groups())
-        end = _skip(_REST_OF_LINE, text, position) if line is None else line.end()
-        position = _skip(_BLANKS_AND_COMMENTS, text, end)
-
-
-def _skip(pattern: re.Pattern[str], text: str, position: int) -> int:
-    found = pattern.match(text, position)
-    assert found is not None  # the pattern also matches nothing
-    return found.end()
+        if skipped := _BLANKS_AND_COMMENTS.match(text, position):
+            position = skipped.end()
+            continue
+        limit = position + MAX_LINE_CHARS
+        line = _LINE.match(text, position, limit)
+        if line is not None and line.end() < limit:
+            yield _point(*line.groups())
+            position = line.end()
+        else:
+            yield None
+            position = text.find("\n", position) + 1 or len(text)
 
 
 def _point(measurement: str, tag_set: str, field_set: str, timestamp: str | None) -> Point | None:

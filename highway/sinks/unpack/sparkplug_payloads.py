@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from .readings import UnfitError
 from .template import MisfitError
 
-MAX_METRICS = 50_000  # of one message, with the members of templates; they take about a tenth of a second
+MAX_METRICS = 50_000  # of one message, with the members of templates; a birth with so many takes up to a second
 MAX_NAME_CHARS = 1024
 _MAX_TEMPLATE_DEPTH = 8
 _LEAST_METRIC_BYTES = 2

@@ -1,0 +1,33 @@
+"""Sinks that unpack, in a cluster that loses the node that runs them."""
+
+import random
+
+from tests.harness.broker_process import wait_until
+from tests.harness.publisher import publish_all
+from tests.harness.sparkplug import INT16, metric, payload
+from tests.jetstream.test_one_broker import new_node  # noqa: F401  a fixture
+from tests.sinks.unpack.conftest import ENTRIES, sinks, stored, tags, unpacked, values
+
+
+def test_another_node_goes_on_with_each_reading_once_and_with_the_births(new_node):  # noqa: F811
+    rng = random.Random(1)
+    both = sinks(["in/tags"]) | {"plant": sinks(["in/spBv1.0/#"], format="sparkplug", to="plant/{node}/{device}")["up"]}
+    entries = [*ENTRIES, {"topic": "plant/#", "log": "plant"}]
+    owner = new_node(topics=entries, sinks=both).start()
+    unpacked(owner)
+    other = new_node(topics=entries, sinks=both).start()
+    publish_all(other.port, "in/spBv1.0/g/NBIRTH/n", [payload(metric("p", INT16, None, alias=1))])
+    wait_until(lambda: stored(other, ["plant"], "plant/"))
+    sent = [dict.fromkeys(rng.sample("abc", 2), number) for number in range(1500)]
+    publish_all(other.port, "in/tags", [tags(**one) for one in sent[:1000]])
+    wait_until(lambda: values(other))
+    owner.kill()
+
+    publish_all(other.port, "in/tags", [tags(**one) for one in sent[1000:]])
+    publish_all(other.port, "in/spBv1.0/g/NDATA/n", [payload(metric(None, INT16, -3, alias=1), time=5)])
+    unpacked(other)
+    assert other.run("sink", "seek", "up", "--to", "earliest").code == 0
+    unpacked(other)
+    unpacked(other, "plant")
+    assert values(other) == {name: [one[name] for one in sent if name in one] for name in "abc"}
+    assert stored(other, ["plant"], "plant/") == {"plant/n": [{"online": True}, {"p": -3, "time": 5}]}

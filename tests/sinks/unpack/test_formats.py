@@ -1,0 +1,170 @@
+"""What each format makes of a message."""
+
+import json
+import tracemalloc
+
+import pytest
+
+from highway.sinks.unpack import births
+from tests.fuzz.decoders import CHECKS, NOW_MS, SparkplugReader, readings_of, unpack_json, unpack_lines
+from tests.harness.sparkplug import BYTES, DOUBLE, FLOAT, INT16, STRING, TEMPLATE, field, metric, payload
+
+ONLINE, OFFLINE = {"online": True}, {"online": False}
+
+
+@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
+def test_random_payloads_keep_their_values_and_damaged_ones_do_no_harm(check):
+    for seed in range(60):
+        check(seed)
+
+
+def test_items_without_a_valid_topic_are_counted_and_the_others_go_on():
+    ids = [None, "", True, 1.5, ["a"], "x" * 253, "%" * 90, 10**300, "a/b+#%\0é", -7]
+    unpacked = unpack_json(json.dumps({"vals": [{"id": one} for one in ids]}).encode())
+    assert [topic for topic, _ in readings_of(unpacked)] == ["out/a%2Fb%2B%23%25%00é", "out/-7"]
+    assert unpacked.misfits == 8
+
+
+def test_the_items_of_an_object_have_their_keys_and_the_fields_beside_it():
+    unpacked = unpack_json(b'{"t": 1, "a": {"u": 2, "b": {"x": {"v": nan}, "y": 5}}}', "out/{$topic.1}/{$key}", "a.b")
+    shared = {"t": 1, "a": {"u": 2}}
+    assert readings_of(unpacked) == [("out/a/x", shared | {"v": None}), ("out/a/y", shared | {"value": 5})]
+
+
+def test_without_each_the_payload_stays_unchanged():
+    sent = b'{ "device": {"id": 7},  "t": 1.50 }'
+    assert [reading[:2] for reading in unpack_json(sent, "out/{device.id}", None).readings] == [(b"out/7", sent)]
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        ({"vals": []}, "no list or object `vals`"),
+        ("text", "no list or object `vals`"),
+        ({"vals": [{"id": 1}] * 10_001}, "more than 10,000 readings"),
+        ({"note": "x" * 500_000, "vals": [{"id": 1}] * 9000}, "twice `limits.max_packet`"),
+        ({**dict.fromkeys(range(50_000), 0), "vals": [0] * 9000}, "twice `limits.max_packet`"),
+    ],
+)
+def test_json_that_gives_nothing_or_too_much_is_refused_in_bounded_memory(content, reason):
+    sent = json.dumps(content).encode()
+    tracemalloc.start()
+    unpacked = unpack_json(sent)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert (unpacked.readings, reason in unpacked.reason, peak < 20 << 20) == ([], True, True)
+
+
+@pytest.mark.parametrize(
+    ("line", "reading"),
+    [
+        (
+            rb'm,dir=C:\Users s="a\\b\"c\n" 1797570000123456789',
+            {"s": 'a\\b"c\\n', "dir": "C:\\Users", "time": NOW_MS + 123},
+        ),
+        (b"m a=-1.e+2,b=.5,c=0u 1797570001\0", {"a": -100, "b": 0.5, "c": 0, "time": NOW_MS + 1000}),
+        (b"m,a=tag a=1i,time=2i -5000000", {"a": 1, "time_": 2, "time": -5}),
+        (b'  m s=""', {"s": "", "time": NOW_MS}),
+    ],
+)
+def test_a_line_is_a_reading(line, reading):
+    assert readings_of(unpack_lines(line, "out/{measurement}")) == [("out/m", reading)]
+
+
+INVALID_SHAPES = ["m", "m,a=b", "m,a= x=1", "m x=", "m x=1,", 'm x="a', 'm x="a"b', "m x=1 soon", "m x=1 1 1"]
+INVALID_VALUES = ["NaN", "1e999", "1_0", "-1u", "1.5i", "yes", "9223372036854775808i", "\u0661", "0" * 300_000]
+
+
+@pytest.mark.parametrize("line", INVALID_SHAPES + [f"m x={one}" for one in INVALID_VALUES], ids=lambda line: line[:30])
+def test_an_invalid_line_is_counted_and_the_others_go_on(line):
+    unpacked = unpack_lines(f"a x=1\n{line}\nb x=2".encode(), "out/{measurement}")
+    assert ([topic for topic, _ in readings_of(unpacked)], unpacked.misfits) == (["out/a", "out/b"], 1)
+
+
+def test_too_many_lines_are_refused_also_if_they_are_invalid():
+    assert "10,000" in unpack_lines(b"x\n" * 500_000).reason
+
+
+@pytest.fixture
+def node():
+    node = SparkplugReader()
+    node.unpack("NBIRTH/n", payload(metric("t", FLOAT, 1, alias=0), metric("raw", BYTES, None), bd_seq=4, seq=0))
+    node.unpack("DBIRTH/n/d", payload(metric("p", INT16, 1, alias=1), seq=1))
+    return node
+
+
+def test_only_the_death_with_the_bd_seq_of_the_birth_ends_a_node_and_its_devices(node):
+    late = node.unpack("NDEATH/n", payload(bd_seq=3))
+    assert (late.readings, late.reason) == ([], "")
+    assert readings_of(node.unpack("DDEATH/n/d", payload(seq=2))) == [("out/n/d", OFFLINE)]
+    assert readings_of(node.unpack("NDEATH/n", payload(bd_seq=4))) == [("out/n", OFFLINE), ("out/n/d", OFFLINE)]
+
+
+@pytest.mark.parametrize(
+    ("topic", "birth"),
+    [
+        ("NBIRTH/n", payload(bd_seq=5)),
+        ("DBIRTH/n/d", b"\xff"),
+        ("DBIRTH/n/d", field(4, b"SPBV1.0_COMPRESSED")),
+        ("DBIRTH/n/d", payload(metric("a", INT16, 1, alias=1), metric("b", INT16, 1, alias=1))),
+    ],
+)
+def test_old_aliases_end_with_a_birth_of_the_node_and_with_an_invalid_birth(node, topic, birth):
+    data = payload(metric(None, INT16, -2, alias=1))
+    assert readings_of(node.unpack("DDATA/n/d", data)) == [("out/n/d", {"p": -2, "time": NOW_MS})]
+    node.unpack(topic, birth)
+    assert "no birth certificate" in node.unpack("DDATA/n/d", data).reason
+
+
+def test_metrics_without_a_value_are_left_out_and_unknown_ones_are_counted(node):
+    left_out = [metric("t", FLOAT, None), metric("t", FLOAT, 2, is_transient=True), metric("t", FLOAT, float("nan"))]
+    unknown = [
+        metric(None, FLOAT, 2, alias=9),
+        metric(None, FLOAT, 2),
+        metric("t", STRING, "2"),
+        metric("raw", BYTES, b""),
+    ]
+    unpacked = node.unpack("NDATA/n", payload(metric(None, FLOAT, 21.3, alias=0), *left_out, *unknown))
+    assert (readings_of(unpacked), unpacked.misfits) == ([("out/n", {"t": 21.3, "time": NOW_MS})], 4)
+
+
+def test_members_of_templates_and_the_names_of_the_sink_become_fields(node):
+    def motor(speed):
+        return metric("motor", TEMPLATE, [metric("speed", DOUBLE, speed)])
+
+    birth = node.unpack("NBIRTH/n", payload(motor(1.5), metric("time", INT16, 3), metric("online", INT16, 4)))
+    assert [one for _, one in readings_of(birth)] == [
+        ONLINE,
+        {"motor/speed": 1.5, "time_": 3, "online_": 4, "time": NOW_MS},
+    ]
+    assert readings_of(node.unpack("NDATA/n", payload(motor(2.5), time=7))) == [
+        ("out/n", {"motor/speed": 2.5, "time": 7})
+    ]
+
+
+def test_gaps_in_the_sequence_of_a_node_are_counted(node):
+    for topic, seq in [("NDATA/n", 2), ("DDATA/n/d", 255), ("NDATA/n", 0), ("NBIRTH/n", 0), ("NDATA/n", 2)]:
+        node.unpack(topic, payload(seq=seq))
+    assert node.format.counts() == {"sequence_gaps": 2}
+
+
+def test_huge_sparkplug_payloads_are_refused(node):
+    deep = metric("t", FLOAT, 1)
+    for _ in range(20):
+        deep = metric("m", TEMPLATE, [deep])
+    huge = {
+        "50,000 metrics": field(2, b"") * 500_000,
+        "10,000 readings": payload(*(metric(None, FLOAT, 1, alias=0, time=1 + one) for one in range(10_001))),
+        "1,024 characters": payload(metric("x" * 2000, FLOAT, 1)),
+        "nested": payload(deep),
+    }
+    for reason, sent in huge.items():
+        unpacked = node.unpack("NDATA/n", sent)
+        assert (unpacked.readings, reason in unpacked.reason) == ([], True)
+
+
+def test_a_birth_without_room_is_shown_and_ends_the_one_before(node, monkeypatch):
+    monkeypatch.setattr(births, "MAX_BYTES", 1000)
+    node.unpack("DBIRTH/n/d", payload(metric("x" * 900, INT16, 1, alias=1)))
+    assert "birth certificates exceed" in node.format.trouble()
+    assert "no birth certificate" in node.unpack("DDATA/n/d", payload(metric(None, INT16, 2, alias=1))).reason

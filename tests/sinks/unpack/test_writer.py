@@ -1,0 +1,53 @@
+"""Readings are stored once, whichever of their appends fails; and the time that they get."""
+
+import pytest
+
+from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, Trail, has_copied_trail
+from highway.broker.logs.feed import FormerLog
+from highway.errors import StorageError
+from highway.sinks.unpack.origins import origin_of
+from highway.sinks.unpack.readings import Kind, Reading
+from highway.sinks.unpack.writer import Writer
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness
+
+
+@pytest.fixture
+def harness(tmp_path):
+    return BrokerHarness(tmp_path, ((b"b", "new", Durability.BALANCED), (b"#", "old", Durability.BALANCED)))
+
+
+@pytest.mark.parametrize("failing", ["old", "new"])
+def test_a_failed_append_is_made_up_for_also_if_the_other_log_once_had_its_topics(harness, monkeypatch, failing):
+    broker, feeds = harness.broker, harness.broker.logs.feeds
+    monkeypatch.setattr(feeds["new"], "former_logs", [FormerLog(feeds["old"], b"b", 0)])
+
+    def write():
+        writer = Writer(broker)
+        readings = [(broker.dispatcher.route(topic), Reading(topic, b"1", Kind.VALUES)) for topic in (b"a", b"b")]
+        is_new = writer.add("sink", 5, readings, origin_of(broker.core, 1, broker.core.time.now_ms(), b""), "sink")
+        writer.flush()
+        harness.settle()
+        return is_new
+
+    def refuse(*_):
+        raise StorageError("no room")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(feeds[failing].log, "append", refuse)
+        with pytest.raises(StorageError):
+            write()
+    assert [write(), write()] == [True, False]
+    assert [feeds[name].log.log_end_offset for name in ("old", "new")] == [1, 1]
+
+
+def test_only_a_fresh_local_message_gets_no_trail_while_the_clock_is_doubted(harness, monkeypatch):
+    core, forwarded = harness.broker.core, Trail(1, 1_700_000_000_000).encode()
+    commit_ms = core.time.now_ms()
+    own = Trail(0, core.time.original_ms(commit_ms)).encode()
+    assert origin_of(core, FLAG_COPIED_TRAIL, commit_ms, forwarded).properties == own
+    assert has_copied_trail(own)
+    monkeypatch.setattr(type(core.time), "doubt", "it is not set")
+    assert [origin_of(core, 0, commit_ms, block).properties for block in (b"", forwarded)] == [b"", forwarded]
+    harness.advance(60)
+    assert origin_of(core, 0, commit_ms, b"").properties == own
