@@ -148,6 +148,23 @@ def test_a_will_holds_and_makes_no_later_reading_late(site):
     assert site.changes() == [("ok", 1)]
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_one_online_ends_the_alarm_of_a_will(site, is_killed):
+    link = {"type": "text", "alarm": {"equals": "offline", "for": "1m"}}
+    site.reload({"topic": "pump/+", "fields": {"value": link}})
+    site.lose("pump/1", {"value": "offline"})
+    assert after(site, 61) == [("equals", "offline")]
+    site.send("pump/1", b"online")
+    assert after(site, 30) == []
+    if is_killed:
+        site.kill()
+    site.send("pump/1", b"online")  # it has connected once more
+    assert after(site, 29) == []
+    assert after(site, 2) == [("ok", "online")]
+    site.send("pump/1", b"offline")  # no will, and so an ordinary reading
+    assert after(site, 61) == []
+
+
 def test_a_message_over_http_keeps_its_own_time(site):
     site.reload(cold(above=5))
     payload = json.dumps({"temp": 9, "at": site.yesterday_ms}).encode()

@@ -84,9 +84,10 @@ class Reference:
             return
         if rule == self.rule and time_ms < self.newest_ms:
             return
+        follows_will = self.holds and (self.state != "ok" or self._due_ms() is not None)
         if rule != self.rule:
             self.rule, self.readings = rule, []
-        self.newest_ms, self.holds = time_ms, is_will or rule.only_changes
+        self.newest_ms, self.holds = time_ms, is_will or follows_will or rule.only_changes
         self.in_a_row += not is_will
         self.is_usual |= self.in_a_row >= 3
         self.readings.append((time_ms, value))

@@ -60,7 +60,7 @@ class Sensor:
     def is_quiet(self) -> bool:
         """Whether the topic has no alarm, and waits for none."""
         return not any(
-            track.state != OK or track.target or track.is_missing or (track.absence and track.streak == USUAL_STREAK)
+            not track.is_settled or track.is_missing or (track.absence and track.streak == USUAL_STREAK)
             for track in self.tracks.values()
         )
 
@@ -93,7 +93,7 @@ class Sensor:
                 track.last_ms, track.late_ms = time_ms, None
             elif not track.takes_odd_time(rule, kind, time_ms, commit_ms):
                 continue
-            track.is_will = is_will
+            track.is_will = is_will or (track.is_will and not track.is_settled)
             if kind != LATE:
                 track.absence = None
                 if track.streak < USUAL_STREAK and not is_will:

@@ -81,7 +81,7 @@ class Sensors:
                 self.unstored.add(topic_name)
                 for change in sensor.add(reading, entry):
                     self._send(topic_name, change, log, entry, change.time_ms)
-                if only_changes or origin & WILL:
+                if only_changes or origin & WILL or topic_name in self._open:  # a will may have raised that alarm
                     self._note_waiting(topic_name)
 
     def _add(self, topic_name: bytes, values: Sequence[Any], entry: EntryRules) -> Sensor | None:

@@ -37,10 +37,16 @@ class Track:
     target_ms: int = 0  # since when all values speak for a change, and are all right or all wrong
     decimals: int = 0  # of the value that has raised the alarm
     value: Any = None  # the newest one
-    is_will: bool = False  # it is that of a will
+    # It is that of a will, or has followed one before the field was settled: a device says `online` only once, too.
+    is_will: bool = False
     streak: int = 0  # readings in a row with a value; it stays at USUAL_STREAK
     absence: Absence | None = None
     is_missing: bool = False
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the values raise no alarm, and speak for none."""
+        return self.state == OK and self.target is None
 
     def takes_odd_time(self, rule: Rule, kind: int, time_ms: int, commit_ms: int) -> bool:
         """Return whether a value counts whose time doesn't follow the others. `kind` is what the clock has found."""
