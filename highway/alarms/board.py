@@ -5,7 +5,7 @@ Every node of a cluster has all of it. The list of the API and the reminders of 
 Owner: the event loop.
 """
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from itertools import chain
 
 from highway.broker import Broker
@@ -24,11 +24,12 @@ from .values.open_alarms import OpenAlarms
 class Board:
     """The open alarms of one broker and of its gateways, with their acknowledgements and mutes."""
 
-    def __init__(self, broker: Broker, on_values: OpenAlarms) -> None:
+    def __init__(self, broker: Broker, on_values: OpenAlarms, has_urgent_rule: Callable[[bytes], bool]) -> None:
         self.gateways = GatewayAlarms(broker)
         self.acknowledgements = Acknowledgements(broker.core)
         self.mutes = Mutes(broker.core)
         self._on_values = on_values
+        self._has_urgent_rule = has_urgent_rule
         self._of_silence = Alarms(broker.core, broker.dispatcher)
 
     async def open(self, topic_filter: bytes = b"#") -> AsyncGenerator[Alarm, None]:
@@ -55,7 +56,8 @@ class Board:
         if (silence := self._of_silence.end_of(sensor)) is not None:
             # A longer `silent_after` ends the alarm, and the next one may then have the same last message.
             last_ms, serial = silence.last_ms, silence.silent_after_ms
-            yield Alarm(topic_name, "", SILENT, last_ms, last_ms, urgent=silence.urgent, serial=serial)
+            is_urgent = silence.urgent or self._has_urgent_rule(sensor)  # the rule may be newer than the alarm
+            yield Alarm(topic_name, "", SILENT, last_ms, last_ms, urgent=is_urgent, serial=serial)
 
     async def acknowledge(self, topic_filter: bytes, field: str | None = None) -> int:
         """Acknowledge the open alarms of some sensors, or of one field; return their number. Raises StorageError."""

@@ -26,7 +26,7 @@ class Monitor:
         """`settings` returns those in force, which a reload changes."""
         self.devices = DeviceWatch(broker, settings)
         self.values = ValueAlarms(broker, settings)
-        self.board = Board(broker, self.values.open)
+        self.board = Board(broker, self.values.open, self.devices.has_urgent_rule)
         self._core = broker.core
         self._following: asyncio.Task[None] | None = None
 

@@ -23,7 +23,7 @@ class Centre(Site):
 
     def kill(self, *entries):
         super().kill(*entries)
-        self.board = Board(self.harness.broker, self.values.open)
+        self.board = Board(self.harness.broker, self.values.open, lambda _: False)
 
     def forward(self, sensor, state, since_ms=1, *, field="temp", time_ms=1, origin_ms=None):
         """Publish the alarm of a sensor such as site7/cold/1, as the bridge of its gateway does."""

@@ -282,7 +282,7 @@ class Nights(Campaign):
             self.dead ^= {(topic, self.chance.choice("xy"))}
 
     def _board(self):
-        return Board(self.site.harness.broker, self.site.values.open)
+        return Board(self.site.harness.broker, self.site.values.open, lambda _: False)
 
     def acknowledge(self):
         self.look()

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from highway import Broker
+from highway.alarms.monitor import Monitor
 from highway.alarms.silence import sender as alarms
 from highway.alarms.silence.watch import DeviceWatch
 from highway.broker.extensions.bridge_properties import Trail
@@ -298,3 +299,18 @@ def test_the_silence_of_a_topic_with_an_urgent_rule_is_urgent_to_its_end(site):
     site.run(site.watch.check())
     found = [json.loads(message.payload) for message in pager.drain()]
     assert [(one["state"], one["urgent"]) for one in found] == [("silent", True), ("unwatched", True)]
+
+
+def test_an_open_silence_becomes_urgent_with_a_rule_of_its_entry(site):
+    board = Monitor(site.harness.broker, lambda: site.settings).board
+
+    async def urgencies():
+        return [alarm.urgent async for alarm in board.open()]
+
+    site.send("road/1")
+    site.wait(LIMIT_S + 2)
+    assert site.run(urgencies()) == [False]
+    fields = {"temp": {"alarm": {"above": 5, "urgent": True}}}
+    entry = {"topic": "road/#", "log": "road", "silent_after": f"{LIMIT_S}s", "fields": fields}
+    site.settings.file = SimpleNamespace(topics=[TopicSection.model_validate(entry)])
+    assert site.run(urgencies()) == [True]

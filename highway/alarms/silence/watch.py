@@ -241,6 +241,10 @@ class DeviceWatch:
         rules = self.rules()
         return _NO_RULE if rules is None else rules[name]
 
+    def has_urgent_rule(self, name: bytes) -> bool:
+        """Return whether the silence of a topic is urgent by the entries in force."""
+        return self._rule_of(name).urgent
+
     async def _send_alarms(self, due: _Due) -> None:
         """Send those alarms that are still due when the list has the messages of gateways, other nodes and the logs."""
         now_ms = self._core.clock.now_ms()
