@@ -224,6 +224,7 @@ class Connection:
             packet.properties.session_expiry_interval = 0
         self.write(packet.encode(self.version))
         self._writer.close()
+        self._after_pings.clear()
 
     def abort(self, why: str) -> None:
         """End the connection at once; `packets` then raises an error that says why."""

@@ -397,4 +397,5 @@ class Inbound:
     def end(self) -> None:
         """End the connection to this broker."""
         self._due.clear()
+        self.copies.close()
         self.client.end()

@@ -57,7 +57,7 @@ class RemoteQueue:
         """`when_acknowledged` calls back once all messages so far are acknowledged."""
         self.received = 0  # messages
         self._connection = connection
-        self._when_acknowledged = when_acknowledged
+        self._when_acknowledged: Callable[[Callable[[], None]], None] | None = when_acknowledged
         self._to_acknowledge = self._acknowledged = 0  # messages with QoS 1
         self._window = 1  # the most that the other broker has had unacknowledged at a ping
 
@@ -73,8 +73,13 @@ class RemoteQueue:
         """Call `then` with True once the queue is empty, or with False after MAX_ROUNDS; never if the connection ends."""
         self._ping(_Wait(then, patience, self.received))
 
+    def close(self) -> None:
+        """End all waits, and let go of the owner: a reference cycle would keep the connection in memory."""
+        self._when_acknowledged = None
+
     def _ping(self, wait: _Wait) -> None:
-        self._connection.after_round_trip(partial(self._answered, wait, self._acknowledged))
+        if self._when_acknowledged is not None:
+            self._connection.after_round_trip(partial(self._answered, wait, self._acknowledged))
 
     def _answered(self, wait: _Wait, acknowledged_before: int) -> None:
         unacknowledged = self._to_acknowledge - acknowledged_before  # as the other broker saw it at the ping
@@ -88,7 +93,7 @@ class RemoteQueue:
         is_empty = wait.quiet_rounds >= wait.patience.quiet_rounds or wait.roomy_rounds >= ROOMY_ROUNDS
         if is_empty or wait.rounds >= MAX_ROUNDS:
             wait.then(is_empty)
-        else:
+        elif self._when_acknowledged is not None:
             self._when_acknowledged(partial(self._pause, wait))
 
     def _pause(self, wait: _Wait) -> None:
@@ -118,6 +123,11 @@ class RetainedCopies:
         postponed, self._postponed = self._postponed, []
         for subscribe in postponed:
             subscribe()
+
+    def close(self) -> None:
+        """Subscribe to nothing more."""
+        self._postponed.clear()
+        self._queue.close()
 
     def expect(self, topic_filter: bytes) -> None:
         """Note the SUBACK of a subscription that brings copies."""
