@@ -96,6 +96,9 @@ class GatewayAlarms:
             for alarm in known.latest.open:
                 yield alarm
 
+    def sensors_with_alarms(self) -> set[bytes]:
+        return {sensor_of(key.split(b"\0", 2)[1]) for key, _ in self._meta.items(_OPEN)}
+
     async def _open_subjects(self, topic_filter: bytes) -> AsyncIterator[tuple[Subject, _Known]]:
         async for key, _ in in_steps(list(self._meta.items(_OPEN))):
             _, topic_name, field = key.split(b"\0", 2)

@@ -34,6 +34,11 @@ def alarms(broker, highway):
     return lambda *words: highway("alarms", *words, "--data-dir", broker.data)
 
 
+def test_the_open_alarm_of_a_gateway_needs_attention(broker):
+    items = request(broker.data / "admin.sock", "/api/v1/status").json()["attention"]
+    assert "Topic site7/cellar has an alarm at its gateway; see: highway alarms" in [item["text"] for item in items]
+
+
 def test_open_and_past_alarms_are_listed_acknowledged_and_muted(alarms):
     def listed(*words):
         return [json.loads(line) for line in alarms("list", "--json", *words).out.splitlines()]

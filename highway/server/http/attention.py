@@ -5,9 +5,11 @@ log.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from heapq import nsmallest
 from itertools import islice
 from typing import Any
 
+from highway.alarms.gateways import GatewayAlarms
 from highway.alarms.silence.watch import DeviceWatch
 from highway.alarms.values.check import ValueAlarms
 from highway.broker import Broker
@@ -137,6 +139,17 @@ def wrong_values(alarms: ValueAlarms) -> Iterator[dict[str, Any]]:
         yield _item(WARNING, "alarm", f"{total:,} alarms on values are open; see: highway devices")
     for problem in alarms.problems():
         yield _item(WARNING, "unchecked", problem)
+
+
+def alarms_of_gateways(gateways: GatewayAlarms) -> Iterator[dict[str, Any]]:
+    """Yield the warnings about the open alarms that other brokers have sent."""
+    sensors = gateways.sensors_with_alarms()
+    for sensor in nsmallest(_MAX_NAMED, sensors):
+        yield _item(
+            WARNING, "alarm", f"Topic {_name(sensor.decode())} has an alarm at its gateway; see: highway alarms"
+        )
+    if len(sensors) > _MAX_NAMED:
+        yield _item(WARNING, "alarm", f"{len(sensors):,} topics have an alarm at their gateways")
 
 
 def _name(name: str) -> str:

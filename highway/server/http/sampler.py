@@ -20,7 +20,7 @@ from highway.server.reloader import Reloader
 from highway.storage import LogTotals
 from highway.tasks import Regular
 
-from .attention import FAR_BEHIND, attention, silent_topics, wrong_values
+from .attention import FAR_BEHIND, alarms_of_gateways, attention, silent_topics, wrong_values
 from .mean_rates import Meter
 
 COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # of the charts
@@ -171,7 +171,8 @@ class Sampler:
             and reader["next_offset"] < minute_ago.get(reader["log"], reader["high_watermark"])
         ]
         of_broker = attention(self._broker, self._reloader, self.days_left, far_behind)
-        return [*of_broker, *wrong_values(self.monitor.values), *silent_topics(self.monitor.devices)]
+        alarms = [*wrong_values(self.monitor.values), *alarms_of_gateways(self.monitor.board.gateways)]
+        return [*of_broker, *alarms, *silent_topics(self.monitor.devices)]
 
     async def state(self) -> dict[str, Any]:
         """Return the overview for the dashboard. It is computed once a second, however many dashboards are open."""
