@@ -126,6 +126,13 @@ class _SnapshotFiles:
             file.discard()
 
 
+def remove_unfinished(filesystem: FileSystem, directory: Path) -> None:
+    """Delete the files of snapshots that a crash has interrupted. No later one has their names."""
+    for name in filesystem.listdir(directory):
+        if name.endswith((f"{SNAPSHOT_SUFFIX}.tmp", f"{COPY_SUFFIX}.tmp")):
+            filesystem.unlink(directory / name)
+
+
 def _padded_checksum(start: bytes, size: int) -> int:
     """Return the checksum of `start`, filled up with zeros to `size` bytes."""
     checksum, zeros = crc32c(start), memoryview(bytes(_PART_BYTES))

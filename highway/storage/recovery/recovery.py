@@ -28,7 +28,7 @@ from highway.clock import Clock
 from highway.errors import CorruptionError, DataDirectoryError
 from highway.storage.checkpoint.checkpoint import Checkpoint, CheckpointSlots, LogState
 from highway.storage.checkpoint.meta import Meta
-from highway.storage.checkpoint.snapshot import list_snapshots, load_snapshot
+from highway.storage.checkpoint.snapshot import list_snapshots, load_snapshot, remove_unfinished
 from highway.storage.disk.filesystem import FileSystem, is_full, opened, read_salvaged
 from highway.storage.disk.layout import DATA_FORMAT, Layout, parse_format, remove_directories, write_format
 from highway.storage.disk.small_files import delete_file, read_file
@@ -135,6 +135,7 @@ class Recovery:
             write_format(filesystem, layout, earlier)
         if self.report.new or self.report.rebuilt or self._mark.durable_frame > self.start.frame_sequence:
             delete_file(filesystem, layout.synced)  # the numbers of its frames may be used again
+        remove_unfinished(filesystem, layout.meta)
         filesystem.sync_dir(layout.directory)
         filesystem.sync_dir(layout.meta)  # a killed process may have left a snapshot whose name isn't durable yet
         for lost in self._scan.lost:
