@@ -101,6 +101,21 @@ def test_a_delay_uses_elapsed_time(scenario: Scenario) -> None:
     assert subscriber.payloads() == [b"after"]
 
 
+def test_delayed_messages_come_after_an_internal_error(scenario, monkeypatch, task_failures):
+    harness = scenario.harness
+    subscriber = harness.connect("s", clean=False)
+    subscriber.send(packets.subscribe(1, ("late/#", 0)))
+    with monkeypatch.context() as planted:
+        planted.setattr("highway.broker.logs.delayed_feed.DelayedFeed._find_due", None)
+        scenario.publish("late/t", b"1")
+        harness.advance(2.0)
+    assert {name for name, _ in task_failures} == {"delayed messages"}
+    task_failures.clear()
+    for _ in range(35):
+        harness.advance(1.0)
+    assert subscriber.payloads() == [b"1"]
+
+
 def test_message_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     harness = scenario.harness
     harness.connect5("s", clean_start=False, session_expiry_interval=3600).subscribe(("t/#", 1))

@@ -17,6 +17,7 @@ from highway.coroutines import run
 from highway.errors import CorruptionError
 from highway.storage import DISK, Durability
 from highway.storage.checkpoint import packed_values, snapshot
+from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.checkpoint.snapshot import list_snapshots
 from highway.storage.disk.small_files import read_file, replace_file
@@ -220,6 +221,34 @@ def test_a_damaged_snapshot_without_an_intact_copy_is_reported_and_the_older_one
     assert any(str(newest) == error.path for error in storage.report.damaged)
     assert storage.report.lost_state.unknown
     assert len(harness.keys()) == 7, "the older snapshot lacks changes that the journal no longer has"
+
+
+def test_a_start_deletes_the_files_of_a_snapshot_that_a_kill_has_interrupted():
+    harness = StorageHarness()
+    harness.open(["a"])
+    fill(harness, 200)
+    harness.kill()
+    directory = DIRECTORY / "meta"
+    complete = sorted(harness.filesystem.listdir(directory))
+    snapshot._SnapshotFiles(harness.filesystem, directory, 10**6).append(b"part", 1)
+    assert len(harness.filesystem.listdir(directory)) == len(complete) + 2
+    harness.reopen()
+    assert sorted(harness.filesystem.listdir(directory)) == complete
+
+
+def test_checkpoints_go_on_after_an_internal_error(monkeypatch, task_failures):
+    harness = StorageHarness()
+    harness.open(["a"])
+    with monkeypatch.context() as planted:
+        planted.setattr(Checkpointer, "_choose_logs", None)
+        fill(harness, 100)
+    assert {name for name, _ in task_failures} == {"checkpoints"}
+    task_failures.clear()
+    fill(harness, 200, start=100)
+    assert len(harness.filesystem.listdir(DIRECTORY / "journal")) <= 8
+    expected = dict(harness.storage.meta.items())
+    harness.kill()
+    assert dict(harness.reopen().meta.items()) == expected
 
 
 def test_a_close_without_new_puts_writes_no_snapshot():

@@ -118,13 +118,17 @@ class SharedRetained(Retained):
         """Store the changes that are due, if this node leads. Otherwise forget those that the leader has stored."""
         while self._due:
             await self._core.sleep(_SETTLE_S)
-            if self._cluster.leads:
-                await wait_for(self._core.storage.when_current)  # the node that has led before may have been further
-                topic_names, self._due = self._due, set()
-                await self._core.for_each(topic_names, self._settle_topic)
-            else:
-                self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
+            with self._core.tasks.reporting("delayed retained messages"):
+                await self._settle_due()
         self._is_settling = False
+
+    async def _settle_due(self) -> None:
+        if self._cluster.leads:
+            await wait_for(self._core.storage.when_current)  # the node that has led before may have been further
+            topic_names, self._due = self._due, set()
+            await self._core.for_each(topic_names, self._settle_topic)
+        else:
+            self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
 
     def _settle_topic(self, topic_name: bytes) -> None:
         """Store the last due change of a topic as its retained message, and delete the earlier ones."""

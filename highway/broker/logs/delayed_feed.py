@@ -61,12 +61,16 @@ class DelayedFeed(Feed):
     def advance(self) -> None:
         """Ask the log for the visible end, unless a request or a timer for it is pending."""
         self.has_advanced = True
-        if not self._asked and self._is_past_delays:
+        if not self._asked and (self._is_past_delays or not self._timer_set):
             self._asked = True
-            run(self._show_due(self.log.high_watermark))
-        elif not self._asked and not self._timer_set:
-            self._asked = True
-            run(self._update())
+            run(self._ask())
+
+    async def _ask(self) -> None:
+        try:
+            await (self._show_due(self.log.high_watermark) if self._is_past_delays else self._update())
+        except Exception as error:  # noqa: BLE001  it is reported
+            self.core.tasks.report("delayed messages", error, again_in_s=MAX_STEP_S)
+            self.core.scheduler.call_later(MAX_STEP_S, self._ask_later)
 
     def _span_at(self, offset: int) -> Span:
         return next((span for span in self._earlier if offset < span.end), None) or Span(NO_LIMIT, self.delay_ms, 0)

@@ -128,12 +128,13 @@ class Checkpointer:
         if committer.last_put >= self._snapshot_entry and (clean or is_due) and not committer.stalled:
             snapshot = committer.entry + 1, committer.meta.copy()
         durable = False
-        if await answer_to(committer.when_synced) is None:
-            await self._write_segments(clean=clean)
-            await self._carry_stopped_logs()
-            if snapshot is not None:
-                await self._write_snapshot(*snapshot)
-            durable = await self._write_slot(clean=clean)
+        with self._core.tasks.reporting("checkpoints", again_in_s=self._settings.checkpoint_interval_ms / 1000):
+            if await answer_to(committer.when_synced) is None:
+                await self._write_segments(clean=clean)
+                await self._carry_stopped_logs()
+                if snapshot is not None:
+                    await self._write_snapshot(*snapshot)
+                durable = await self._write_slot(clean=clean)
         self._cut_entries = self._cut_entries[-_QUIET_CHECKPOINTS:]
         self.running = False
         for done in callbacks:
