@@ -301,7 +301,7 @@ def test_a_timer_calls_a_push_monitor_only_while_the_broker_is_ready(system: Sys
         return (system.root / "srv/calls").read_text().count("GET /?push")
 
     wait_until(calls, every=0.5, what="the call of the timer")
-    system.run("systemctl stop highway-push.timer highway-push highway")
+    system.run("systemctl disable --now highway-push.timer; systemctl stop highway-push highway")
     before = calls()
     assert system.attempt("systemctl start highway-push").returncode != 0
     system.run("systemctl start highway; systemctl start highway-push")
