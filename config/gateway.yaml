@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=highway.schema.json
 #
 # Configuration for a field gateway: little memory, few writes to an SD card, and a bridge to a central broker.
-# docs/gateways.md explains it step by step. Check a change with `highway config check gateway.yaml`.
+# docs/gateways.md explains it step by step. Check a change with `highway config check FILE`.
 
 data_dir: /var/lib/highway
 

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=highway.schema.json
 #
-# Configuration of Highway, with every key and its default. Check a change with `highway config check highway.yaml`.
+# Configuration of Highway, with the keys and their defaults. Check a change with `highway config check highway.yaml`.
 #
 # Durations are written 100ms, 30s, 15m, 1h30m, 7d; sizes 64KiB, 1MiB, 10GiB, or in powers of ten 10GB. A number
 # without its unit is an error. Paths are relative to the folder of this file. Every key can also come from the
@@ -104,8 +104,6 @@ limits:
   # Open connections from one IP address. All clients behind Docker's proxy, NAT or a load balancer have the same one.
   # Lower this if each client has its own address.
   max_connections_per_address: 10000
-  # Has no effect. Every connection has `connect_timeout`, and the oldest that is not logged in makes room.
-  max_half_open_per_address: 1000
   # Time from the connection to a complete CONNECT, including TLS and WebSocket handshakes. The default is long enough
   # for a bad radio link.
   connect_timeout: 10s
@@ -197,8 +195,8 @@ topics: topics.yaml
 # reason code 0x87, and the connection of an older client is closed, unless it used QoS 0.
 unmatched: store
 
-# Replayed messages arrive with the prefix of their filter, such as $replay/earliest/. Clients that were written for the first
-# release need `plain`: see ../docs/upgrading.md.
+# Replayed messages arrive with the prefix of their filter, such as $replay/earliest/. With `plain`, they arrive on their own
+# topic, which libraries that dispatch by filter drop.
 replay_topics: prefixed
 
 # Sparkplug B: retain the birth certificates of edge nodes and devices below $sparkplug/certificates/, for applications that

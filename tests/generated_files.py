@@ -13,6 +13,8 @@ from highway.metrics import METRICS
 
 ROOT = Path(__file__).parents[1]
 SHIPPED = ROOT / "config" / "highway.yaml"
+# Limits that a configuration may name, but that a new site has no use for. Only the reference has them.
+WITHOUT_EFFECT = {"max_half_open_per_address"}
 METRICS_PAGE = ROOT / "docs" / "metrics.md"
 
 _SECRET = "SecretFileSection"  # several keys have this section, and the page shows it once
@@ -206,7 +208,7 @@ def _table(properties: dict[str, Any], definitions: dict[str, Any]) -> str:
 def _with_limits(shipped: str) -> str:
     """Return the shipped configuration with all limits, their defaults and their descriptions."""
     lines, descriptions = ["limits:"], LimitsSection.descriptions()
-    for name, value in LimitsSection().model_dump().items():
+    for name, value in LimitsSection().model_dump(exclude=WITHOUT_EFFECT).items():
         description = descriptions[name]
         lines += [*wrap(description, 118, initial_indent="  # ", subsequent_indent="  # "), f"  {name}: {value}"]
     block = "\n".join(lines) + "\n"

@@ -13,6 +13,7 @@ import yaml
 
 from highway import __version__
 from highway.config.schema import ConfigFile, Section
+from tests.generated_files import WITHOUT_EFFECT
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "highway"
@@ -380,6 +381,8 @@ def test_the_shipped_configuration_contains_and_explains_every_key():
         if key.startswith("defaults"):
             assert "\n# defaults:\n" in text  # the comment names the reference, which has its keys
             continue
+        if key.removeprefix("limits.") in WITHOUT_EFFECT:
+            continue
         if key in COMMENTED_OUT:
             assert f"\n  # {key.rpartition('.')[2]}:" in text
             continue
@@ -390,11 +393,25 @@ def test_the_shipped_configuration_contains_and_explains_every_key():
         assert is_explained(key, text), f"{key} is not explained"
 
 
-def test_the_architecture_shows_every_package():
+def test_the_tree_of_the_architecture_has_every_package_and_every_file_at_the_top():
     text = (ROOT / "docs/architecture.md").read_text("utf-8")
-    packages = [*PACKAGE.glob("*/__init__.py"), *PACKAGE.glob("*/*/__init__.py")]
-    shown = [path.parent for path in packages if path.parent.parent.name != "server"]
-    assert [name_of(path) for path in shown if f" {path.name}/" not in text] == []
+    tree = text.partition("\nhighway/\n")[2].partition("\ntests/")[0]
+    shown, folders = set(), [PACKAGE]
+    for indent, names in re.findall(r"^( +)(\S+(?:(?<=,) \S+)?)", tree, re.MULTILINE):
+        del folders[len(indent) // 2 :]
+        shown.update(folders[-1] / name for name in names.split(", "))
+        folders.append(folders[-1] / names)
+    packages = {path.parent for path in PACKAGE.glob("*/**/__init__.py")}
+    files = {*PACKAGE.glob("*.py"), PACKAGE / "py.typed"}
+    assert sorted(map(name_of, (packages | files) - shown)) == []
+    assert [name_of(path) for path in shown if not path.exists()] == []
+
+
+def test_the_architecture_links_to_every_readme():
+    text = (ROOT / "docs/architecture.md").read_text("utf-8")
+    folders = ("examples", "highway", "packaging", "systemd", "tests")
+    readmes = [name_of(path) for folder in folders for path in (ROOT / folder).rglob("README.md")]
+    assert [name for name in readmes if "_modules/" not in name and f"](../{name})" not in text] == []
 
 
 @pytest.mark.parametrize("page", ["docs/architecture.md", "highway/broker/README.md"])

@@ -1,16 +1,13 @@
-"""The commands of examples/gateway/README.md and of docs/gateways.md, run in their order, print what the page says."""
+"""The commands of examples/gateway/README.md, run in their order, print what the page says."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
-
-import yaml
 
 from tests.harness.broker_process import PROGRAM, ROOT, free_port, wait_until
 from tests.harness.commands import highway
@@ -96,67 +93,3 @@ def test_the_walk_through_works_as_written(tmp_path: Path) -> None:
             server.terminate()
         for server in servers:
             server.communicate(timeout=PATIENCE_S)
-
-
-def test_the_guide_connects_a_gateway_with_tls_and_a_login(tmp_path: Path) -> None:
-    guide = (ROOT / "docs" / "gateways.md").read_text("utf-8")
-    local = {"central.example": "localhost", "0.0.0.0": "127.0.0.1", "1883": free_port(), "8883": free_port()}
-    guide = re.sub("|".join(map(re.escape, local)), lambda found: str(local[found[0]]), guide)
-    centre_text, bridges_text, topics_text = re.findall(r"```yaml\n(.*?)```", guide, flags=re.DOTALL)
-    centre, gateway = tmp_path / "centre", tmp_path / "gateway"
-    centre.mkdir()
-    gateway.mkdir()
-    environment = environment_with_highway(tmp_path)
-    brokers = []
-
-    def start(command: str, folder: Path) -> None:
-        brokers.append(subprocess.Popen(command.split(), cwd=folder, env=environment, stdout=subprocess.DEVNULL))
-        wait_until(lambda: highway("status", "--data-dir", folder / "highway-data").code == 0, every=0.2)
-
-    def run(command: str, folder: Path) -> str:
-        done = subprocess.run(
-            ["sh", "-c", command],
-            cwd=folder,
-            env=environment,
-            input="password of office\n",
-            start_new_session=True,  # without a terminal, the commands read the password from the input
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE_S,
-            check=False,
-        )
-        assert done.returncode == 0, f"{command}: {done.stderr}"
-        return done.stdout.strip()
-
-    def wait_for_bridge() -> None:
-        """Wait until the centre has the gateway's subscription, with which the commands begin."""
-        shown = ("sessions", "show", "site7", "--data-dir", centre / "highway-data")
-        wait_until(lambda: b"site7/commands/#" in highway(*shown).out, every=0.2)
-
-    for_centre, _, for_both = guide.partition("## Set up a gateway")
-    for command, _ in commands(for_centre):
-        run(command, centre)
-    (centre / "centre.yaml").write_text(centre_text)
-    for name in ("centre.pem", "site7.password"):
-        shutil.copy(centre / name, gateway)
-    settings = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text("utf-8"))
-    settings |= {"data_dir": "highway-data", **yaml.safe_load(bridges_text)}
-    settings["listeners"]["plant"]["port"] = free_port()
-    (gateway / "gateway.yaml").write_text(yaml.safe_dump(settings))
-    try:
-        (serve_centre,) = re.findall("`(highway serve .*?)`", for_centre)
-        start(serve_centre, centre)
-        for command, output in commands(for_both):
-            if command.startswith("highway serve"):
-                start(command, gateway)
-                wait_for_bridge()
-            else:
-                found = run(command, centre if "centre.yaml" in command else gateway)
-                assert found == output or not output, command
-        settings["bridges"]["central"] |= yaml.safe_load(topics_text)
-        (gateway / "gateway.yaml").write_text(yaml.safe_dump(settings))
-        run("highway reload -c gateway.yaml", gateway)
-    finally:
-        for broker in reversed(brokers):
-            broker.terminate()
-            broker.wait(timeout=PATIENCE_S)

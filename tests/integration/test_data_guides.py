@@ -1,6 +1,7 @@
 """Follow the guides that move data in and out: bridges, queries, sinks, and the import from mosquitto."""
 
 import json
+import os
 import re
 import shlex
 import shutil
@@ -19,9 +20,9 @@ from tests.integration.test_documentation import ROOT, Terminal, blocks, command
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
 from tests.sinks.servers import WebServer
 
-BRIDGES, GATEWAYS, MOVING_IN, QUERIES, SINKS = (
+BRIDGES, GATEWAYS, GETTING_STARTED, MOVING_IN, QUERIES, SINKS = (
     (ROOT / "docs" / f"{name}.md").read_text("utf-8")
-    for name in ("bridges", "gateways", "from-mosquitto", "queries", "sinks")
+    for name in ("bridges", "gateways", "getting-started", "from-mosquitto", "queries", "sinks")
 )
 READING = b'{"speed_kmh": 82.5, "site": "north"}'
 
@@ -110,7 +111,8 @@ def add_sink(broker, title, replacements):
 
 
 def type_secret(broker, file, secret):
-    command, *_ = quoted(SINKS, "(umask")
+    (command,) = quoted(SINKS, "install ")
+    command = command.replace("-g highway", f"-g {os.getgid()}")
     broker.terminal.run(f"echo {shlex.quote(secret)} | {command.replace('db.password', file)}")
 
 
@@ -170,14 +172,13 @@ def test_the_guide_to_sinks_shows_what_a_web_server_gets(site):
 @IGNORE_PGPY
 def test_the_guide_to_sinks_sends_a_trial_by_mail(site):
     with MailServer() as server:
-        # This server has no TLS, so the scheme is one letter shorter.
-        local = {"mailto://127.0.0.1:25": server.url.partition("?")[0], "(mailtos) ": "(mailto)"}
-        text = add_sink(site, "Notify people", local)
-        type_secret(site, "notify.urls", *quoted(text, "mailto:"))
-        (trial, shown), (reload, _) = commands_of(*blocks(text, "console"))
-        assert run(trial).split() == " ".join(shown).split()
+        (url,) = quoted(SINKS, "mailto:")
+        type_secret(site, "notify.urls", url.replace("mailto://127.0.0.1:25", server.url.partition("?")[0]))
+        settings, _urgent = blocks(section(SINKS, "Notify people"), "yaml")
+        (site.directory / "conf.d" / "sink.yaml").write_text(settings)
+        assert run(*quoted(SINKS, "highway sink test mail")).split()[-1] == "sent"
         assert [mail["To"] for mail in server.mails] == ["operator@plant.example"]
-        assert "sinks.phone: added" in run(reload)
+        assert "sinks.mail: added" in run("highway reload")
 
 
 @needs_broker
@@ -212,7 +213,9 @@ def test_the_guide_to_bridges_finds_a_reading_and_steers_the_bridge(tmp_path):
     for name in ("centre", "gateway"):
         (tmp_path / name).mkdir()
     rules = yaml.safe_load(blocks(GATEWAYS, "yaml")[0])
-    centre = BrokerProcess(tmp_path / "centre", topics=rules["topics"], auth=rules["auth"])
+    network = yaml.safe_load(blocks(GETTING_STARTED, "yaml")[0])["auth"]
+    network["acl"] += rules["auth"]["acl"]
+    centre = BrokerProcess(tmp_path / "centre", topics=rules["topics"], auth=network)
     for user in ("site7", "office"):
         run(f"highway users add {user} --file centre/passwd", b"secret\n")
     password = tmp_path / "gateway" / "site7.password"
@@ -220,17 +223,16 @@ def test_the_guide_to_bridges_finds_a_reading_and_steers_the_bridge(tmp_path):
     password.write_text("secret")
     bridges = yaml.safe_load(blocks(GATEWAYS, "yaml")[1])["bridges"]
     bridges["central"]["addresses"] = [f"127.0.0.1:{centre.port}"]
-    del bridges["central"]["tls"]  # the test of the guide to gateways has it
+    del bridges["central"]["tls"]  # the test of the first hour has it
     gateway = BrokerProcess(tmp_path / "gateway", topics=[{"topic": "plant/#", "log": "plant"}], bridges=bridges)
-    (option,) = quoted(BRIDGES, "-c ")
-    option = option.replace("gateway.yaml", str(gateway.config))
+    option = f"-c {gateway.config}"
     yesterday = f"{datetime.now(UTC) - timedelta(days=1):%FT%TZ}"
     with centre, gateway:
         wait_until(lambda: " connected " in run(f"highway bridge list {option}"), every=0.2)
         publish(gateway, "plant/press", b"21.5")
-        ((replay, _),) = commands_of(*blocks(BRIDGES, "console"))
-        replay = re.sub(r"\d{4}-\S+Z", yesterday, replay.replace("centre.yaml", str(centre.config)))
-        assert run(f"{replay} -C 1 -W {PATIENCE_S}", b"secret\n") == "21.5\n"
+        ((replay, _),) = commands_of(*blocks(section(BRIDGES, "Find late readings"), "console"))
+        replay = re.sub(r"\d{4}-\S+Z", yesterday, replay.removeprefix("sudo "))
+        assert run(f"{replay} -c {centre.config} -C 1 -W {PATIENCE_S}", b"secret\n") == "21.5\n"
 
         for command in quoted(BRIDGES, "highway bridge "):
             if command != "highway bridge retry":  # only the name of the command
@@ -255,7 +257,10 @@ def test_mosquitto_keeps_a_long_backlog_with_the_lines_of_the_guide_to_bridges(t
 
 
 def test_the_settings_in_the_guide_to_bridges_are_valid(tmp_path):
-    settings = sorted(set(re.findall(r"`(\w+: [^`]+)`", BRIDGES.partition("## SD cards")[0])))
+    settings = sorted(
+        set(re.findall(r"`(\w+: [^`]+)`", BRIDGES[BRIDGES.index("## Other") : BRIDGES.index("## SD cards")]))
+    )
+    settings += quoted(BRIDGES, "start: ")
     assert len(settings) > 5
     (entry,) = quoted(BRIDGES, "'#")
     for setting in settings:

@@ -20,7 +20,6 @@ from tests.harness.timing import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
-GETTING_STARTED = (ROOT / "docs" / "getting-started.md").read_text("utf-8")
 FOLDERS = (".ci", ".github", "config", "docs", "examples", "highway", "packaging", "systemd", "tests")
 FILES = sorted(
     path
@@ -96,9 +95,8 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
     mention = re.compile(
         rf"(?<![\d.])(?:{earlier})(?!\.?\d)|\b(?:earlier|first|older|previous)\s+release", re.IGNORECASE
     )
-    # The reference of keys is generated, and says there what `replay_topics: plain` is for.
     allowed = {"upgrading.md"}
-    pages = [page for page in (ROOT / "README.md", *MANUAL) if page.name not in allowed]
+    pages = [page for page in (ROOT / "README.md", *MANUAL, *ROOT.glob("config/*.yaml")) if page.name not in allowed]
     assert [(page.name, found) for page in pages for found in mention.findall(page.read_text("utf-8"))] == []
 
 
@@ -163,16 +161,6 @@ class Terminal:
         assert ran.returncode == 0, f"{command}: {ran.stderr}"
         return ran.stdout
 
-    def check(self, console: str) -> None:
-        """Run the commands of a block, and compare the output that it shows."""
-        for command, expected in commands_of(console):
-            printed = self.run(command).splitlines()
-            assert not expected or printed == expected, command
-
-    def add_entries(self, entries: str) -> None:
-        with (self._folder / "topics.yaml").open("a", encoding="utf-8") as file:
-            file.write(entries)
-
 
 @pytest.mark.usefixtures("mosquitto_clients")
 def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None:
@@ -198,71 +186,3 @@ def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None
     # The README shows the last line of each of the two starts.
     assert [printed[len(printed) // 2 - 1], printed[-1]] == shown
     assert [line for line in logged if " INFO " not in line] == []
-
-
-def test_the_first_steps_guide_shows_the_real_output(tmp_path: Path) -> None:
-    (console,) = blocks(section(GETTING_STARTED, "First steps"), "console")
-    with BrokerProcess(tmp_path) as broker:
-        Terminal(tmp_path, broker.port).check(console)
-
-
-@pytest.mark.usefixtures("mosquitto_clients")
-def test_the_documented_steps_open_the_broker_to_the_network(tmp_path: Path) -> None:
-    text = section(GETTING_STARTED, "Open the broker to the network")
-    text = text.replace("PASSWORD", "secret")
-    preparation, use = blocks(text, "console")
-    (settings,) = blocks(text, "yaml")
-    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    script = "\n".join(command for command, _ in commands_of(preparation))
-    script = script.replace("highway users", "echo secret | highway users")
-    subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True, capture_output=True)
-    folder = tmp_path / "my-broker"
-    assert [(folder / name).stat().st_mode & 0o077 for name in ("secrets.csv", "http-token")] == [0, 0]
-    use = use.replace("SECRET", secret_of_sensor(folder))
-    (folder / "conf.d" / "network.yaml").write_text(settings)
-
-    shipped = (folder / "highway.yaml").read_text()
-    broker = BrokerProcess(folder)
-    broker.config.write_text(shipped)
-    secure_port = free_port()
-    ports = {"LISTENERS__LOCAL": broker.port, "LISTENERS__SECURE": secure_port, "HTTP": free_port()}
-    broker.environment = {f"HIGHWAY__{name}__PORT": str(port) for name, port in ports.items()}
-    with broker:
-        for command, expected in commands_of(use.replace("8883", str(secure_port))):
-            run_command(command, expected, environment, folder)
-        stored = ["21.5"]
-        run_commands_to_try(broker, stored, environment, folder)
-        (entries,) = blocks(section(GETTING_STARTED, "Choose what is kept"), "yaml")
-        terminal = Terminal(folder, broker.port)
-        terminal.add_entries(entries)
-        terminal.run("highway reload")
-        assert {"energy", "valves"} <= set(terminal.run("highway log").split())
-
-    # Close what is open on the machine itself.
-    settings = settings.replace("listeners:\n", "listeners:\n  local: null\n").partition("http:")[0] + "http: null\n"
-    (folder / "conf.d" / "network.yaml").write_text(settings)
-    broker.environment = {"HIGHWAY__LISTENERS__SECURE__PORT": str(secure_port)}
-    mark = len(broker.stderr)
-    with broker:
-        (listener,) = broker.lines(r"^highway: \w.* on ", since=mark)
-        assert listener == f"highway: MQTT over TLS on 0.0.0.0:{secure_port} (secure)"
-        run_commands_to_try(broker, stored, environment, folder)
-
-
-def secret_of_sensor(folder: Path) -> str:
-    return dict(line.split(",") for line in (folder / "secrets.csv").read_text().splitlines())["sensor-1"]
-
-
-def run_commands_to_try(broker: BrokerProcess, stored: list[str], environment: dict[str, str], folder: Path) -> None:
-    """Run the commands that the broker printed at its last start, with the names and files of the guide."""
-    values = {
-        "NAME": "sensor-1",
-        "PASSWORD": secret_of_sensor(folder),
-        "HOST": "127.0.0.1",
-        "CERTIFICATE": "server.pem",
-    }
-    lines = [line.split(": ", 2)[2] for line in broker.lines("^highway: (try|and): ")[-2:]]
-    publish, replay = (re.sub("|".join(values), lambda found: values[found[0]], line) for line in lines)
-    run_command(publish, [], environment, folder)
-    stored.append('{"speed_kmh":82.5}')
-    run_command(replay, [f"$replay/earliest/highway/sensor-1/telemetry {text}" for text in stored], environment, folder)

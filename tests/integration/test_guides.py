@@ -1,53 +1,255 @@
-"""Follow the guides to replay and to readings, step by step."""
+"""Follow the guides of the first hour in their order, on stand-ins for a server and a gateway with the package."""
 
 import json
 import re
-from pathlib import Path
+import shutil
 
 import pytest
+import yaml
 
-from tests.harness.broker_process import BrokerProcess, free_port, wait_until
-from tests.harness.http import request
-from tests.integration.test_documentation import ROOT, Terminal, blocks, commands_of
+from tests.harness.broker_process import wait_until
+from tests.harness.package_machine import package_machine
+from tests.harness.raw_client import RawClient
+from tests.integration.test_documentation import ROOT, blocks, commands_of, section
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
+from tests.sinks.servers import WebServer
 
-READINGS = (ROOT / "docs" / "readings.md").read_text("utf-8")
-REPLAY = (ROOT / "docs" / "replay.md").read_text("utf-8")
+PASSWORD = "a-long-password"
 
 
-@pytest.mark.usefixtures("mosquitto_clients")
-def test_the_guide_to_replay_shows_the_real_output(tmp_path: Path) -> None:
-    with BrokerProcess(tmp_path) as broker:
-        terminal = Terminal(tmp_path, broker.port)
-        for console in blocks(REPLAY, "console"):
-            terminal.check(console)
+class Guide:
+    """The commands and files of a page, in their order. It fills in the secrets, as a reader does."""
+
+    def __init__(self, name, machine, secrets):
+        self.text = (ROOT / "docs" / f"{name}.md").read_text("utf-8")
+        self.machine = machine
+        self.secrets = secrets
+        self.waiting = [command for block in blocks(self.text, "console") for command in commands_of(block)]
+        self.files = blocks(self.text, "yaml")
+
+    def take(self, part):
+        """Return the next command, which has `part`, and the output that the page shows."""
+        command, shown = self.waiting.pop(0)
+        assert part in command
+        return self.filled(command), shown
+
+    def filled(self, command):
+        if "SECRET" in command:
+            user = re.search(r"-u (\S+)|(\w+)\.password", command)
+            command = command.replace("SECRET", self.secrets[user[1] or user[2]])
+        return command.replace("PASSWORD", PASSWORD)
+
+    def run(self, part, *, on=None, code=0):
+        """Run the next command, and compare the output that the page shows."""
+        command, shown = self.take(part)
+        printed = (on or self.machine).run(command, typed=f"{PASSWORD}\n", code=code)
+        assert not shown or re.sub(r"\b\d{13}\b", "MS", printed) == re.sub(r"\b\d{13}\b", "MS", "\n".join(shown) + "\n")
+        if "users generate" in command:
+            self.secrets.update(line.split(",") for line in printed.splitlines())
+        if "reload" in command:
+            assert self.machine.unreadable_files() == []
+        return printed
+
+    def run_until(self, part, *, on=None):
+        """Run the next commands, up to and with the first that has `part`."""
+        while part not in self.waiting[0][0]:
+            self.run("", on=on)
+        return self.run(part, on=on)
+
+    def run_quoted(self, start):
+        """Run a command that stands in a sentence."""
+        return self.machine.run(re.search(f"`({re.escape(start)}[^`]*)`", self.text)[1])
+
+    def write(self, name, mode="w"):
+        """Write the next block of YAML to the file that the page names."""
+        assert f"`{name}`" in self.text
+        self.machine.write(name, self.files.pop(0), mode)
+
+    def is_done(self):
+        return (self.waiting, self.files) == ([], [])
+
+
+def get_started(guide):
+    guide.take("apt install")
+    guide.take("cd /etc/highway")
+    guide.run_until("mkdir")
+    guide.write("conf.d/network.yaml")
+    guide.run_until("mosquitto_sub")
+    guide.run("acl test", code=6)
+    assert not guide.machine.public_files() & {"server.key", "http-token", "passwd"}
+
+    tunnel, _ = guide.take("ssh")
+    (dashboard,) = re.findall(r"-L \d+:(\S+)", tunnel)
+    token = guide.run_quoted("sudo cat").strip()
+    guide.machine.run(f"curl -fs {dashboard}/api/v1/status", code=22)
+    guide.machine.run(f"curl -fs {dashboard}/api/v1/status -H 'Authorization: Bearer {token}'")
+
+    guide.write("conf.d/commands.yaml")
+    guide.run_until("mosquitto_pub")
+    assert guide.is_done()
+
+
+def get_a_chart_an_alarm_and_a_mail(guide, mail):
+    machine = guide.machine
+    guide.write("topics.yaml", "a")
+    guide.run("reload")
+    normal_reading = guide.filled(guide.waiting[0][0])
+    guide.run_until("31.5")
+    history = "http://127.0.0.1:8080/api/v1/history?topic=greenhouse/north"
+    chart = machine.run(f'curl -fs -H "Authorization: Bearer $(cat http-token)" {history}')
+    assert [point["value"] for point in json.loads(chart)] == [21.5, 31.5]
+    guide.run("alarms")
+    assert "greenhouse/north" in guide.run_quoted("sudo highway alarms")
+
+    guide.write("topics.yaml", "a")  # the freezer, the door and the pump
+    machine.run(guide.take("notify.urls")[0].replace("mailto://127.0.0.1:25", mail.url.partition("?")[0]))
+    guide.write("conf.d/mail.yaml")
+    guide.run_until("reload")
+    assert "notify.urls" not in machine.public_files()
+    assert "1 alarm" in guide.run_quoted("sudo highway alarms ack")
+    machine.run(normal_reading)
+    wait_until(lambda: any("greenhouse/north" in text and "21.5" in text for text in mail.texts()))
+    assert "greenhouse/north" in guide.run_quoted("sudo highway devices north")
+
+    guide.write("topics.yaml", "a")
+    guide.run_quoted("sudo highway reload")
+    (payload,) = blocks(guide.text, "json")
+    machine.run(guide.filled(f"mosquitto_pub -u north -P SECRET -q 1 -t greenhouse/north/weather -m '{payload}'"))
+    guide.run("export")
+    assert guide.is_done()
+
+
+def connect_a_gateway(guide, gateway):
+    centre = guide.machine
+    guide.write("conf.d/site7.yaml")
+    guide.run_until("reload")
+    shutil.copy(centre.folder / "server.pem", gateway.home)
+    guide.run_until("site7.password", on=gateway)
+    file = gateway.folder / "highway.yaml"
+    bridges = guide.files.pop(0).replace("broker.example:8883", f"127.0.0.1:{centre.ports[8883]}")
+    file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | yaml.safe_load(bridges)))
+    guide.run_until("mosquitto_pub", on=gateway)
+    guide.run("mosquitto_sub")
+    # Commands begin when the centre has the gateway's subscription.
+    wait_until(lambda: "site7/commands/#" in centre.run("sudo highway sessions show site7"), every=0.2)
+    guide.run("site7/commands")
+    guide.run("mosquitto_sub", on=gateway)
+    assert " connected " in guide.run("bridge list", on=gateway)
+    guide.run("bridge show", on=gateway)
+    assert guide.is_done()
+
+
+def choose_what_to_forward(guide, gateway):
+    file = gateway.folder / "highway.yaml"
+    settings = yaml.safe_load(file.read_text())
+    settings["bridges"]["central"] |= yaml.safe_load(guide.files[0])
+    file.write_text(yaml.safe_dump(settings))
+    assert "bridges.central" in gateway.run("sudo highway reload")
+
+
+def watch_and_change(guide):
+    machine = guide.machine
+    guide.run_until("/readyz")
+    service, _timer = blocks(guide.text, "ini")  # tests/packages runs both with systemd
+    guide.take("daemon-reload")
+    guide.take("highway-push.timer")
+    with WebServer() as monitor:  # it takes only POST
+        machine.run_unit(service.replace("https://monitor.example", f"-X POST -d up {monitor.url}"))
+        assert len(monitor.taken) == 1
+    machine.write("conf.d/limits.yaml", "\n".join(re.findall(r"`((?:memory_budget|limits): .+?)`", guide.text)))
+    guide.run_until("reload")
+
+
+def back_up_restore_and_reboot(guide, gateway):
+    machine = guide.machine
+
+    def store(text):
+        machine.run(guide.filled(f"mosquitto_pub -u controller -P SECRET -q 1 -t commands/south/note -m '{text}'"))
+
+    def stored(option=""):
+        lines = machine.run(f"sudo highway log dump commands --topic commands/south/note --json {option}").splitlines()
+        return [json.loads(line)["payload"] for line in lines]
+
+    store("in the backup")
+    guide.run("backup create")
+    store("after the backup")
+    guide.run("/mnt/trial")
+    with machine.running(guide.take("--isolated")[0]):
+        assert "greenhouse" in guide.run("highway log")
+    assert stored("--data-dir /mnt/trial") == ["in the backup"]
+    guide.run_until("systemctl start")
+    store("after the restore")
+    assert stored() == ["in the backup", "after the restore"]
+
+    gateway.restart()
+    wait_until(lambda: " connected " in gateway.run("sudo highway bridge list"), every=0.2)
+    status, _ = guide.take("highway status")
+    for one in (machine, gateway):
+        assert "accepts messages" in one.run(status)
+    guide.take("list-timers")
+    assert guide.is_done()
+
+
+def troubleshoot(guide):
+    port = guide.machine.ports[1883]
+    RawClient.connected(port, "office", clean=False, username="office", password=PASSWORD.encode()).close()
+    assert "greenhouse" in guide.run("highway log")
+    guide.run("retention trim")
+    assert "state" in guide.run("sessions show")
+    with guide.machine.running(guide.take("highway tail")[0], until="31.5"):
+        assert guide.is_done()
+
+
+def close_the_local_ports(guide):
+    """Follow a sentence of Access. Before and after it, the commands work that the broker suggests at its start."""
+    machine = guide.machine
+    rule = "{allow: [publish, subscribe, replay], topic: highway/%u/#}"  # the suggestions have these topics
+    machine.write("conf.d/suggested.yaml", f"auth: {{acl: [{rule}]}}")
+    values = {"NAME": "north", "PASSWORD": guide.secrets["north"], "HOST": "127.0.0.1", "CERTIFICATE": "server.pem"}
+
+    def restart_and_try(stored):
+        machine.restart()
+        lines = re.findall(r"^highway: (?:try|and): (.*)", machine.printed.read_text(), re.MULTILINE)
+        publish, replay = (re.sub("|".join(values), lambda found: values[found[0]], line) for line in lines)
+        machine.run(publish)
+        expected = '$replay/earliest/highway/north/telemetry {"speed_kmh":82.5}\n'
+        assert machine.run(f"{replay} -C {stored}") == expected * stored
+
+    restart_and_try(1)
+    (closing,) = re.findall(r"To close port 1883.*?`(.+?)` to `listeners:`.*?`(http: .+?)`", guide.text, re.DOTALL)
+    machine.write("conf.d/z-closed.yaml", "listeners: {{{}}}\n{}\n".format(*closing))
+    restart_and_try(2)
+    (listener,) = re.findall(r"^highway: \w.* on .*", machine.printed.read_text(), re.MULTILINE)
+    assert listener == f"highway: MQTT over TLS on 127.0.0.1:{machine.ports[8883]} (secure)"
 
 
 @IGNORE_PGPY
-def test_the_guide_to_readings_leads_to_a_chart_an_alarm_and_a_mail(tmp_path: Path) -> None:
-    initialise, publish, read_alarm, write_url, trial, export = blocks(READINGS, "console")
-    greenhouse, cold, sink, weather = blocks(READINGS, "yaml")
-    broker, http_port = BrokerProcess(tmp_path), free_port()
-    broker.config.unlink()
-    broker.environment = {"HIGHWAY__LISTENERS__LOCAL__PORT": str(broker.port), "HIGHWAY__HTTP__PORT": str(http_port)}
-    terminal = Terminal(tmp_path, broker.port)
-    terminal.check(initialise)
-    terminal.add_entries(greenhouse)
-    with MailServer() as mail, broker:
-        terminal.check(publish)
-        chart = request(http_port, "/api/v1/history?topic=greenhouse/north")
-        assert [point["value"] for point in json.loads(chart.body)] == [21.5, 31.5]
-        ((command, (alarm,)),) = commands_of(read_alarm)
-        assert re.sub(r"\d{13}", "1797570000000", terminal.run(command)) == f"{alarm}\n"
+@pytest.mark.usefixtures("mosquitto_clients")
+def test_the_first_hour_leads_to_a_site_with_alarms_a_gateway_and_a_backup(tmp_path_factory):
+    if not shutil.which("curl"):
+        pytest.skip("curl is not installed")
+    folder, secrets = tmp_path_factory.mktemp("hour"), {}  # short, because the path of a socket has a limit
+    with MailServer() as mail, package_machine(folder / "s") as server, package_machine(folder / "g") as gateway:
 
-        terminal.check(write_url.replace("mailto://127.0.0.1:25", mail.url.partition("?")[0]))
-        broker.config.write_text(broker.config.read_text().replace("sinks: {}\n", sink))
-        terminal.check(trial)
-        terminal.add_entries(cold + weather)
-        terminal.run("highway reload")
-        terminal.run(commands_of(publish)[0][0])
-        wait_until(lambda: any("greenhouse/north" in text and "21.5" in text for text in mail.texts()))
+        def guide(name):
+            return Guide(name, server, secrets)
 
-        (payload,) = blocks(READINGS, "json")
-        terminal.run(f"highway pub -t weather/roof -m '{payload.strip()}'")
-        terminal.check(export)
+        get_started(guide("getting-started"))
+        get_a_chart_an_alarm_and_a_mail(guide("readings"), mail)
+        for page in (guide("replay"), guide("programs")):
+            while not page.is_done():
+                page.run("mosquitto_")
+        connect_a_gateway(guide("gateways"), gateway)
+        choose_what_to_forward(guide("bridges"), gateway)
+        operations = guide("operations")
+        watch_and_change(operations)
+        back_up_restore_and_reboot(operations, gateway)
+        troubleshoot(guide("troubleshooting"))
+        close_the_local_ports(guide("access"))
+
+
+def test_the_first_hour_has_fewer_than_9000_words():
+    index = ROOT / "docs" / "README.md"
+    names = re.findall(r"\]\((\S+\.md)\)", section(index.read_text("utf-8"), "The first hour"))
+    assert len(names) == 7  # with the README
+    assert sum(len((index.parent / name).read_text("utf-8").split()) for name in names) < 9000

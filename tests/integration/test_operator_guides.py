@@ -1,4 +1,4 @@
-"""Run the commands of the guides to operations, access and installing as they are printed, with other ports."""
+"""Run the commands of the guides to access and installing as they are printed, with other ports."""
 
 import json
 import os
@@ -13,7 +13,6 @@ import pytest
 
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
-from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
 from tests.integration.test_documentation import ROOT, blocks, commands_of
 
@@ -25,7 +24,7 @@ class Terminal:
         self.page = (ROOT / "docs" / page).read_text("utf-8")
         self.waiting = [command for block in blocks(self.page, "console") for command in commands_of(block)]
         self.folder = folder
-        self.ports = {usual: free_port() for usual in (1883, 1885, 8080)}
+        self.ports = {usual: free_port() for usual in (1883, 8080)}
         self.environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(folder),
@@ -45,7 +44,7 @@ class Terminal:
         found = next(item for item in self.waiting if part in item[0])
         self.waiting.remove(found)
         command, shown = found
-        return re.sub(r"(?<=:)(1885|8080)\b", lambda port: str(self.ports[int(port[0])]), command), shown
+        return re.sub(r"(?<=:)8080\b", lambda port: str(self.ports[int(port[0])]), command), shown
 
     def run(self, part, *, typed="", code=0, compare=True):
         """Run a command of the page, and return its output."""
@@ -88,50 +87,6 @@ class Terminal:
 def curl():
     if not shutil.which("curl"):
         pytest.skip("curl is not installed")
-
-
-def publish(terminal, payload):
-    ran = highway("pub", "-p", terminal.ports[1883], "-q", "1", "-t", "highway/A1/telemetry", "-m", payload)
-    assert ran.code == 0
-
-
-def stored(terminal, data_dir):
-    ran = highway("log", "dump", "telemetry", "--json", "--data-dir", terminal.folder / data_dir)
-    return [json.loads(line)["payload"] for line in ran.out.splitlines()]
-
-
-@pytest.mark.usefixtures("curl")
-def test_the_guide_to_operations_watches_changes_and_restores_a_broker(tmp_path):
-    terminal = Terminal("operations.md", tmp_path)
-    with terminal.running("highway serve -c highway.yaml"):
-        RawClient.connected(terminal.ports[1883], "office", clean=False).close()
-        publish(terminal, "in the backup")
-        terminal.run("highway status")
-        terminal.run("/readyz")
-
-        terminal.configure("\n".join(re.findall(r"`((?:memory_budget|limits): .+?)`", terminal.page)))
-        terminal.run("config diff")
-        terminal.run("highway reload")
-
-        terminal.run("backup create")
-        publish(terminal, "after the backup")
-        terminal.run("monday restored-data")
-        with terminal.running(terminal.take("--isolated")[0]):
-            assert "telemetry" in terminal.run("highway log --data-dir")
-        assert stored(terminal, "restored-data") == ["in the backup"]
-
-        assert "telemetry" in terminal.run("highway log")
-        terminal.run("retention trim")
-        assert "state" in terminal.run("sessions show")
-        with terminal.running(terminal.take("highway tail")[0], until="after the backup"):
-            pass
-
-    terminal.run("mv highway-data")
-    terminal.run("monday highway-data")
-    with terminal.running(terminal.take("highway serve")[0]):
-        publish(terminal, "after the restore")
-    assert stored(terminal, "highway-data") == ["in the backup", "after the restore"]
-    assert terminal.programs_left() == {"sudo"}
 
 
 @pytest.mark.usefixtures("curl")

@@ -30,22 +30,10 @@ sed -i 's/^Version: .*/&+next/' /srv/next/DEBIAN/control
 echo '# new' >> /srv/next/usr/share/highway/highway.yaml
 dpkg-deb -Znone --build /srv/next /srv/next.deb
 """
-# The admin socket also answers on a gateway, which has no HTTP port. The second command runs only if the first succeeds.
-PUSH_SERVICE = """
-[Service]
-Type=oneshot
-ExecStart=/usr/bin/curl -fsS -m 10 --unix-socket /var/lib/highway/admin.sock http://localhost/readyz
-ExecStart=/usr/bin/curl -fsS -m 10 http://127.0.0.1:9000/?push
-"""
-PUSH_TIMER = """
-[Timer]
-OnActiveSec=0
-OnUnitActiveSec=1min
-AccuracySec=1s
-
-[Install]
-WantedBy=timers.target
-"""
+OPERATIONS = (ROOT / "docs" / "operations.md").read_text("utf-8")
+PUSH_SERVICE, PUSH_TIMER = blocks(
+    OPERATIONS.replace("https://monitor.example/push/KEY", "http://127.0.0.1:9000/?push"), "ini"
+)
 RESET = """
 systemctl stop 'highway*'
 if mountpoint --quiet /var/lib/private; then umount /var/lib/private; fi
