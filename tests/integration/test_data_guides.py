@@ -77,7 +77,7 @@ def publish(broker, topic, *payloads):
 def test_the_guide_to_queries_shows_the_real_output(site):
     if not shutil.which("curl"):
         pytest.skip("curl is not installed")
-    (payload,) = quoted(QUERIES, "{")
+    (payload,) = quoted(QUERIES, '{"speed_kmh"')
     publish(site, "highway/A1/telemetry", payload.encode())
     wait_until(lambda: highway("export", "jsonl", "telemetry").out)
     query, export, history = blocks(QUERIES, "console")
