@@ -126,7 +126,8 @@ name too, as in `raw: {path: temp}`.
 values that don't convert appears on standard error, below a chart, and as `unconverted` among the counters of a sink.
 """,
     "topics: fields: alarm": """
-The default margin is 2% of the limit, and 0.2 for a limit of 0. If the reading that raised the alarm has decimals, it also covers a waver of one
+The default margin is 2% of the limit, so an alarm for `above: 30` ends when the value is back at 29.4. For a limit of 0, it is 0.2.
+If the reading that raised the alarm has decimals, it also covers a waver of one
 step of the last digit to each side: after 1.9, `below: 2` ends at 2.2. A later value with more decimals has the finer step. The margin is at most
 a quarter of the distance between two limits, and the value 0 ends an `above` of 0 or more. Write `margin: 0` if the value can't get past the limit,
 as with `below: 100` for a percentage, or the alarm never ends.
