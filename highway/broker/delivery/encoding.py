@@ -12,7 +12,7 @@ from itertools import repeat
 from typing import NamedTuple
 
 from highway.broker.extensions.ages import age
-from highway.broker.extensions.bridge_properties import HAS_QOS_0, origin
+from highway.broker.extensions.bridge_properties import HAS_QOS_0, origin, unpacked_time_ms
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.logs.subscription import DENIED, POSTPONED, UNDECIDED, DeliveryOptions
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
@@ -55,7 +55,9 @@ def encode_packet(
     if recipient.version == V5:
         raw = options.identifiers + properties
         if recipient.bridge and recipient.bridge.is_highway:
-            timestamp_ms = recipient.core.time.wall_ms(stored_ms)
+            timestamp_ms = (properties and unpacked_time_ms(flags, properties)) or recipient.core.time.wall_ms(
+                stored_ms
+            )
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
             raw += age(recipient.bridge, recipient.core, stored_ms)
             raw += HAS_QOS_0 if qos > flags & FLAG_QOS_MASK else b""

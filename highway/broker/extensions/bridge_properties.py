@@ -61,6 +61,7 @@ HAS_QOS_0 = user_property(QOS, "0")
 
 ORIGINAL_TIME = user_property("original-time", "")[:-1]  # up to the last byte of the value's length
 _MAX_TIME_DIGITS = 13
+_NO_HOPS = user_property("hops", "0")
 _PRODUCER = user_property("producer", "")[:-2]  # without the length of the value
 _SEQUENCE = re.compile(rb"&\0\x08sequence\0.[0-9]{1,18}", re.DOTALL)
 # More than a log can have. Times this, a commit time still has at most the 18 digits of a sequence.
@@ -196,6 +197,14 @@ def original_time_ms(flags: int, block: bytes) -> int | None:
         return None
     digits = rest[1 : 1 + rest[0]]
     return int(digits) if digits.isdigit() and len(digits) <= _MAX_TIME_DIGITS else None  # a client can send anything
+
+
+def unpacked_time_ms(flags: int, block: bytes) -> int | None:
+    """Return the time of a reading that a sink of this broker has unpacked; None for other records.
+
+    The origin must have it, because the bridge of release 0.4.0 doesn't take a trail without hops for one.
+    """
+    return original_time_ms(flags, block) if block.startswith(_NO_HOPS) else None
 
 
 def is_will(flags: int, block: bytes) -> bool:

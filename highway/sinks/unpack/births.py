@@ -117,7 +117,7 @@ class Births:
         holes = self.progress[log].holes
         if birth.log != log:  # the node's topics have moved
             holes = holes + self.progress[birth.log].holes
-        return not any(birth.offset < hole <= offset for hole in holes)
+        return not holes or not any(birth.offset < hole <= offset for hole in holes)
 
     def devices_of(self, node: str) -> Iterator[str]:
         """Yield the devices of a node that have had a birth."""

@@ -48,4 +48,9 @@ class JsonFormat(Format):
                 unpacked.leave_out(str(error))
 
     def _value_of(self, key: object, content: Any, name: str) -> object:
-        return key if name == KEY else value_at(content, self._paths[name])
+        if name == KEY:
+            return key
+        path = self._paths[name]
+        if len(path) == 1 and isinstance(content, dict):  # the usual case, in a third of the time
+            return content.get(name)
+        return value_at(content, path)

@@ -68,7 +68,8 @@ class Unpacked:
         """Add a reading. Raises UnfitError if there are too many."""
         self.size += _RECORD_BYTES + len(topic_name) + len(payload)
         self.readings.append(Reading(topic_name, payload, kind))
-        self.check_room(len(self.readings), self.size)
+        if self.size > self.max_bytes or len(self.readings) > MAX_READINGS:  # saves a call for each reading
+            self.check_room(len(self.readings), self.size)
 
     def leave_out(self, reason: str) -> None:
         """Count an item that gives no reading."""

@@ -19,9 +19,11 @@ from typing import NamedTuple
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
 from highway.broker.publishing.append_buffer import MAX_BATCH_BYTES
+from highway.broker.topic_tables import TopicCache
 from highway.callbacks import result_of
 from highway.config.sinks import SinkSection
-from highway.forwarding.forwarder import TICK_S
+from highway.errors import ProtocolError
+from highway.forwarding.forwarder import MAX_CACHED_TOPICS, TICK_S
 from highway.forwarding.readers import SCAN_RECORDS, RangeReader, Reader, Track
 from highway.forwarding.sources import LogSource
 from highway.log_lines import about
@@ -63,6 +65,7 @@ class UnpackSink(Sink):
         self._core = broker.core
         self._format: Format | None = None  # until the sink runs, because its library may be missing
         self._room = Room(broker.core.devices, section.unpack)
+        self._is_source = TopicCache(MAX_CACHED_TOPICS, self._has_readings)
         self._reported_at = -_REPORT_S
         self._knows_its_lag = False
         self._core.devices.relays[client_id] = self._unpacked_until_ms
@@ -154,15 +157,21 @@ class UnpackSink(Sink):
                 records = records[:count]
         return records
 
+    def _has_readings(self, topic_name: bytes) -> bool:
+        return self.sends(topic_name) and self._format is not None and self._format.wants(topic_name)
+
+    def _family(self, log: str, commit_ms: int) -> str:
+        """Return the name that makes the offset of a source message unique, also after a restore."""
+        return f"{self.client_id}/{self._generations.name_at(commit_ms)}/{log}"
+
     async def _unpack(self, decoder: Format, track: Track, records: Sequence[Record]) -> list[Outcome]:
         """Append the readings of some messages, in as many turns as that takes."""
-        topics = {
-            topic for topic in {record[TOPIC] for record in records} if self.sends(topic) and decoder.wants(topic)
-        }
+        topics = {record[TOPIC] for record in records if self._is_source[record[TOPIC]]}
         if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
             await result_of(self._broker.dispatcher.note_bundles)  # for `_publisher_of`
         # The messages of one append mostly have the same flags, time and properties.
         origin_for = lru_cache(1)(partial(origin_of, self._core))
+        family_at = lru_cache(1)(partial(self._family, track.source.name))
         writer, outcomes = Writer(self._broker), []
         size, ends_at = 0, time.monotonic() + _TURN_S
         for offset, flags, commit_ms, topic_name, properties, payload in records:
@@ -174,8 +183,7 @@ class UnpackSink(Sink):
             message = Message(track.source.name, offset, topic_name, payload, origin.time_ms)
             unpacked = decoder.unpack(message, self._core.settings.max_packet_bytes)
             routed = self._route(unpacked)
-            family = f"{self.client_id}/{self._generations.name_at(commit_ms)}/{track.source.name}"
-            is_new = writer.add(family, offset, routed, origin, self._publisher_of(topic_name, origin))
+            is_new = writer.add(family_at(commit_ms), offset, routed, origin, self._publisher_of(topic_name, origin))
             is_refused, is_repeated = bool(unpacked.reason) and not routed, bool(routed) and not is_new
             outcomes.append(
                 Outcome(track, offset, topic_name, unpacked.misfits, unpacked.reason, is_refused, is_repeated)
@@ -193,11 +201,15 @@ class UnpackSink(Sink):
         routed = []
         for reading in unpacked.readings:
             topic_name = reading.topic_name
-            if limit := self._broker.router.exceeded_by(topic_name):
-                unpacked.leave_out(f"the topic would exceed `limits.{limit}`")
-            elif not self._room.admits(topic_name):
+            if not self._room.admits(topic_name):
                 unpacked.leave_out("the sink has reached `max_topics`")
-            elif (route := self._broker.dispatcher.route(topic_name)) is None:
+                continue
+            try:
+                route = self._broker.dispatcher.route(topic_name)
+            except ProtocolError as error:  # the topic exceeds a limit of the broker
+                unpacked.leave_out(str(error))
+                continue
+            if route is None:
                 unpacked.leave_out("no topic entry takes the topic")
             else:
                 routed.append((route, reading))

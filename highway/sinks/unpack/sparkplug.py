@@ -87,6 +87,7 @@ class SparkplugFormat(Format):
         self._birth_filters = frozenset(one for wide in topic_filters for one in _birth_filters(wide))
         self._has_devices = DEVICE in section.placeholders
         self._addresses: TopicCache[Address] = TopicCache(_MAX_CACHED)
+        self._targets: TopicCache[bytes] = TopicCache(_MAX_CACHED)  # the topic of the readings, by source
         self._sequences: dict[str, tuple[int, int]] = {}  # the offset and `seq` of the last message, by node
         self._pruned_at: dict[str, int] = {}  # the starts of the logs
 
@@ -110,6 +111,12 @@ class SparkplugFormat(Format):
     # Births.
 
     async def follow(self, feed: Feed, end: int) -> None:
+        for former in list(feed.former_logs):
+            if former.end < end:  # the birth of a node may be from before its topics moved
+                await self._search(former.feed, min(former.end, former.feed.visible_end))
+        await self._search(feed, end)
+
+    async def _search(self, feed: Feed, end: int) -> None:
         source = LogSource(feed, self._birth_filters)
         progress = self._births.progress.setdefault(source.name, Progress(self._topic_filters, source.start))
         if progress.topic_filters != self._topic_filters:  # the search has skipped the nodes that are new to the sink
@@ -158,11 +165,13 @@ class SparkplugFormat(Format):
         assert address is not None  # see `wants`
         payload = parse_payload(message.payload)
         self._check_sequence(address, message.offset, payload)
-        try:
-            topic_name = self._topic(address, address.device)
-        except MisfitError as error:
-            unpacked.leave_out(str(error))
-            return
+        topic_name = self._targets.get(message.topic_name)
+        if topic_name is None:
+            try:
+                topic_name = self._targets.remember(message.topic_name, self._topic(address, address.device))
+            except MisfitError as error:
+                unpacked.leave_out(str(error))
+                return
         if address.kind == BIRTH:
             metrics = Metrics.of(_declarations(payload, unpacked))
             unpacked.add(topic_name, _STATES[Kind.ONLINE], Kind.ONLINE)

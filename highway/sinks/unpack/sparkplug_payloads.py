@@ -152,10 +152,14 @@ def is_left_out(metric: Any) -> bool:
 # Values.
 
 
-def _integer(bits: int, value: int, *, is_signed: bool) -> int:
+def _unsigned(bits: int, value: int) -> int:
+    return value & (1 << bits) - 1
+
+
+def _signed(bits: int, value: int) -> int:
     """Libraries extend the sign of a negative number to 32 bits, to 64, or not at all."""
     value &= (1 << bits) - 1
-    return value - (1 << bits) if is_signed and value >> bits - 1 else value
+    return value - (1 << bits) if value >> bits - 1 else value
 
 
 _FLOAT = struct.Struct("<f")
@@ -183,8 +187,8 @@ def _text(value: bytes) -> str:
 _INTEGERS = ("int_value", "long_value")  # libraries differ in which of them has a UInt32
 # By data type: the fields that may have the value, and its conversion.
 _TYPES: dict[int, tuple[tuple[str, ...], Callable[[Any], object]]] = {
-    **{number: (_INTEGERS, partial(_integer, 8 << number - 1, is_signed=True)) for number in (1, 2, 3, 4)},
-    **{number: (_INTEGERS, partial(_integer, 8 << number - 5, is_signed=False)) for number in (5, 6, 7, 8)},
+    **{number: (_INTEGERS, partial(_signed, 8 << number - 1)) for number in (1, 2, 3, 4)},
+    **{number: (_INTEGERS, partial(_unsigned, 8 << number - 5)) for number in (5, 6, 7, 8)},
     9: (("float_value",), _shortest),
     10: (("double_value",), _finite),
     11: (("boolean_value",), bool),

@@ -59,11 +59,13 @@ def _level(name: str, value: object) -> bytes:
         raise MisfitError(f"{{{name}}} is missing, or is neither a text nor an integer")
     if len(value) > MAX_TOPIC_BYTES:
         raise MisfitError(_TOO_LONG)
-    return value.encode() if value.isprintable() and not _RESERVED.search(value) else _percent_encoded(value)
+    return _percent_encoded(value)
 
 
-@lru_cache(1024)
+@lru_cache(4096)
 def _percent_encoded(text: str) -> bytes:
+    if text.isprintable() and not _RESERVED.search(text):
+        return text.encode()
     parts = []
     for character in text:
         encoded = character.encode(errors="surrogatepass")  # JSON can spell half of a pair

@@ -41,11 +41,10 @@ async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Tria
             newest[feed] = record
     if not newest:
         return None
-    for feed, record in newest.items():
-        await decoder.follow(feed, record[OFFSET] + 1)
 
     feed = max(newest, key=lambda one: (newest[one][COMMIT_MS], newest[one][OFFSET]))
     offset, flags, commit_ms, topic_name, properties, payload = newest[feed]
+    await decoder.follow(feed, offset + 1)
     time_ms = origin_of(core, flags, commit_ms, properties).time_ms
     message = Message(feed.log.name, offset, topic_name, payload, time_ms)
     unpacked = decoder.unpack(message, core.settings.max_packet_bytes)

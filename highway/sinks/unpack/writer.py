@@ -10,8 +10,7 @@ says: this message came after the move, and its readings for the new log aren't 
 Owner: the event loop. No other task may run between `add` and `flush`, because routes change.
 """
 
-from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Iterable
 from typing import TypeAlias
 
 from highway.broker import Broker
@@ -28,56 +27,78 @@ from .readings import Reading
 Routed: TypeAlias = tuple[Route, Reading]
 
 
+class _Block:
+    """The sequences of one producer in one log."""
+
+    __slots__ = ("added", "requests", "stored")
+
+    def __init__(self, requests: Requests, stored: StoredSequences) -> None:
+        self.requests = requests
+        self.stored = stored
+        self.added: list[int] = []  # ascending; their readings wait for the append
+
+    def has(self, offset: int) -> bool:
+        return self.stored.has(offset % WINDOW) is not False
+
+
 class Writer:
-    """The readings of one sink that wait for their append."""
+    """The readings of one sink that wait for their append. Their sources are in one log, and in order."""
 
     def __init__(self, broker: Broker) -> None:
         self._core = broker.core
         self._dispatcher = broker.dispatcher
         self._waiting: list[tuple[list[Routed], Origin, str]] = []
-        self._sequences: dict[tuple[Feed, str], StoredSequences] = {}  # with those that wait, by log and producer
+        self._blocks: dict[tuple[Feed, str, int], _Block] = {}  # by log, family and number
 
     def add(self, family: str, offset: int, readings: list[Routed], origin: Origin, publisher: str) -> bool:
         """Add those readings of a message that aren't stored yet; return whether there are any.
 
         `family` names the sink and the source's log. `publisher` is for the list of devices.
         """
-        by_feed: defaultdict[Feed, list[Routed]] = defaultdict(list)
+        by_feed: dict[Feed, list[Routed]] = {}
         for routed in readings:
             feed = routed[0].feed
             assert feed is not None
-            by_feed[feed].append(routed)
-        lacking = [feed for feed in by_feed if not self._is_stored(feed, family, offset)]
-        for feed in lacking:
-            self._take(feed, family, offset)
-            for former in _former_logs(feed):
-                if former in lacking:
-                    self._take(former, _after_move(family, feed), offset)
-            self._waiting.append((by_feed[feed], origin, publisher))
-        return bool(lacking)
+            by_feed.setdefault(feed, []).append(routed)
+        is_new = False
+        for feed, part in by_feed.items():
+            block = self._block(feed, family, offset)
+            if block.has(offset) or (feed.former_logs and self._is_in_former_log(feed, family, offset)):
+                continue
+            block.added.append(offset % WINDOW)
+            self._waiting.append((part, origin, publisher))
+            is_new = True
+        if is_new and len(by_feed) > 1:
+            self._note_moves(by_feed, family, offset)
+        return is_new
 
-    def _is_stored(self, feed: Feed, family: str, offset: int) -> bool:
-        return self._has(feed, family, offset) or any(
-            self._has(former, family, offset) and not self._has(former, _after_move(family, feed), offset)
+    def _is_in_former_log(self, feed: Feed, family: str, offset: int) -> bool:
+        return any(
+            self._block(former, family, offset).has(offset)
+            and not self._block(former, _after_move(family, feed), offset).has(offset)
             for former in _former_logs(feed)
         )
 
-    def _has(self, feed: Feed, family: str, offset: int) -> bool:
-        requests = _requests(block_producer(family, offset // WINDOW))
-        return self._dispatcher.producers.stored(feed.log.name, requests).has(offset % WINDOW) is not False
+    def _note_moves(self, feeds: Iterable[Feed], family: str, offset: int) -> None:
+        """Note in each former log that gets readings of a message which other logs get their own."""
+        sequence = offset % WINDOW
+        getting = {feed for feed in feeds if self._block(feed, family, offset).added[-1:] == [sequence]}
+        for feed in getting:
+            for former in _former_logs(feed) & getting:
+                self._block(former, _after_move(family, feed), offset).added.append(sequence)
 
-    def _take(self, feed: Feed, family: str, offset: int) -> None:
-        producer = block_producer(family, offset // WINDOW)
-        before = self._sequences.get((feed, producer))
-        if before is None:
-            before = self._dispatcher.producers.stored(feed.log.name, _requests(producer))
-        if before.has(offset % WINDOW) is False:
-            self._sequences[feed, producer] = before.plus(offset % WINDOW)
+    def _block(self, feed: Feed, family: str, offset: int) -> _Block:
+        key = feed, family, offset // WINDOW
+        block = self._blocks.get(key)
+        if block is None:
+            requests = Requests(Durability.FAST, block_producer(family, offset // WINDOW), 0)
+            block = self._blocks[key] = _Block(requests, self._dispatcher.producers.stored(feed.log.name, requests))
+        return block
 
     def flush(self) -> None:
         """Append the readings. Raises StorageError if a log has refused its part."""
-        waiting, sequences = self._waiting, self._sequences
-        self._waiting, self._sequences = [], {}
+        waiting, blocks = self._waiting, self._blocks
+        self._waiting, self._blocks = [], {}
         dispatcher, buffer = self._dispatcher, self._dispatcher.buffer
         appended: set[Feed | None] = set()
         for readings, origin, publisher in waiting:
@@ -85,8 +106,11 @@ class Writer:
                 flags, properties, _, heard_ms, _ = origin.for_kind(kind)
                 if dispatcher.add_reading(route, flags, properties, payload, publisher, heard_ms):
                     appended.add(route.feed)
-        for (feed, producer), stored in sequences.items():
-            puts = dispatcher.producers.set(feed.log.name, _requests(producer), stored)
+        for (feed, _, _), block in blocks.items():
+            if not block.added:
+                continue
+            after, _ = block.stored.plus_new(block.added)
+            puts = dispatcher.producers.set(feed.log.name, block.requests, after)
             if feed in appended:
                 buffer.put(feed, puts)
             else:  # a key of the topic entry has left out all readings
@@ -102,12 +126,8 @@ class Writer:
             raise StorageError("a log has refused the readings")
 
 
-def _requests(producer: str) -> Requests:
-    return Requests(Durability.FAST, producer, 0)
-
-
-def _former_logs(feed: Feed) -> Collection[Feed]:
-    return {former.feed for former in feed.former_logs if former.feed is not feed} if feed.former_logs else ()
+def _former_logs(feed: Feed) -> set[Feed]:
+    return {former.feed for former in feed.former_logs if former.feed is not feed}
 
 
 def _after_move(family: str, feed: Feed) -> str:

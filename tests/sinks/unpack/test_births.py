@@ -56,6 +56,8 @@ def test_births_are_found_at_the_first_start_after_seeks_and_after_a_move(new_br
     data(broker, 5)
     assert decoded(broker)[3:] == [("second", 4), ("second", 5)]
     assert unpacked(broker)["skipped"] == 0
+    broker.edit(sinks={"new": SINKS["up"]})
+    assert b'{"second":5,' in highway("sink", "test", "new", "-c", broker.config).out
 
 
 def test_a_birth_outlives_its_message_but_not_the_loss_of_unread_ones(new_broker):
@@ -67,6 +69,8 @@ def test_a_birth_outlives_its_message_but_not_the_loss_of_unread_ones(new_broker
 
     birth(broker, "first")
     unpacked(broker)
+    broker.stop()
+    broker.start().restart()  # a kill leaves unused offsets, which are no loss
     wait_for_retention()
     broker.restart()
     data(broker, 1)

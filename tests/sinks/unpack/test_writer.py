@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, Trail, has_copied_trail
+from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, ORIGIN, Trail, has_copied_trail
 from highway.broker.logs.feed import FormerLog
 from highway.errors import StorageError
 from highway.sinks.unpack.origins import origin_of
@@ -51,3 +51,13 @@ def test_only_a_fresh_local_message_gets_no_trail_while_the_clock_is_doubted(har
     assert [origin_of(core, 0, commit_ms, block).properties for block in (b"", forwarded)] == [b"", forwarded]
     harness.advance(60)
     assert origin_of(core, 0, commit_ms, b"").properties == own
+
+
+def test_a_bridge_that_fetches_a_reading_gets_its_time_also_in_the_origin(harness):
+    fetching = harness.connect5("centre", user_property=[("bridge", "2")])
+    fetching.subscribe(("a", 1))
+    dispatcher = harness.broker.dispatcher
+    dispatcher.add_reading(dispatcher.route(b"a"), 1, Trail(0, 1_700_000_000_000).encode(), b"1", "sink", None)
+    dispatcher.buffer.flush()
+    harness.settle()
+    assert dict(fetching.message().all("user_property"))[ORIGIN].split()[2] == "1700000000000"
