@@ -23,7 +23,7 @@ from tests.harness.timing import PATIENCE_S
 
 # It stands for the group `highway`. Root takes one that its new files don't have anyway.
 _GROUP = os.getgid() or 1
-_SYSTEM_PATH = re.compile(r"(?<![\w./])/(?=(?:etc/highway|var/lib|usr/share/highway|mnt)\b)")
+_SYSTEM_PATH = re.compile(r"(?<![\w./])/(?=(?:etc/highway|var/lib|usr/share/highway|mnt|srv)\b)")
 
 
 class PackageMachine:
@@ -36,7 +36,7 @@ class PackageMachine:
         self.ports = {usual: free_port() for usual in (1883, 1885, 8080, 8883)}
         self.printed = root / "service.out"  # what the service has printed since its last start
         self._service: subprocess.Popen[bytes] | None = None
-        for name in ("bin", "home", "mnt", "usr/share/highway", "var/lib/highway"):
+        for name in ("bin", "home", "mnt", "srv", "usr/share/highway", "var/lib/highway"):
             (root / name).mkdir(parents=True)
         (root / "bin/sudo").write_text('#!/bin/sh\nexec "$@"\n')
         (root / "bin/sudo").chmod(0o755)
@@ -61,7 +61,8 @@ class PackageMachine:
     def localised(self, text: str) -> str:
         """Return a command or a file with the paths, the ports and the group of the stand-in."""
         text = re.sub(r"(?<![\w/.-])(1883|1885|8080|8883)\b", lambda port: str(self.ports[int(port[0])]), text)
-        text = re.sub(r"(-g|chgrp) highway\b", rf"\1 {_GROUP}", text)
+        text = re.sub(r"(-g|chgrp|chgrp -R) highway\b", rf"\1 {_GROUP}", text)
+        text = text.replace("chown -R highway:", f"chown -R {os.getuid()}")
         text = text.replace("0.0.0.0", "127.0.0.1").replace("/usr/bin/", "")
         return _SYSTEM_PATH.sub(f"{self.root}/", text)
 
@@ -74,7 +75,9 @@ class PackageMachine:
 
     def run(self, command: str, *, typed: str = "", code: int = 0) -> str:
         """Run a command that has to end with `code`, and return its output."""
-        if action := re.fullmatch(r"sudo systemctl (start|stop|restart) highway", command):
+        if action := re.fullmatch(
+            r"sudo systemctl (start|stop|restart) highway", command.replace("enable --now", "start")
+        ):
             getattr(self, action[1])()
             return ""
         if re.fullmatch(r"sudo highway [\w ./-]+", command):  # it needs no shell, and a process takes a second

@@ -13,6 +13,7 @@ import yaml
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.databases import Influxdb, Postgresql
+from tests.harness.package_machine import PackageMachine
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
 from tests.importing.installation import Installation, needs_broker
@@ -182,10 +183,11 @@ def test_the_guide_to_sinks_sends_a_trial_by_mail(site):
 
 
 @needs_broker
-def test_the_guide_to_moving_in_keeps_a_session_and_a_retained_message(tmp_path):
+def test_the_guide_to_moving_in_keeps_a_session_and_a_retained_message(tmp_path, tmp_path_factory):
     old = Installation(tmp_path)
-    text = MOVING_IN.replace("/etc/mosquitto", str(old.folder)).replace("/srv/highway", str(old.target))
-    trial, move, look = map(commands_of, blocks(section(text, "Steps"), "console")[:3])
+    text = section(MOVING_IN, "Steps").replace("/etc/mosquitto", str(old.folder))
+    ((trial, _),), (_systemctl, (command, (shown,))), move, look = map(commands_of, blocks(text, "console"))
+    machine = PackageMachine(tmp_path_factory.mktemp("moved"))  # its service is disabled
     with old.mosquitto():
         valve = RawClient.connected(old.port, "valve", clean=False)
         valve.subscribe(("commands/#", 1))
@@ -193,18 +195,19 @@ def test_the_guide_to_moving_in_keeps_a_session_and_a_retained_message(tmp_path)
         office = RawClient.connected(old.port, "office")
         for number in range(2):
             office.publish(f"commands/{number}", b"open", retain=True)
-        run(trial[0][0])
-    _systemctl, (command, (shown,)) = move
+        machine.run(trial)
     counts = re.compile(
         r"imported (\S+) retained messages, (\S+) sessions?, (\S+) subscriptions?, (\S+) queued messages"
     )
     assert counts.fullmatch(shown)
-    assert counts.findall(run(command)) == [("2", "1", "1", "2")]
+    assert counts.findall(machine.run(command)) == [("2", "1", "1", "2")]
 
-    broker = old.highway()
-    assert quoted(text, "highway serve") == [f"highway serve -c {broker.config}"]
-    with broker:
-        sessions, retained = (run(command).splitlines() for command, _ in look)
+    for command, _ in move:
+        machine.run(command)
+    try:
+        _, sessions, retained = (machine.run(command).splitlines() for command, _ in look)
+    finally:
+        machine.stop()
     assert re.fullmatch(r"valve +OFFLINE .* 1 +2 +0 .*", sessions[1])  # subscriptions, lag, unacknowledged
     assert sorted(line.split()[0] for line in retained[1:]) == ["commands/0", "commands/1"]
 
