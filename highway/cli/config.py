@@ -80,7 +80,8 @@ def check(file: Path | None, config_file: Path | None) -> int:
         remark(f"warning: {warning}")
     for entry in settings.file.topics:
         if entry.alarms() and entry.silent_after is None:
-            remark(f"hint: the entry {entry.topic} has alarms but no silent_after, so it won't tell of a dead device")
+            hint = f"hint: the entry {entry.topic} has alarms but no silent_after, so it won't tell of a dead device"
+            remark(f"{hint}; set it only if its devices also send at regular times" if entry.only_changes else hint)
     addresses = ", ".join(item.address for item in settings.file.listeners.values())
     logs = ", ".join(log.name for log in settings.logs if not is_history_log(log.name))
     text = f"{source.path or 'built-in configuration'}: valid; listens on {addresses}; logs: {logs or 'none'}"
