@@ -63,6 +63,21 @@ def test_readings_outlive_their_messages_their_key_and_their_entry(tmp_path):
     assert query(broker.data, TOTAL, "--topic", "meter/1") == ([(96, 147.5)], "")
 
 
+def test_a_sensor_whose_messages_are_gone_keeps_its_last_values(tmp_path):
+    entry = KEPT | {"fields": {"kwh": {"scale": 2}}}
+    with SiteBroker(tmp_path, topics=[entry], storage={"reaper_interval": "100ms"}) as broker:
+        for hours in range(200, 248), range(200):  # the last block has a backlog
+            publish_all(broker.port, "meter/1", hourly(hours))
+            wait_until(lambda: not get(broker, "history", topic="meter/1", time_field="$commit_ms"))
+        last_ms = (FIRST_S + 247 * 3600) * 1000
+        answer = get(broker, "values", topic="meter/1")
+        found = [(value["field"], value["number"], value["time"]) for value in answer["values"]]
+        assert found == [("kwh", 447, last_ms), ("volt", 230, last_ms)]
+        assert (answer["field"], answer["complete"]) == ("kwh", True)
+        assert get(broker, "sensors")["sensors"][0]["values"] == answer["values"][:1]
+        assert get(broker, "values", topic="meter/2")["values"] == []
+
+
 def with_site(test):
     """Run a coroutine with a simulated site, whose first span has the days of three meters."""
 

@@ -1,17 +1,23 @@
-"""Read the newest messages of topics: for their last values, and for the field that a chart shows by default."""
+"""Read the newest readings of topics: for their last values, and for the field that a chart shows by default."""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import islice
 
 from aiohttp import web
 
+from highway.broker.descriptions import Description
+from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of
 from highway.errors import OffsetError
+from highway.history.running import read_coverage
 from highway.mqtt.topics import has_wildcard
 from highway.readings.batched_readings import split
+from highway.readings.blocks import Block, UnreadableBlockError
+from highway.readings.coverage import Coverage
 from highway.readings.decoding import Decoder, arrival_times, as_columns, parse_payload, wills_among
 from highway.readings.last_values import LastValue, Recent
 from highway.readings.times import CLOCK_TOLERANCE_MS
@@ -27,6 +33,7 @@ from .turns import Turns
 
 MAX_SEARCH_S = 60.0
 _BATCHES_PER_FILTER = 8  # the index resolves each new set of topics, which takes time
+_READINGS_OF_BLOCK = 100  # it is sorted by time, so a backlog can hide newer readings only in other blocks
 
 
 @asynccontextmanager
@@ -67,6 +74,40 @@ class RecentSearch:
                     if topic not in newest or newest[topic][0] < order:
                         newest[topic] = order, recent
         return {topic: recent for topic, (_, recent) in newest.items()}
+
+    async def run_with_histories(self, feeds: Collection[Feed], topics: Collection[bytes]) -> dict[bytes, Recent]:
+        """Return the result of `run`, and for a topic whose messages are gone, its readings in the logs' histories."""
+        found = await self.run(feeds, topics)
+        # The log to which a topic has moved continues above the one before.
+        for feed in sorted(feeds, key=lambda feed: feed.log.log_start_offset, reverse=True):
+            log, lacking = feed.log, set(topics) - found.keys()
+            history = self._core.storage.logs.get(history_log_of(log.name))
+            if lacking and history is not None:
+                coverage = (await read_coverage(self._core, log)).below(max(feed.visible_end, log.log_start_offset))
+                found |= await self.in_blocks(history, coverage, self._core.description_of(log.name), lacking)
+        return found
+
+    async def in_blocks(
+        self, history: Log, coverage: Coverage, description: Description, wanted: set[bytes]
+    ) -> dict[bytes, Recent]:
+        """Return the newest readings of those topics that have blocks in a history."""
+        found: dict[bytes, Recent] = {}
+        async for record in self._backwards(history, coverage.blocks.stop, wanted):
+            offset, _, stored_ms, topic, _, payload = self._core.storage.time.dated(record)
+            if not coverage.counts(offset, topic):
+                continue
+            recent = found.setdefault(topic, Recent(description, horizon_ms=self._horizon_ms, needs_field=False))
+            with suppress(UnreadableBlockError):  # a chart reports it
+                block = Block(payload)
+                newest_first = zip(reversed(block.contents()), reversed(block.times()), strict=True)
+                for content, time_ms in islice(newest_first, _READINGS_OF_BLOCK):
+                    recent.add(content, time_ms, stored_ms, arrival_ms=time_ms)
+                    self.readings_read += 1
+                    await self._turns.give_way()
+                    if self._has_enough(recent):
+                        wanted.discard(topic)
+                        break
+        return found
 
     async def _in_log(self, feed: Feed, wanted: set[bytes]) -> dict[bytes, tuple[tuple[int, int], Recent]]:
         """Return the commit time and offset of each topic's newest message, and its readings."""
@@ -137,7 +178,7 @@ async def values(api: Api, request: web.Request) -> web.Response:
         raise Problem(400, "no topic name", "topic has a wildcard: name one topic, or ask history for aggregate=last")
     search = RecentSearch(api, request, horizon_ms=api.broker.core.clock.now_ms() + CLOCK_TOLERANCE_MS)
     async with limited(api, MAX_SEARCH_S, "try again when the broker is less busy"):
-        recent = (await search.run(list(api.broker.logs.holding([topic])), {topic})).get(topic)
+        recent = (await search.run_with_histories(list(api.broker.logs.holding([topic])), {topic})).get(topic)
     if recent is None:
         return web.json_response({"topic": topic.decode(), "field": None, "future": 0, "values": [], "complete": True})
     # The described fields keep their order while one of them has no value in the last readings.

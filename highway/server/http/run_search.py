@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import AsyncGenerator, Collection
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from highway.broker.history_logs import history_log_of, is_history_log, message_
 from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of, scan
 from highway.history.running import read_coverage
-from highway.readings.blocks import Block, UnreadableBlockError
+from highway.readings.blocks import UnreadableBlockError
 from highway.readings.coverage import Coverage, Extent
 from highway.readings.decoding import as_columns
 from highway.readings.last_values import Recent
@@ -171,29 +171,9 @@ class RunSearch:
     async def newest_in_blocks(self, topics: Collection[bytes]) -> dict[bytes, Recent]:
         """Return the newest readings of some topics in the histories that were searched, if they have numbers."""
         found: dict[bytes, Recent] = {}
-        for history in self._histories:
-            recent = await _RecentBlocks(self._api, self._request).in_history(history, set(topics))
+        for log, coverage, description in self._histories:
+            recent = await RecentSearch(self._api, self._request).in_blocks(log, coverage, description, set(topics))
             found |= {topic: readings for topic, readings in recent.items() if readings.has_numbers}
-        return found
-
-
-class _RecentBlocks(RecentSearch):
-    """Finds the newest readings of topics whose messages are gone."""
-
-    async def in_history(self, history: _History, wanted: set[bytes]) -> dict[bytes, Recent]:
-        found: dict[bytes, Recent] = {}
-        async for offset, _, _, topic, _, payload in self._backwards(history.log, history.coverage.blocks.stop, wanted):
-            if not history.coverage.counts(offset, topic):
-                continue
-            recent = found.setdefault(topic, Recent(history.description, horizon_ms=None, needs_field=False))
-            with suppress(UnreadableBlockError):  # it is reported if the range has it
-                block = Block(payload)
-                for content, time_ms in zip(reversed(block.contents()), reversed(block.times()), strict=True):
-                    recent.add(content, time_ms, time_ms)
-                    if recent.has_enough:
-                        wanted.discard(topic)
-                        break
-            await self._turns.give_way()
         return found
 
 

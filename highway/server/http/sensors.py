@@ -43,7 +43,7 @@ class _RowSearch(RecentSearch):
 
 
 async def _last_readings(api: Api, request: web.Request, topics: list[bytes]) -> dict[bytes, Recent]:
-    """Return the readings of those topics that have stored messages. Raises Problem."""
+    """Return the readings of those topics that have stored messages or a history. Raises Problem."""
     # A search for a topic in a log that doesn't have it would go back to the start of the log.
     by_feeds: defaultdict[frozenset[Feed], set[bytes]] = defaultdict(set)
     for topic in topics:
@@ -52,7 +52,7 @@ async def _last_readings(api: Api, request: web.Request, topics: list[bytes]) ->
     found: dict[bytes, Recent] = {}
     async with limited(api, MAX_SEARCH_S, "ask for fewer rows"):
         for feeds, names in by_feeds.items():
-            found |= await search.run(feeds, names)
+            found |= await search.run_with_histories(feeds, names)
     return found
 
 
