@@ -67,7 +67,7 @@ def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tupl
     holding = [log for log, stored in logs.items() if _has_topic(stored, name, lost[log].append)]
     holding = holding or [log for log in logs if lost[log]]  # reading it reports the damage
     if not holding:
-        raise nothing_found(name, logs)
+        raise nothing_found(name, logs, has_history=any(map(is_history_log, view.logs)))
     if len(holding) > 1:
         raise several_logs(name, holding, "this command reads one, and `highway query` reads all")
     return holding[0], name

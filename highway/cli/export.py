@@ -14,6 +14,7 @@ import click
 
 from highway.broker.descriptions import UNDESCRIBED, Description, entry_of
 from highway.broker.extensions.replay_requests import FromKind
+from highway.broker.history_logs import history_log_of
 from highway.broker.message import without_publisher
 from highway.cli.cluster_copy import readable_directory
 from highway.cli.config_search import broker_options
@@ -224,6 +225,9 @@ def export_records(
     state = running.load() or _range(view.logs[log], start, until, topic, decoder.time_field)
     if state.records or state.next_offset > state.from_offset:
         say(f"highway: continuing at offset {state.next_offset}, after {state.records:,} records", err=True)
+    begins_after_deleted = 0 < view.logs[log].state.log_start == state.from_offset
+    if begins_after_deleted and history_log_of(log) in view.logs:
+        remark(f"older messages of log {log} are deleted; `highway query` reads their readings in its history")
 
     def lose(lost: Lost) -> None:
         state.lost.append((lost.from_offset, lost.to_offset, str(lost.error)))

@@ -31,11 +31,13 @@ def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool
     return True
 
 
-def nothing_found(name: str, logs: Collection[str]) -> CommandError:
+def nothing_found(name: str, logs: Collection[str], *, has_history: bool = False) -> CommandError:
     """Return the error for an argument that is no log, and matches no stored message."""
     text = f"there is no log {name!r}, and no stored message on such a topic; existing logs: {listed(logs)}"
     if hint := entry_hint(name, logs):
         text += f"{hint}, or a topic filter; `highway tail` follows a filter in all its logs"
+    if has_history:
+        text += "; `highway query` reads the history of deleted messages"
     return CommandError(text, Exit.NOT_FOUND)
 
 

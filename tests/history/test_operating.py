@@ -55,7 +55,8 @@ def test_no_client_can_forge_a_mark():
 
 
 def test_commands_for_messages_pass_over_the_history(broker):
-    assert broker.run("export", "jsonl", "site/1").out.count(b"\n") == COUNT
+    whole = broker.run("export", "jsonl", "site/1")
+    assert (whole.out.count(b"\n"), "history" in whole.err) == (COUNT, False)
     for words in ("export", "jsonl", "_history-site"), ("log", "compact", "_history-site"):
         ran = broker.run(*words)
         assert (ran.code, "`highway query --log site` reads them" in ran.err) == (2, True)

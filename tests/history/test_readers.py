@@ -40,7 +40,8 @@ def daily_use(broker):
 
 
 def test_readings_outlive_their_messages_their_key_and_their_entry(tmp_path):
-    with SiteBroker(tmp_path, topics=[KEPT], storage={"reaper_interval": "100ms"}) as broker:
+    storage = {"reaper_interval": "100ms", "checkpoint_interval": "200ms"}
+    with SiteBroker(tmp_path, topics=[KEPT], storage=storage) as broker:
         publish_all(broker.port, "meter/1", hourly(range(48)))
         wait_until(lambda: not get(broker, "history", topic="meter/1", time_field="$commit_ms"))
         (series,) = get(broker, "series", topic="meter/1", points="all")["series"]
@@ -49,6 +50,8 @@ def test_readings_outlive_their_messages_their_key_and_their_entry(tmp_path):
         assert query(broker.data, TOTAL) == ([(48, 123.5)], "")
         assert query(broker.data, "select count(kwh) from readings", "--from", "1h")[0] == [(0,)]
         assert "--log meter" in broker.run("query", TOTAL, "--log", "_history-meter").err
+        wait_until(lambda: "`highway query` reads" in broker.run("export", "csv", "meter").err)  # at a checkpoint
+        assert "`highway query` reads" in broker.run("export", "csv", "meter/1").err
 
         broker.reload(topics=[ENTRY])
         publish_all(broker.port, "meter/1", hourly(range(48, 72)))
