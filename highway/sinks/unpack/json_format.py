@@ -34,8 +34,8 @@ class JsonFormat(Format):
 
         path = path_of(self._each)
         items = value_at(content, path)
-        if not isinstance(items, list | dict) or not items:
-            raise UnfitError(f"the payload has no list or object `{self._each}` with items")
+        if not isinstance(items, list | dict):
+            raise UnfitError(f"the payload has no list or object `{self._each}`")
         shared = fields_beside(items, content, len(path))
         # Each item gets a copy of the shared fields, which takes time even if the item then has no topic.
         unpacked.check_room(len(items), len(items) * len(shared) * _LEAST_FIELD_BYTES)

@@ -31,6 +31,12 @@ def test_the_items_of_an_object_have_their_keys_and_the_fields_beside_it():
     assert readings_of(unpacked) == [("out/a/x", shared | {"v": None}), ("out/a/y", shared | {"value": 5})]
 
 
+@pytest.mark.parametrize("sent", [b'{"seq": 7, "vals": []}', b'{"vals": {}}'])
+def test_a_message_without_items_is_no_fault(sent):
+    unpacked = unpack_json(sent)
+    assert (unpacked.readings, unpacked.misfits, unpacked.reason) == ([], 0, "")
+
+
 def test_without_each_the_payload_stays_unchanged():
     sent = b'{ "device": {"id": 7},  "t": 1.50 }'
     assert [reading[:2] for reading in unpack_json(sent, "out/{device.id}", None).readings] == [(b"out/7", sent)]
@@ -39,7 +45,7 @@ def test_without_each_the_payload_stays_unchanged():
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        ({"vals": []}, "no list or object `vals`"),
+        ({"values": []}, "no list or object `vals`"),
         ("text", "no list or object `vals`"),
         ({"vals": [{"id": 1}] * 10_001}, "more than 10,000 readings"),
         ({"note": "x" * 500_000, "vals": [{"id": 1}] * 9000}, "twice `limits.max_packet`"),
