@@ -104,13 +104,25 @@ class Births:
 
     def last_below(self, node: str, device: str, offset: int) -> Birth | None:
         """Return the last birth below an offset. A birth of a node ends the earlier ones of its devices."""
+        birth = self._last(node, device, offset)
+        of_node = self._last(node, "", offset) if device and birth is not None else None
+        return None if birth is None or (of_node is not None and of_node.offset > birth.offset) else birth
+
+    def _last(self, node: str, device: str, offset: int) -> Birth | None:
         births = self._nodes.get(node, {}).get(device, [])
         index = bisect_left(births, offset, key=_OFFSET)
-        if not index:
-            return None
-        birth = births[index - 1]
-        of_node = self.last_below(node, "", offset) if device else None
-        return None if of_node is not None and of_node.offset > birth.offset else birth
+        return births[index - 1] if index else None
+
+    def has_bd_seq(self, node: str, bd_seq: int, offset: int) -> bool:
+        """Return whether a birth of a node below an offset has this `bdSeq`."""
+        births = self._nodes.get(node, {}).get("", ())
+        return any(birth.bd_seq == bd_seq and birth.offset < offset for birth in births)
+
+    def bd_seq_of(self, node: str, device: str, offset: int) -> int | None:
+        """Return the `bdSeq` of the connection on which a device had its last birth below an offset."""
+        birth = self._last(node, device, offset)
+        of_node = None if birth is None else self._last(node, "", birth.offset)
+        return None if of_node is None else of_node.bd_seq
 
     def is_certain(self, birth: Birth, log: str, offset: int) -> bool:
         """Return whether no other birth can have come between this one and a message."""

@@ -188,21 +188,28 @@ class SparkplugFormat(Format):
             _add_values(payload, self._births.metrics_of(birth), topic_name, message.time_ms, unpacked)
             return
 
-        # The will of an earlier connection may come after the next birth. In doubt, a death must not go unnoticed.
-        bd_seq = _bd_seq(payload)
-        if is_certain and not address.device and None not in (bd_seq, birth.bd_seq) and bd_seq != birth.bd_seq:
+        if address.device:
+            unpacked.add(topic_name, _STATES[Kind.OFFLINE], Kind.OFFLINE)
             return
-        unpacked.add(topic_name, _STATES[Kind.OFFLINE], Kind.OFFLINE)
-        if not address.device and self._has_devices:
-            self._add_deaths_of_devices(address, message.offset, unpacked)
 
-    def _add_deaths_of_devices(self, address: Address, offset: int, unpacked: Unpacked) -> None:
-        for device in self._births.devices_of(address.node_key):
-            if self._births.last_below(address.node_key, device, offset) is not None:
-                try:
-                    unpacked.add(self._topic(address, device), _STATES[Kind.OFFLINE], Kind.OFFLINE)
-                except MisfitError as error:
-                    unpacked.leave_out(str(error))
+        # The will of an earlier connection may come after the next birth. In doubt, a death must not go unnoticed:
+        # some libraries give a will and its birth different numbers.
+        births, node, offset, bd_seq = self._births, address.node_key, message.offset, _bd_seq(payload)
+        is_other = is_certain and birth.bd_seq not in (None, bd_seq)
+        if is_other and bd_seq is not None and births.has_bd_seq(node, bd_seq, offset):
+            dead = [device for device in births.devices_of(node) if births.bd_seq_of(node, device, offset) == bd_seq]
+        else:
+            unpacked.add(topic_name, _STATES[Kind.OFFLINE], Kind.OFFLINE)
+            dead = [device for device in births.devices_of(node) if births.last_below(node, device, offset)]
+        if self._has_devices:
+            self._add_deaths(address, dead, unpacked)
+
+    def _add_deaths(self, address: Address, devices: Sequence[str], unpacked: Unpacked) -> None:
+        for device in devices:
+            try:
+                unpacked.add(self._topic(address, device), _STATES[Kind.OFFLINE], Kind.OFFLINE)
+            except MisfitError as error:
+                unpacked.leave_out(str(error))
 
     def _topic(self, address: Address, device: str) -> bytes:
         if device and not self._has_devices:

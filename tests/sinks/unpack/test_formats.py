@@ -99,11 +99,27 @@ def node():
     return node
 
 
-def test_only_the_death_with_the_bd_seq_of_the_birth_ends_a_node_and_its_devices(node):
-    late = node.unpack("NDEATH/n", payload(bd_seq=3))
+def test_the_will_of_an_earlier_connection_does_not_end_a_node_and_its_devices(node):
+    node.unpack("NBIRTH/n", payload(bd_seq=5))
+    node.unpack("DBIRTH/n/d", payload(seq=1))
+    late = node.unpack("NDEATH/n", payload(bd_seq=4))
     assert (late.readings, late.reason) == ([], "")
     assert readings_of(node.unpack("DDEATH/n/d", payload(seq=2))) == [("out/n/d", OFFLINE)]
-    assert readings_of(node.unpack("NDEATH/n", payload(bd_seq=4))) == [("out/n", OFFLINE), ("out/n/d", OFFLINE)]
+    assert readings_of(node.unpack("NDEATH/n", payload(bd_seq=5))) == [("out/n", OFFLINE), ("out/n/d", OFFLINE)]
+
+
+def test_the_will_of_an_earlier_connection_ends_its_devices_that_have_not_returned(node):
+    node.unpack("NBIRTH/n", payload(bd_seq=5))
+    node.unpack("DBIRTH/n/back", payload(seq=1))
+    node.unpack("DBIRTH/n/gone", payload(seq=2))
+    node.unpack("NBIRTH/n", payload(bd_seq=6))
+    node.unpack("DBIRTH/n/back", payload(seq=1))
+    assert readings_of(node.unpack("NDEATH/n", payload(bd_seq=5))) == [("out/n/gone", OFFLINE)]
+
+
+def test_a_death_counts_if_no_birth_has_its_bd_seq(node):
+    """Widespread example code for Python gives the birth one more than the will."""
+    assert readings_of(node.unpack("NDEATH/n", payload(bd_seq=3))) == [("out/n", OFFLINE), ("out/n/d", OFFLINE)]
 
 
 @pytest.mark.parametrize(
