@@ -39,6 +39,9 @@ def check_unpacking(document: Document, model: ConfigFile) -> None:
             # This is no error, because the broker works without the sink, and the messages wait.
             remedy = f"install it with: {install_command('sparkplug')}"
             document.warn((*path, "unpack"), f"the extra `sparkplug` is missing, so this sink can't work; {remedy}")
+        if not all(_may_take(kind, sink.topics) for kind in ("NBIRTH", "NDEATH")):
+            remedy = "write a filter such as spBv1.0/GROUP/+/NODE/#"
+            document.warn((*path, "topics"), f"the sink needs the NBIRTH and NDEATH of each node too: {remedy}")
         for number, topic_filter in enumerate(sink.topics):
             if problem := _problem_of_logs(topic_filter, model):
                 document.add((*path, "topics", number), problem)
@@ -77,6 +80,15 @@ def _check_targets(document: Document, path: KeyPath, unpack: UnpackSection, mod
     if unpack.format != "json" and entries and all(entry.description().time_field is None for entry in entries):
         remedy = f"add `time_field: {TIME_FIELD}` to their topic entry"
         document.warn(path, f"the readings will count at the time of their message, and not at their own: {remedy}")
+
+
+def _may_take(message_type: str, topic_filters: Sequence[str]) -> bool:
+    """Return whether some filter matches such a message of a node, or doesn't show where Sparkplug's levels begin."""
+    for topic_filter in topic_filters:
+        prefix, namespace, _ = topic_filter.partition(f"{SPARKPLUG_NAMESPACE}/")
+        if not namespace or intersection(topic_filter.encode(), f"{prefix}{namespace}+/{message_type}/+".encode()):
+            return True
+    return False
 
 
 def _problem_of_logs(topic_filter: str, model: ConfigFile) -> str:

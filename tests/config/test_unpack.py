@@ -81,3 +81,17 @@ def test_what_would_go_unnoticed_gets_a_warning(load, monkeypatch):
     settings = load('format: sparkplug, to: "a/{node}"', "topics: [{topic: a/#}]", "spBv1.0/#", "payload: true, ")
     for expected in ("no effect on `unpack`", "without {device}", "`time_field: time`", "protobuf>="):
         assert expected in "\n".join(settings.warnings)
+
+
+@pytest.mark.parametrize(
+    ("source", "is_warned"),
+    [
+        ("spBv1.0/+/DDATA/#", True),
+        ("spBv1.0/hall/+/edge/pump", True),
+        ("spBv1.0/hall/+/edge/#", False),
+        ("site/+/spBv1.0/#", False),
+        ("site/#", False),
+    ],
+)
+def test_sparkplug_topics_without_the_births_and_deaths_of_nodes_get_a_warning(load, source, is_warned):
+    assert ("NBIRTH and NDEATH" in "\n".join(load(SPARKPLUG, "", source).warnings)) == is_warned
