@@ -16,6 +16,7 @@ GUIDE = (ROOT / "docs" / "devices.md").read_text("utf-8")
 THEN_MS = (int(time.time()) - 600) * 1000
 THEN = datetime.fromtimestamp(THEN_MS / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.000000000Z")
 BIRTH = sparkplug.payload(sparkplug.metric("Inputs/Pressure", sparkplug.FLOAT, 2.3), time=THEN_MS)
+TAGS_TOPIC = "ie/d/j/simatic/v1/s7c1/dp/r/press/default"
 TAGS = {"seq": 7, "vals": [{"id": "oven", "val": 212.5, "ts": "2026-12-18T05:00:00Z"}]}
 
 # For each example in turn: the topic and the payload of the device, and the topic and the values of its sensor.
@@ -38,7 +39,7 @@ SAMPLES = [
         {"temp": 6.5},
     ),
     ("application/1f/device/0a/event/up", {"time": THEN, "object": {"temperature": 7.5}}, None, {"temp": 7.5}),
-    ("ie/d/j/press", {"vals": [{"id": "belt", "val": 1.5, "ts": THEN}]}, "plc/belt", {"val": 1.5}),
+    (TAGS_TOPIC, {"vals": [{"id": "belt", "val": 1.5, "ts": THEN}]}, "plc/belt", {"val": 1.5}),
     (
         "telegraf/pi/cpu",
         b"cpu,cpu=cpu0,host=pi usage_idle=97.5 %d000000\n" % THEN_MS,
@@ -68,6 +69,6 @@ def test_each_example_gives_its_sensor_its_values(new_broker):
         assert (found[0]["time"] == THEN_MS) == ("time_field" in yaml.safe_load(example)["topics"][-1])
 
     assert json.dumps(TAGS) in section(GUIDE, "A list of tags")
-    publish(broker, "ie/d/j/press", json.dumps(TAGS).encode())
+    publish(broker, TAGS_TOPIC, json.dumps(TAGS).encode())
     (console,) = blocks(GUIDE, "console")
     assert highway("sink", "test", "plc", "-c", broker.config).out.decode() == console.partition("\n")[2]
