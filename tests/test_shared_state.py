@@ -36,6 +36,7 @@ SHARED = {
     "NOT_BEHIND": "stays empty",
     "NO_NOTICES": "stays empty",
     "_ENDED": "stays empty",
+    "_NOT_POSTPONED": "stays empty",
     "VARINTS": "caches a pure function, and a miss returns its own result",
     "_positions": "caches a pure function, and a miss returns its own result",
     "_known": "caches a pure function, and a miss returns its own result",

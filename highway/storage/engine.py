@@ -61,7 +61,6 @@ _STILL_THERE = 1 << 62  # instead of the number of a journal entry: the director
 _VERIFY = ("off", "cache", "direct")  # the strictest one last
 _CLOSE_TIMEOUT_S = 60.0  # a close stops waiting for the disk after this time without progress
 _PACKING_AFTER_S, _PACKING_PAUSE_S = 1.0, 0.002
-_DONE = object()
 
 _logger = logging.getLogger(__name__)
 
@@ -147,7 +146,9 @@ class Storage:
         steps = self.meta.pack()
 
         def step() -> None:
-            if next(steps, _DONE) is _DONE:
+            try:
+                next(steps)
+            except StopIteration:
                 packing.cancel()
 
         name = "compress the stored sessions"
