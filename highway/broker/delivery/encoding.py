@@ -55,9 +55,8 @@ def encode_packet(
     if recipient.version == V5:
         raw = options.identifiers + properties
         if recipient.bridge and recipient.bridge.is_highway:
-            timestamp_ms = (properties and unpacked_time_ms(flags, properties)) or recipient.core.time.wall_ms(
-                stored_ms
-            )
+            unpacked_ms = unpacked_time_ms(flags, properties) if properties else None
+            timestamp_ms = unpacked_ms or recipient.core.time.wall_ms(stored_ms)
             raw += origin(recipient.bridge, recipient.core.generations, offset, flags, stored_ms, timestamp_ms)
             raw += age(recipient.bridge, recipient.core, stored_ms)
             raw += HAS_QOS_0 if qos > flags & FLAG_QOS_MASK else b""
