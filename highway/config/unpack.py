@@ -47,7 +47,7 @@ def _check_level(level: str) -> None:
             raise ValueError(f"{level!r} is not a valid level: {remedy}")
     elif name.startswith("$") and name != KEY and not SOURCE_LEVEL.fullmatch(name):
         raise ValueError(f"{level} is unknown: write {{$key}}, or {{$topic.1}} for a level of the source's topic")
-    elif not re.fullmatch(FIELD_PATTERN, name):
+    elif name != name.strip() or not re.fullmatch(FIELD_PATTERN, name):
         raise ValueError(f"{level} names no field: write it as {{id}} or {{device.id}}")
 
 

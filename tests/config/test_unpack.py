@@ -37,6 +37,7 @@ def test_a_sink_starts_with_the_next_message_and_is_written_back(load, tmp_path)
         ('to: "a//{id}"', "'' is not a valid level"),
         ('to: "a/{$topic}"', "{$topic} is unknown"),
         ('to: "a/{b..c}"', "names no field"),
+        ('to: "a/{ id }"', "{ id } names no field"),
         (f'to: "{"a" * 255}/{{id}}"', "more than 256 bytes"),
         ('to: "a/{$key}"', "{$key} needs `each`"),
         ('to: "a/{$topic.2}"', "have no level 2"),

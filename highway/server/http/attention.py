@@ -84,7 +84,9 @@ def _backlogs(bridges: Iterable[Forwarder]) -> Iterator[dict[str, Any]]:
             state = "" if is_connected else f", and not connected: {bridge.state}"
             yield _item(WARNING, "bridge", f"{title} is {behind(bridge)}{state}")
         if bridge.set_aside:
-            what = f"has set {counted(bridge.set_aside, 'message')} aside; see: highway bridge show {bridge.name}"
+            what = (
+                f"has set {counted(bridge.set_aside, 'message')} aside; see: highway {bridge.kind} show {bridge.name}"
+            )
             yield _item(WARNING, "bridge", f"{title} {what}")
 
 

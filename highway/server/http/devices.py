@@ -178,6 +178,7 @@ def _describe(
     publisher = clients.users.get(name)
     checked_user = publisher or (summary.get("user") if api.broker.core.settings.checks_names else None)
     peer = summary.get("peer") or (None if refusal is None else refusal.peer)
+    has_connection = client_id and client_id not in api.broker.core.devices.relays
     return {
         "topic": topic.decode() or None,
         "log": None if feed is None else feed.log.name,
@@ -190,7 +191,7 @@ def _describe(
         "only_changes": feed is not None and api.broker.core.settings.description_of(feed.log.name).only_changes,
         "client": client_id or None,
         "user": publisher or summary.get("user"),
-        "online": summary.get("online", False) if client_id else None,
+        "online": summary.get("online", False) if has_connection else None,
         "waiting": summary.get("lag", 0),
         "waiting_is_upper_bound": summary.get("lag_is_upper_bound", False),
         "refusal": None

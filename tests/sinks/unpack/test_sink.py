@@ -45,6 +45,8 @@ def test_what_cannot_be_unpacked_is_counted_and_stops_nothing(new_broker):
     assert [status[key] for key in ("acknowledged", "skipped", "unconverted")] == [3, 2, 4]
     assert [one["from"] for one in status["set_aside_offsets"]] == [0, 4]
     wait_until(lambda: b"`max_topics` is 2" in broker.run("status").out)
+    assert b"see: highway sink show up" in broker.run("status").out
+    assert [row["online"] for row in ask(broker, "devices?search=out/")["devices"]] == [None, None]
 
     assert broker.run("devices", "--forget", "out/b").code == 0
     assert broker.run("sink", "retry", "up").code == 0
