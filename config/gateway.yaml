@@ -5,7 +5,7 @@
 
 data_dir: /var/lib/highway
 
-# Devices in the plant connect here. To open it to the network, add `auth: {password_file: passwd}`.
+# Devices in the plant connect here. To open it to the network, set `bind: 0.0.0.0` and add `auth: {password_file: passwd}`.
 listeners:
   plant:
     bind: 127.0.0.1

@@ -59,8 +59,8 @@ insecure: false
 # certificate's common name.
 auth:
   anonymous: true # clients may connect without a password; without this line, they may not
-  # Users and hashes, in mosquitto's format; `highway users` changes it. Mode 0600. A reload disconnects the
-  # clients of users that are no longer in it. Clients whose password has changed stay connected.
+  # Users and hashes, in mosquitto's format; `highway users` changes it. Mode 0600, or for the service 0640 with its group.
+  # A reload disconnects the clients of users that are no longer in it. Clients whose password has changed stay connected.
   # password_file: passwd
   # plugins: # of amqtt, for users that are not in the password file; {file: ...} reads a secret from a file
   #   amqtt.contrib.jwt.UserAuthJwtPlugin: {secret_key: {file: jwt.key}, user_claim: sub}

@@ -125,6 +125,7 @@ def connect_a_gateway(guide, gateway):
     guide.run_until("reload")
     shutil.copy(centre.folder / "server.pem", gateway.home)
     guide.run_until("site7.password", on=gateway)
+    guide.take("disable --now highway-backup.timer")
     file = gateway.folder / "highway.yaml"
     bridges = guide.files.pop(0).replace("broker.example:8883", f"127.0.0.1:{centre.ports[8883]}")
     file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | yaml.safe_load(bridges)))
@@ -136,6 +137,7 @@ def connect_a_gateway(guide, gateway):
     guide.run("mosquitto_sub", on=gateway)
     assert " connected " in guide.run("bridge list", on=gateway)
     guide.run("bridge show", on=gateway)
+    guide.run("site7/state")
     assert guide.is_done()
 
 
