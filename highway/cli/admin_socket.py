@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import socket
 from collections.abc import Callable, Collection
@@ -16,6 +17,7 @@ import click
 
 from highway.cli.exits import USE_SUDO, CommandError, Exit
 from highway.errors import ConfigError, MqttError
+from highway.installed import install_root, installed_brokers
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
 
@@ -106,6 +108,15 @@ def has_broker(data_dir: Path) -> bool:
     return False
 
 
+def _how_to_start(data_dir: Path) -> str:
+    has_systemd = os.path.isdir(install_root() / "run/systemd/system")  # noqa: PTH112  it never raises an error
+    for broker in installed_brokers() if has_systemd else ():
+        if broker.data_dir == data_dir:
+            why = f"if it has failed, `sudo journalctl -e -u {broker.unit}` says why"
+            return f"start it with `sudo systemctl start {broker.unit}`; {why}"
+    return f"start it, or {WHERE}"
+
+
 def _request(data_dir: Path, method: str, url: str, content: bytes | None = None) -> tuple[int, Any]:
     """Return the status and the body of the answer. Raises CommandError if the connection fails."""
     connection = HTTPConnection("localhost")
@@ -122,7 +133,7 @@ def _request(data_dir: Path, method: str, url: str, content: bytes | None = None
         raise CommandError(why, Exit.REFUSED) from error
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
         missing = "" if data_dir.is_dir() else f": {error.strerror}"
-        raise CommandError(f"no broker runs on {data_dir}{missing}; start it, or {WHERE}") from error
+        raise CommandError(f"no broker runs on {data_dir}{missing}; {_how_to_start(data_dir)}") from error
     except TimeoutError as error:
         raise CommandError(f"no answer from the broker within {ANSWER_TIMEOUT_S:g} s", Exit.TIME_OUT) from error
     except (OSError, HTTPException) as error:

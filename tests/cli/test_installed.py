@@ -83,6 +83,18 @@ def test_commands_reach_the_running_broker_and_say_so(highway, tmp_path, monkeyp
         assert highway("status", "-c", places.file).code == 0
 
 
+@pytest.mark.parametrize(("name", "unit"), [("highway", "highway.service"), ("site7", "highway@site7.service")])
+def test_a_service_that_is_down_is_named_with_its_journal(highway, name, unit):
+    broker = install(name)
+    assert "systemctl" not in highway("status", "-c", broker.file).err  # in a container
+    (installed.install_root() / "run/systemd/system").mkdir(parents=True)
+    ran = highway("status", "-c", broker.file)
+    assert ran.code == 1
+    assert f"`sudo systemctl start {unit}`" in ran.err
+    assert f"`sudo journalctl -e -u {unit}`" in ran.err
+    assert "systemctl" not in highway("status", "--data-dir", "elsewhere").err
+
+
 def test_commands_use_the_installed_configuration_and_say_so(highway):
     broker = install(text="auth: {password_file: passwd}")
     said = f"highway: using {broker.file} of the installed broker\n"
