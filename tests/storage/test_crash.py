@@ -257,6 +257,26 @@ def test_a_crash_during_recovery_does_not_affect_the_next_recovery(seed):
     assert count > 10
 
 
+def test_a_power_cut_during_the_start_after_a_kill_leaves_a_checkpoint():
+    harness = StorageHarness()
+    harness.open(LOGS)
+    killed, crashed = [], []
+
+    def kill_before_sync(operation):
+        if "sync" in operation.kind and operation.path.name.startswith("CHECKPOINT"):
+            killed.append(harness.filesystem.kill())
+
+    harness.filesystem.on_operation = kill_before_sync
+    harness.store("safe", b"kept")
+    harness.advance(30)
+    filesystem = killed[0]
+    filesystem.on_operation = lambda _: crashed.append(filesystem.crash(Crash.TORN_BLOCKS))
+    open_crashed(filesystem, 1000.0)
+    filesystem.on_operation = None
+    for one in crashed:
+        assert open_crashed(one, 1010.0).log("safe").log_end_offset >= 1
+
+
 def test_broken_promises_are_found_if_the_disk_ignores_syncs():
     """This proves that the tests above can fail."""
     harness = StorageHarness()

@@ -216,10 +216,17 @@ class CheckpointSlots:
 
     def write(self, checkpoint: Checkpoint, logs: list[bytes]) -> None:
         """Write and sync a checkpoint to the older slot; write the first one after `load` to both slots."""
-        self._write_slot(checkpoint, logs)
         if self._has_old:
+            self._sync_newest()
             self._write_slot(checkpoint, logs)
-            self._has_old = False
+        self._write_slot(checkpoint, logs)
+        self._has_old = False
+
+    def _sync_newest(self) -> None:
+        """Make the slot durable that stays while the other is written. A killed process may have left it unsynced."""
+        if self.sequence:
+            with opened(self._filesystem, self._paths[1 - self._target], write=True) as fd:
+                self._filesystem.fdatasync(fd)
 
     def _write_slot(self, checkpoint: Checkpoint, logs: list[bytes]) -> None:
         """Overwrite the older slot, with the next sequence number."""
