@@ -83,10 +83,10 @@ class Storage:
         configured: Sequence[LogSettings],
         *,
         threads: bool,
-        tasks: Tasks,
+        tasks: Tasks | None = None,
     ) -> None:
         self.settings = settings
-        self.tasks = tasks
+        self.tasks = tasks or Tasks(clock)
         self.report: RecoveryReport = recovered.report
         self.meta: Meta = recovered.meta
         self.closed = False
@@ -112,7 +112,7 @@ class Storage:
             self._committer,
             settings,
             Deletions(self._committer),
-            tasks,
+            self.tasks,
         )
         self._journal_files = JournalFiles(
             filesystem, layout.journal, settings.journal_file_bytes, clock, recovered.start.file_sequence
@@ -188,7 +188,7 @@ class Storage:
         `on_corruption: refuse`.
         """
         layout = Layout(directory)
-        settings, tasks = settings or StorageSettings(), tasks or Tasks(clock)
+        settings = settings or StorageSettings()
         read_only = is_read_only(filesystem, layout)
         watch = SyncWatch(filesystem, layout.poison)
         filesystem = watch.filesystem
