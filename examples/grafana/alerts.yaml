@@ -127,6 +127,22 @@ groups:
           summary: "{{ $labels.instance }}: bridge {{ $labels.bridge }} is {{ $value | humanizeDuration }} behind"
           description: Its messages wait in the log until the other broker can be reached.
 
+      - alert: HighwayHistoryLags
+        # Up to a day is normal.
+        expr: highway_history_lag_seconds > 2 * 86400
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }}: the history of {{ $labels.log }} is {{ $value | humanizeDuration }} behind"
+          description: The log keeps these messages beyond its retention meanwhile. `highway status` says why.
+
+      - alert: HighwayHistoryLost
+        expr: increase(highway_history_lost_messages_total[1h]) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }}: the history of {{ $labels.log }} lacks {{ $value | humanize }} messages"
+          description: They were deleted or damaged before their readings were in the history.
+
       - alert: HighwaySensorsSilent
         # Each node of a cluster counts all sensors. `for` lets them reconnect after a stop of the broker.
         expr: max by (job, log) (highway_silent_topics) > 0

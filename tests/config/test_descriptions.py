@@ -13,8 +13,9 @@ topics:
   - topic: air/+
     log: air
     fields:
-      temp: {path: sensors.t, unit: °C}
+      temp: {path: sensors.t, unit: °C, scale: 0.5, valid: [-55, 84]}
       mode: {type: text}
+    only_changes: true
     time_field: at
     time_format: "%d.%m.%Y %H:%M"
     time_zone: Europe/Berlin
@@ -34,8 +35,9 @@ def load(tmp_path):
 
 def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
     settings = load(EVERY_KEY)
-    fields = ("temp", "sensors.t", "float", "°C"), ("mode", "mode", "text", None)
-    assert settings.broker.description_of("air/x") == (fields, "at", "%d.%m.%Y %H:%M", "Europe/Berlin", "samples")
+    fields = ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84)), ("mode", "mode", "text", None, None, None)
+    time_keys = "at", "%d.%m.%Y %H:%M", "Europe/Berlin"
+    assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True)
     assert load(to_yaml(settings)).broker.descriptions == settings.broker.descriptions
     (tmp_path / LAST_RUN).write_text('{"time_fields": {"gone": "ts"}}')  # as an earlier release wrote it
     record_run(settings, Source(tmp_path / "c.yaml", environ={}))

@@ -134,7 +134,7 @@ class World:
     def _settle(self):
         probe = self._online[PROBE]
         up = [bridge for name, bridge in self._bridges.items() if name not in self._down]
-        # The first mark shows that the bridge has subscribed.
+        # The first mark shows that the bridge has a subscription.
         for way in ("out", "in", "out"):
             for bridge in up:
                 far, topic = self._far[bridge.name], f"sync/{way}/{bridge.name}"
@@ -146,6 +146,18 @@ class World:
         for client in self._online.values():
             client.ping()  # the broker has the acknowledgements, and so the rest of an exchange with QoS 2
             client.ping()
+
+    def _await_subscriptions(self, name):
+        """Wait until a bridge that subscribes again has done so. With a session, its marks may come before that."""
+        bridge = self._bridges[name]
+        if "bridge_protocol_version mqttv50" in bridge.lines:
+            return
+
+        def has_subscribed():
+            since_login = (self._folder / f"{name}.log").read_text().rpartition(f"Sending CONNACK to site-{name} ")[2]
+            return f"Sending SUBACK to site-{name}" in since_login
+
+        wait_until(has_subscribed)
 
     def _await_acknowledgements(self, name):
         """Wait until the other broker has the answer to its last message, which it would send again."""
@@ -209,6 +221,7 @@ class World:
             self._proxies[name].flow()
             self._down.remove(name)
             self._await_states()
+            self._await_subscriptions(name)
             self._settle()
 
     def move(self):

@@ -23,6 +23,7 @@ from tests.releases.served import served
 from tests.releases.stored import BULK, FIRST_RELEASE, MISSED, SESSIONS, Receivers, new_broker, publish_numbered
 
 ARCHIVES = sorted(RELEASES.glob("*/*.tar.xz"))
+KEPT_MESSAGES_WITH_MEMBERS = ("6ab18e1", "9b5ae81", "efab6e3c", "264fbefe")
 PARTNERS = sorted(RELEASES.glob("*/partners/*.tar.xz"))
 
 
@@ -74,8 +75,9 @@ def check_sessions(broker, publisher, release, expected, *, is_cluster=False):
             publisher.publish(topic, b"live")
             found = client.messages(len(expected) + 1)
             assert [message.payload for message in found] == [*expected, b"live"], name
-            # In a cluster, the message of a member returns to its group, which sends it as a new one.
-            resent = [] if is_cluster and name == "member" else expected[:1]
+            # The message of a member that leaves returns to its group, which sends it as a new one.
+            has_returned = name == "member" and (is_cluster or release not in KEPT_MESSAGES_WITH_MEMBERS)
+            resent = [] if has_returned else expected[:1]
             assert [message.payload for message in found if message.dup] == resent, name
             for message in found:
                 assert re.fullmatch(prefixes.get(name, "") + topic, message.topic)
