@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, TypeGuard, TypeVar
 
 from highway.errors import OffsetError, StorageError
 from highway.record_fields import COMMIT_MS, OFFSET
@@ -43,7 +43,6 @@ async def batch_at(log: Log, offset: int, topics: frozenset[bytes] = frozenset()
         return None
 
 
-@runtime_checkable
 class _Scannable(Protocol):
     """A log that has a faster way than `load` for a reader that reads much of it once."""
 
@@ -51,6 +50,10 @@ class _Scannable(Protocol):
         self, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
     ) -> None:
         """Like `load`, but with one or more batches, which are neither decoded nor cached."""
+
+
+def _can_scan(log: Log) -> TypeGuard[_Scannable]:
+    return hasattr(log, "scan")  # `isinstance` with a protocol takes as long as a small read
 
 
 async def scan(log: Log, offsets: range, topics: frozenset[bytes] = frozenset()) -> AsyncGenerator[RecordBatch, None]:
@@ -78,7 +81,7 @@ async def _batches_at(log: Log, offset: int, end: int, topics: frozenset[bytes])
         return batches
     if (in_memory := log.read(max(offset, log.log_start_offset))) is not None:
         batches = [in_memory]
-    elif isinstance(log, _Scannable):
+    elif _can_scan(log):
         with suppress(OffsetError):
             batches = await result_of(partial(log.scan, offset, topics))
     elif (found := await batch_at(log, offset, topics)) is not None:

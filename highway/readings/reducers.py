@@ -107,7 +107,8 @@ class Thinned:
         for interval, pair in extremes:
             before = found.setdefault(interval, pair)
             if before is not pair:
-                found[interval] = min(before[0], pair[0]), max(before[1], pair[1])
+                (low, high), (other_low, other_high) = before, pair
+                found[interval] = (min(low, other_low)), (max(high, other_high))
 
     def points(self) -> list[Point]:
         return sorted({point for pair in self._found.values() for point in pair}, key=itemgetter(1, 0))
