@@ -169,8 +169,15 @@ MUTANTS = (
     Mutant(
         "no sync of a checkpoint before the journal is recycled",
         "highway/storage/checkpoint/checkpoint.py",
-        "self._filesystem.fdatasync(fd)",
+        "data, 0)\n            self._filesystem.fdatasync(fd)",
+        "data, 0)",
+    ),
+    Mutant(
+        "no sync of the newest checkpoint before a start replaces the other",
+        "highway/storage/checkpoint/checkpoint.py",
+        "self._sync_newest()",
         "pass",
+        (f"{CRASHES}::test_a_power_cut_during_the_start_after_a_kill_leaves_a_checkpoint",),
     ),
     Mutant(
         "no salt in the checksums of segment frames",
