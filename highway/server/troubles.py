@@ -82,7 +82,7 @@ class Troubles:
         if trouble.gone_at is None:
             trouble.gone_at = now
         _, all_clears = self._ended.get(finding.subject, (now, 0))
-        # One that nobody knows of waits too: a bridge that is let in and thrown out again and again has one long failure.
+        # An unreported trouble waits too: a bridge that is let in and thrown out again and again has one long failure.
         calm_s = CALM_S[min(all_clears, len(CALM_S) - 1)] if trouble.told else CALM_S[0]
         if now - trouble.gone_at < calm_s:
             return

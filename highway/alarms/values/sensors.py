@@ -126,7 +126,7 @@ class Sensors:
                 self._make_urgent(topic_name, rules)
 
     def _make_urgent(self, topic_name: bytes, rules: Mapping[str, Rule]) -> None:
-        """An open alarm becomes urgent with its rule. It stays so, so that its end reaches those who got its beginning."""
+        """An open alarm becomes urgent with its rule. It stays so, so that its end goes to the same sinks as its beginning."""
         for alarm in self._open.get(topic_name, ()):
             key, rule = open_key(topic_name, alarm.field, alarm.state), rules.get(alarm.field)
             if rule is not None and rule.urgent and not alarm.urgent and key not in self._added:

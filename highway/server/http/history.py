@@ -165,7 +165,7 @@ class _Query:
         self.undated += run.undated
         present = run.within(0, self._horizon_ms + 1)
         self.future += len(run.times) - len(present.times)
-        if until_ms == NO_END:  # who asks for a forecast names its end
+        if until_ms == NO_END:  # a request for a forecast names its end
             run = present
         if not run.times:
             return
