@@ -29,7 +29,7 @@ from highway.forwarding.sources import LogSource
 from highway.log_lines import about
 from highway.record_fields import OFFSET, TOPIC
 from highway.sinks.sink import Sink
-from highway.storage import Durability, Record
+from highway.storage import Record
 
 from .formats import format_of
 from .origins import Origin, origin_of
@@ -120,6 +120,7 @@ class UnpackSink(Sink):
         """Unpack the next messages, and move the positions when their readings are stored. Raises StorageError."""
         positions = self.positions
         holding: set[Reader] = set()
+        writer = Writer(self._broker)
         outcomes: list[Outcome] = []
         ends_at = time.monotonic() + _ROUND_S
         while positions.ready and time.monotonic() < ends_at:
@@ -133,11 +134,11 @@ class UnpackSink(Sink):
                 reader.hold(self, records[0][OFFSET])
                 records = self._in_order(reader, source.feed, records)
             await decoder.follow(source.feed, min(reader.next_offset, source.end))
-            outcomes += await self._unpack(decoder, reader.track, records)
+            outcomes += await self._unpack(decoder, writer, reader.track, records)
             await asyncio.sleep(0)
         if not holding:
             return
-        await result_of(partial(self._core.storage.after, Durability.BALANCED))
+        await result_of(writer.when_stored)
         for outcome in outcomes:
             self._count(outcome)
         for reader in holding:
@@ -164,7 +165,7 @@ class UnpackSink(Sink):
         """Return the name that makes the offset of a source message unique, also after a restore."""
         return f"{self.client_id}/{self._generations.name_at(commit_ms)}/{log}"
 
-    async def _unpack(self, decoder: Format, track: Track, records: Sequence[Record]) -> list[Outcome]:
+    async def _unpack(self, decoder: Format, writer: Writer, track: Track, records: Sequence[Record]) -> list[Outcome]:
         """Append the readings of some messages, in as many turns as that takes."""
         topics = {record[TOPIC] for record in records if self._is_source[record[TOPIC]]}
         if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
@@ -172,7 +173,7 @@ class UnpackSink(Sink):
         # The messages of one append mostly have the same flags, time and properties.
         origin_for = lru_cache(1)(partial(origin_of, self._core))
         family_at = lru_cache(1)(partial(self._family, track.source.name))
-        writer, outcomes = Writer(self._broker), []
+        outcomes = []
         size, ends_at = 0, time.monotonic() + _TURN_S
         for offset, flags, commit_ms, topic_name, properties, payload in records:
             if topic_name not in topics or not payload:

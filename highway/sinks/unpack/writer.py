@@ -10,7 +10,7 @@ says: this message came after the move, and its readings for the new log aren't 
 Owner: the event loop. No other task may run between `add` and `flush`, because routes change.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 from highway.broker import Broker
@@ -42,13 +42,14 @@ class _Block:
 
 
 class Writer:
-    """The readings of one sink that wait for their append. Their sources are in one log, and in order."""
+    """The readings of one sink that wait for their append. Until a `flush`, their sources are in one log, and in order."""
 
     def __init__(self, broker: Broker) -> None:
         self._core = broker.core
         self._dispatcher = broker.dispatcher
         self._waiting: list[tuple[list[Routed], Origin, str]] = []
         self._blocks: dict[tuple[Feed, str, int], _Block] = {}  # by log, family and number
+        self._durability = Durability.BALANCED  # at which all appended readings are visible
 
     def add(self, family: str, offset: int, readings: list[Routed], origin: Origin, publisher: str) -> bool:
         """Add those readings of a message that aren't stored yet; return whether there are any.
@@ -124,6 +125,11 @@ class Writer:
             buffer.unwatch_failures(failures.append)
         if failures:
             raise StorageError("a log has refused the readings")
+        self._durability = max([self._durability, *(feed.log.acknowledge_at for feed in appended if feed is not None)])
+
+    def when_stored(self, done: Callable[[StorageError | None], None]) -> None:
+        """Call `done` when a publisher of the appended readings would get its acknowledgement."""
+        self._core.storage.after(self._durability, done)
 
 
 def _former_logs(feed: Feed) -> set[Feed]:

@@ -61,3 +61,16 @@ def test_a_bridge_that_fetches_a_reading_gets_its_time_also_in_the_origin(harnes
     dispatcher.buffer.flush()
     harness.settle()
     assert dict(fetching.message().all("user_property"))[ORIGIN].split()[2] == "1700000000000"
+
+
+@pytest.mark.parametrize("durability", list(Durability))
+def test_readings_count_as_stored_only_when_they_can_be_read(tmp_path, durability):
+    harness = BrokerHarness(tmp_path, ((b"#", "out", durability),))
+    broker, log, seen = harness.broker, harness.storage.logs["out"], []
+    for offset in range(2):  # the first append to a log waits for a sync, whatever its durability
+        writer, origin = Writer(broker), origin_of(broker.core, 1, broker.core.time.now_ms(), b"")
+        writer.add("sink", offset, [(broker.dispatcher.route(b"a"), Reading(b"a", b"1", Kind.VALUES))], origin, "sink")
+        writer.flush()
+        writer.when_stored(lambda error: seen.append(error or log.high_watermark))
+        harness.settle()
+    assert seen == [1, 2]
