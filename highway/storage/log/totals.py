@@ -29,8 +29,8 @@ def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
     for segment in segments:
         try:
             index = segment.index
-        except (CorruptionError, FileNotFoundError):
-            continue  # damaged, which readers report, or deleted meanwhile
+        except (CorruptionError, OSError):
+            continue  # damaged or unreadable, which readers report, or deleted meanwhile
         end_offset = segment.next_offset
         records += index.records
         raw_bytes += index.raw_bytes

@@ -113,3 +113,15 @@ def test_events_end_while_their_log_can_not_be_read(harness: BrokerHarness, monk
         assert await asyncio.wait_for(answer.read(), PATIENCE_S) == b": keep-alive\n\n"
 
     ask(harness, request)
+
+
+def test_the_totals_of_a_log_leave_out_what_can_not_be_read(harness: BrokerHarness, tmp_path: Path) -> None:
+    harness.restart()
+    log = harness.storage.logs["other"]
+    for segment in log.writer.segments:
+        segment.drop_index()
+    (directory,) = tmp_path.glob("data/logs/other-*")
+    directory.rename(tmp_path / "aside")
+    assert log.totals().records == 0
+    (tmp_path / "aside").rename(directory)
+    assert log.totals().records == FRAMES * EACH
