@@ -31,6 +31,7 @@ async def result_of(call: Callable[[Callable[[T | Exception], None]], object]) -
 async def batch_at(log: Log, offset: int, topics: frozenset[bytes] = frozenset()) -> RecordBatch | None:
     """Return the batch at or after `offset`, or None at the end of the log. Raises StorageError if the disk fails.
 
+    It may begin before `offset` even if the last batch ended there: on their way to a segment, batches are joined.
     With the filters `topics`, batches without a matching record may be skipped.
     """
     offset = max(offset, log.log_start_offset)
@@ -56,11 +57,12 @@ def _can_scan(log: Log) -> TypeGuard[_Scannable]:
     return hasattr(log, "scan")  # `isinstance` with a protocol takes as long as a small read
 
 
-async def scan(log: Log, offsets: range, topics: frozenset[bytes] = frozenset()) -> AsyncGenerator[RecordBatch, None]:
+async def scan(
+    log: Log, offsets: range, topics: frozenset[bytes] = frozenset()
+) -> AsyncGenerator[tuple[RecordBatch, range], None]:
     """Yield the batches that have these offsets; otherwise like `batch_at`. The next ones are read in the meantime.
 
-    A batch may begin with records of the one before, if they have moved from memory to a segment since. It may
-    lack records that don't match `topics`.
+    Each batch comes with those of the offsets that no batch before it had. It may lack records that don't match `topics`.
     """
     reading = asyncio.create_task(_batches_at(log, offsets.start, offsets.stop, topics), name="scan")
     try:
@@ -69,7 +71,8 @@ async def scan(log: Log, offsets: range, topics: frozenset[bytes] = frozenset())
             await asyncio.sleep(0)  # lets that read begin
             batches.reverse()
             while batches:
-                yield batches.pop()  # a batch that the caller has decoded is large, so it isn't kept
+                unread, offsets = offsets, range(batches[-1].end_offset, offsets.stop)
+                yield batches.pop(), unread  # a batch that the caller has decoded is large, so it isn't kept
     finally:
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)

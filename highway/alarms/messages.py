@@ -52,11 +52,10 @@ async def alarm_records(
     The index of the log skips the batches without `topic_filters`, and most others aren't decoded.
     """
     async with aclosing(scan(log, offsets, topic_filters)) as batches:
-        async for batch in batches:
+        async for batch, unread in batches:
             names = {name for name in batch.topics if is_alarm(name) and is_wanted(name)}
             records = batch.records() if names else ()
-            found = [record for record in records if record[TOPIC] in names and record[OFFSET] in offsets]
-            offsets = range(max(offsets.start, batch.end_offset), offsets.stop)  # the next batch may overlap
+            found = [record for record in records if record[TOPIC] in names and record[OFFSET] in unread]
             for start in range(0, len(found), STEP_ALARMS):
                 yield found[start : start + STEP_ALARMS]
                 await asyncio.sleep(0)

@@ -245,7 +245,7 @@ class Writer:
         first = position = min(skip_gaps(log.gaps, max(start, log.log_start_offset)), max(start, end))
         lost = lost_between(log, start, first)
         async with aclosing(scan(log, range(first, end))) as batches:
-            async for batch in batches:
+            async for batch, _ in batches:
                 columns = batch.columns()
                 index, stop = bisect_left(columns.offsets, position), bisect_left(columns.offsets, end)
                 while index < stop:

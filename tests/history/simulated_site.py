@@ -140,8 +140,7 @@ class Site(StorageHarness):
     @staticmethod
     async def _scan(log, offsets):
         async with aclosing(scan(log, offsets)) as batches:
-            async for batch in batches:
-                wanted = [index for index, offset in enumerate(batch.columns().offsets) if offset in offsets]
+            async for batch, unread in batches:
+                wanted = [index for index, offset in enumerate(batch.columns().offsets) if offset in unread]
                 if wanted:
                     yield batch.columns().select(wanted)
-                offsets = range(batch.end_offset, offsets.stop)

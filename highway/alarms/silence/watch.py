@@ -391,12 +391,12 @@ class DeviceWatch:
     async def _read(self, log: Log, offsets: range) -> None:
         found, wall_ms = Devices(), self._core.storage.time.wall_ms
         async with aclosing(scan(log, offsets)) as batches:
-            async for batch in batches:
+            async for batch, unread in batches:
                 await asyncio.sleep(0)
                 last_ms = wall_ms(batch.last_ms)
                 wanted = {name for name in batch.topics if not self._is_known_after(name, last_ms)}
                 for offset, flags, commit_ms, name, properties, payload in batch.records() if wanted else ():
-                    if name not in wanted or offset not in offsets or has_no_publisher(flags, properties):
+                    if name not in wanted or offset not in unread or has_no_publisher(flags, properties):
                         continue
                     if is_sign_of_life(flags, payload):
                         time_ms = wall_ms(commit_ms)

@@ -122,7 +122,8 @@ class Api:
             columns = batch.columns()
             if topic_filter and not has_wildcards:
                 columns = columns.select([index for index, name in enumerate(columns.topics) if name == topic_filter])
+            unread = range(offset, offsets.stop)
             async for record in in_turns(columns.records()):
-                if record[OFFSET] in offsets and (not has_wildcards or matches(topic_filter, record[TOPIC])):
+                if record[OFFSET] in unread and (not has_wildcards or matches(topic_filter, record[TOPIC])):
                     yield dated(record)
             offset = max(offset + 1, batch.end_offset)

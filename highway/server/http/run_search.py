@@ -151,20 +151,19 @@ class RunSearch:
     async def _steps(self, log: Log, selection: Selection) -> AsyncGenerator[list[Record], None]:
         """Yield the records on the wanted topics in steps, because a batch may have just one of them."""
         step: list[Record] = []
-        size, next_offset = 0, selection.offsets.start
+        size = 0
         async with aclosing(scan(log, selection.offsets, selection.topic_filters)) as batches:
-            async for batch in batches:
+            async for batch, unread in batches:
                 await self._turns.give_way()
                 if self._request.transport is None:
                     raise ConnectionError
                 for record in selection.on_topics(batch).records():
-                    if record[OFFSET] >= next_offset:
+                    if record[OFFSET] >= unread.start:
                         step.append(record)
                         size += len(record[PAYLOAD])
                     if len(step) >= _STEP_RECORDS or size >= _STEP_BYTES:
                         yield step
                         step, size = [], 0
-                next_offset = batch.end_offset
         if step:
             yield step
 

@@ -107,7 +107,7 @@ def test_a_query_lets_clients_publish_and_ends_when_its_own_client_disconnects(m
         began.set()
         try:
             while True:
-                yield RecordBatch(0, 0, 0, 0, b"")
+                yield RecordBatch(0, 0, 0, 0, b""), range(0)
         finally:
             ended.set()
 
