@@ -25,6 +25,7 @@ Steps: TypeAlias = Generator[None, None, T]  # work that pauses, and then return
 # An object or list stays whole, as JSON, where its parts would exceed these. So ever new keys don't make ever new columns.
 _MAX_PARTS = 256  # of all objects and lists of a block together
 _MAX_LIST_ITEMS = 64
+_MAX_KEY_CHARS = 200  # the directory repeats a key for each column below it
 _MAX_DEPTH = 6
 _MAX_DIGITS = 9
 _SAMPLE = 15  # values from which the digits and the step are guessed
@@ -132,7 +133,7 @@ class _Splitter:
         if longest > self._parts_left or (isinstance(values[0], list) and longest > _MAX_LIST_ITEMS):
             return ()
         keys = range(longest) if isinstance(values[0], list) else _keys_in(values)
-        if len(keys) > self._parts_left:
+        if len(keys) > self._parts_left or any(len(str(key)) > _MAX_KEY_CHARS for key in keys):
             return ()
         self._parts_left -= len(keys)
         return keys

@@ -6,9 +6,10 @@ import os
 import random
 
 import pytest
+import zstandard
 
 from highway.readings.block_encoding import encode_block
-from highway.readings.blocks import BINARY_CONTENT, MAX_READINGS, Block, UnreadableBlockError, head_of
+from highway.readings.blocks import BINARY_CONTENT, HEAD, MAX_READINGS, Block, UnreadableBlockError, head_of
 from highway.readings.decoding import BARE_OR_VALUE, parse_payload, path_of, value_at
 
 RUNS = int(os.environ.get("HISTORY_RUNS", "1")) * 150
@@ -71,6 +72,25 @@ def test_any_payloads_come_back_in_the_order_of_their_times():
             assert comparable(list(block.values(path))) == comparable(found), (seed, path)
 
 
+def test_a_block_has_the_bytes_that_the_format_describes():
+    times, contents = [1000, 61_000, 121_001], [{"t": 1.5, "a": ["\u00e9"]}, {"t": -30.25}, BINARY_CONTENT]
+    head = bytes.fromhex("01 0003 0001 00000000000003e8 000000000001d8a9")
+    body = b"".join(
+        [
+            b'[[[],1,2,"d",0,1,1000,60001],[["t"],1,1,"d",2,1,150,-3175],[["a",0],1,10,"j"],[[],1,0,"b"]]\n',
+            b"\1\0\1" + b"\xff\0",
+            b"\1\1\0" + b"\0",
+            b"\1\0\0" + b'["\\u00e9"]',
+            b"\0\0\1",
+        ]
+    )
+
+    written, stored = encode_block(times, contents, undated=[1]), Block(head + zstandard.compress(body))
+
+    assert (written[: len(head)], zstandard.decompress(written[len(head) :])) == (head, body)
+    assert (stored.times(), stored.contents()) == (times, contents)
+
+
 def test_decimal_numbers_take_about_a_byte_also_beside_a_will():
     rng = random.Random(1)
     contents = [{"gps": {"lat": round(48 + rng.gauss(0, 0.05), 2)}} for _ in range(MAX_READINGS)]
@@ -90,6 +110,16 @@ def test_ever_new_keys_make_no_ever_new_columns():
 
     assert len(block.keys) <= 256
     assert block.contents() == contents
+
+
+def test_a_long_key_is_not_repeated_for_each_value_below_it():
+    content = {"t": 1, "more": {"k" * 100_000: {str(number): number for number in range(200)}}}
+
+    payload = encode_block([5], [content])
+
+    assert zstandard.frame_content_size(payload[HEAD.size :]) < 2 * len(json.dumps(content))
+    assert Block(payload).contents() == [content]
+    assert Block(payload).decimals(("t",)).numbers() == [1]
 
 
 def test_a_payload_that_is_nested_too_deeply_keeps_its_other_fields():
