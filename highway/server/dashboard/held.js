@@ -10,11 +10,12 @@ export const showsReadings = ({ step, aggregate }) => !step || aggregate === "la
 export async function withHeldValues({ from_ms: fromMs, series }, ask) {
   if (fromMs === null) return series;
   const known = series.length ? series : (await ask({ from: "-1" })).series;
+  const mayBeInHistory = !known.length; // which outlives the last message
   const wanted = known.filter((one) => one.only_changes);
   const held = new Map(); // topic -> series with its last value before the start
   // Most sensors have changed within a day, which is much less to read.
   for (const from of [`@${Math.max(0, fromMs - DAY_MS)}`, "earliest"]) {
-    if (wanted.every(({ topic }) => held.has(topic))) break;
+    if (!mayBeInHistory && wanted.every(({ topic }) => held.has(topic))) break;
     const earlier = await ask({ from, until: `@${fromMs}`, aggregate: "last" });
     for (const one of earlier.series) {
       if (one.only_changes && one.points.length) held.set(one.topic, one);

@@ -36,6 +36,12 @@ function describe({ undated, future, series }, asked, isNamed, hasEnd) {
   return series.length > 1 ? [...sentences, ...ofAll] : [[...sentences, ...ofAll].join(", ")];
 }
 
+// A sentence if some answers lack readings, else none. Series of one log count the same blocks.
+function damageIn(answers) {
+  const most = Math.max(0, ...answers.map((answer) => answer?.damaged ?? 0));
+  return most ? [`Readings may be missing: the history has ${counted(most, "damaged block")} for this range.`] : [];
+}
+
 // A count has no unit, and the last reading isn't what a step shows.
 function seriesOf(answers, view) {
   const found = answers.flatMap((answer) => answer.series);
@@ -163,6 +169,7 @@ export class HistoryCard {
     const answers = results.map(({ value }) => value);
     const errors = results.filter(({ reason }) => reason).map(({ reason }) => complaint(reason));
     if (answers.some((answer) => answer && answer.from_ms >= answer.until_ms)) errors.push("The start must be before the end. Change one of them.");
+    errors.push(...damageIn(answers));
     // A refresh only replaces its own complaint, not one about what was typed.
     if (errors.length || this.hasFailed) put(this.problem, [...new Set(errors)].join(" "));
     this.hasFailed = errors.length > 0;
@@ -235,7 +242,9 @@ export class HistoryCard {
     put(this.problem, "");
     try {
       const texts = await Promise.all(view.series.map((one) => this.ask(one, this.queryFor("all"), this.closing.signal)));
-      const series = seriesOf(texts.map(parseExactly), view);
+      const answers = texts.map(parseExactly);
+      const series = seriesOf(answers, view);
+      put(this.problem, damageIn(answers).join(" "));
       if (!series.some(({ points }) => points.length)) throw new Error("Download CSV needs readings. Choose a range that has some.");
       download(view.series[0].topic, toCsv(series, view.step ? view.aggregate || "mean" : "value", view.time_zone || OWN_ZONE));
     } catch (error) {

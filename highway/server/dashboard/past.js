@@ -5,7 +5,7 @@ import { h, put, show, showChanged } from "./dom.js";
 import { day, number, span } from "./format.js";
 import { alarmWords } from "./states.js";
 
-const OF_ALARMS = "$highway/alarms/"; // these topics have the messages of alarms, and no alarms of their own
+const OF_ALARMS = "$highway/alarms/"; // also behind the prefix of a gateway; such topics have no alarms of their own
 const MOST = 200; // of each topic
 
 const toSecond = (ms) => day(ms).slice(0, 19);
@@ -15,7 +15,7 @@ export async function alarmsDuring(topics, range, signal) {
   const [first, last] = range ?? [0, Infinity];
   const during = range ? { from: `@${Math.floor(Math.max(0, first))}`, until: `@${Math.ceil(last) + 1}` } : {};
   const ask = async (path, query) => (await request(`${path}?${new URLSearchParams({ ...query, limit: MOST })}`, { signal })).json();
-  const sensors = [...new Set(topics)].filter((topic) => !topic.startsWith(OF_ALARMS));
+  const sensors = [...new Set(topics)].filter((topic) => !topic.includes(OF_ALARMS));
   const answers = await Promise.all(sensors.flatMap((topic) => [ask("alarms", { topic }), ask("alarms/past", { topic, ...during })]));
   // An alarm is in both answers if it has ended between them.
   const key = ({ topic, field, state, since_ms: since }) => JSON.stringify([topic, field, state, since]);

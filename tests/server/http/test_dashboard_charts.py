@@ -27,6 +27,7 @@ TOPICS = [
     {"topic": "plant/#", "log": "plant", "time_field": "ts", "fields": FIELDS, "silent_after": "1d"},
     {"topic": "cold/#", "log": "cold", "time_field": "ts", "fields": {"temp": {"unit": "°C", "alarm": LIMITS}}},
     {"topic": "door/#", "log": "door", "time_field": "ts", "only_changes": True, "fields": {"open": {}}},
+    {"topic": "gate/#", "log": "gate", "time_field": "ts", "only_changes": True, "retention": "1s", "history": "1d"},
     {"topic": "#", "log": "other", "time_field": "ts"},
 ]
 FORMULA = '=1-1,"<b>?&'
@@ -42,6 +43,7 @@ READINGS: dict[str, list[dict[str, Any]]] = {
     "plant/valve": [{"ts": NOW - HOUR * n, "bar": 90 - n} for n in range(72, 0, -1)],
     "cold/box": [{"ts": JUNE + HOUR * n, "temp": -10 if 24 <= n < 48 else -20} for n in range(96)],
     "door/back": [{"ts": NOW - days * DAY, "open": days % 2} for days in (9, 6, 3)],
+    "gate/north": [{"ts": NOW - 3 * DAY, "open": 1}],
     # More changes than a chart has room for. The door ends closed, as it began.
     "door/busy": [{"ts": JUNE + n // 3 * HOUR + n % 3, "open": n % 3 % 2} for n in range(3300)],
     "meter": [{"ts": JUNE + HOUR * n, "kwh": 1} for n in range(72)],
@@ -177,6 +179,11 @@ def test_a_chart_has_the_limits_and_the_past_alarms(broker, sensor):
     expect(page.locator("#past-alarms")).to_be_hidden()
 
 
+def test_the_page_of_a_forwarded_alarm_asks_for_no_alarms_of_its_own(sensor):
+    script = "async topic => (await import('./dashboard/past.js')).alarmsDuring([topic], null)"
+    assert sensor("meter").evaluate(script, "site7/$highway/alarms/cellar") == {"alarms": [], "complete": True}
+
+
 def test_a_value_holds_until_the_next_change_and_from_before_the_range(sensor):
     def value_at(share):
         plot = page.locator("#plot .u-over")
@@ -191,6 +198,23 @@ def test_a_value_holds_until_the_next_change_and_from_before_the_range(sensor):
     assert value_at(0.5) == "1"
     page = sensor("door/busy", f"from=@{JUNE * 1000}&until=@{(JUNE + 100 * DAY) * 1000}")
     assert value_at(0.9) == "0"
+
+
+def test_a_value_holds_also_when_only_the_history_has_it(broker, sensor):
+    last_message = "/api/v1/series?topic=gate/north&from=-1"
+    wait_until(lambda: not request(broker.data / "admin.sock", last_message).json()["series"])
+    page = sensor("gate/north", "from=1d")
+    expect(page.locator("#last-value")).to_have_text("1")
+    assert painted_days(page) == pytest.approx([0, 1], abs=0.01)
+
+
+def test_a_chart_and_its_download_tell_of_damaged_history(sensor):
+    page = sensor("meter")
+    page.route("**/api/v1/series?*", lambda route: route.fulfill(json=route.fetch().json() | {"damaged": 2}))
+    page.select_option("#range", "earliest")
+    expect(page.locator("#plot-problem")).to_have_text(re.compile("Readings may be missing.* 2 damaged blocks"))
+    assert len(downloaded(page)) == 1 + 72
+    expect(page.locator("#plot-problem")).to_contain_text("2 damaged blocks")
 
 
 def test_a_year_opens_on_a_field_that_the_sensor_has_and_shows_its_increase(sensor):
