@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from highway.broker.history_logs import is_history_log
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
@@ -54,12 +55,14 @@ def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
     offsets aren't used again: readers are notified of the gap.
 
     The readings of the deleted messages stay in the history of LOG, if it has one. To delete old history, name the log
-    _history-LOG.
+    _history-LOG. Its newest segment stays, with what was written in up to 30 days.
     """
     query = {"log": log, "before": before}
     planned = ask(data_dir, "GET", "retention", **query)
     for history in (deletion["history"] for deletion in planned if "history" in deletion):
         remark(f"their readings stay in the history; `highway retention trim {history}` deletes old history")
+    if is_history_log(log):
+        remark("the newest segment of a history stays, with what was written in up to 30 days")
     if not planned or apply_it:
         done = ask(data_dir, "POST", "retention/trim", **query) if planned else []
         why = f"no segment ends before {before}, and the broker deletes only whole segments"

@@ -83,6 +83,12 @@ def test_a_trim_leaves_the_readings_and_a_backup_has_them(broker, tmp_path):
     assert sorted([*in_blocks, *in_messages]) == list(range(COUNT + 100))
 
 
+def test_a_trim_of_a_history_says_what_it_leaves(broker):
+    ran = broker.run("retention", "trim", "_history-site", "--before", "latest", "--apply")
+    assert "nothing to delete" in ran.err
+    assert "the newest segment of a history stays, with what was written in up to 30 days" in ran.err
+
+
 def test_a_reload_deletes_no_history_without_consent(broker):
     broker.edit(topics=[ENTRY | {"history": "1s"}])
     ran = broker.run("reload")
