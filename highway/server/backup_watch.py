@@ -1,4 +1,4 @@
-"""Notices that the backup timer of the installed broker has stopped making backups."""
+"""Warnings about the backup timer of the installed broker: it makes no backups, or they may fill the disk."""
 
 import os
 from contextlib import suppress
@@ -6,6 +6,7 @@ from pathlib import Path
 
 from highway.config import Settings
 from highway.installed import BACKUP_TIMER, LAST_BACKUP, enabled_since, installed_broker
+from highway.log_lines import printable
 
 _DAY_S = 86_400
 _OVERDUE_DAYS = 2  # one night may fail, for example because the machine was off
@@ -26,6 +27,17 @@ def overdue_backup(settings: Settings, now_s: float) -> str:
     if settings.storage.engine != "embedded":
         advice = f"it can't back up a cluster, so run: systemctl disable --now {BACKUP_TIMER}"
     return f"The timer has made no backup for {days} days; {advice}"
+
+
+def room_of_backups(settings: Settings) -> str:
+    """Return advice for a disk that is short of room, or "" if the timer has made no backup of this broker."""
+    try:
+        last_backup = os.fsdecode((settings.data_dir / LAST_BACKUP).read_bytes()).removesuffix("\n")
+    except OSError:
+        return ""
+    folder = printable(str(Path(last_backup).parent))
+    # The broker's unit hides the folder from it, so it can't find out which disk that is.
+    return f"The timer keeps its backups in {folder}. If that is on the same disk, delete the oldest to make room"
 
 
 def _changed_at(file: Path) -> float:

@@ -14,9 +14,10 @@ from highway.alarms.silence.watch import DeviceWatch
 from highway.alarms.values.check import ValueAlarms
 from highway.broker import Broker
 from highway.config.alarms import describe_alarm
+from highway.errors import DiskFullError
 from highway.forwarding.forwarder import Forwarder
 from highway.log_lines import counted, printable, rfc3339
-from highway.server.backup_watch import overdue_backup
+from highway.server.backup_watch import overdue_backup, room_of_backups
 from highway.server.findings import ERROR, WARNING, Finding, behind, findings
 from highway.server.reloader import Reloader
 
@@ -35,7 +36,7 @@ def attention(
     `days_left` is the time until the disk is full, None if it isn't filling up. `far_behind` has the positions of
     subscribers that are far behind.
     """
-    items = [*map(_item_of, findings(broker, reloader)), *_disk(broker, days_left), *_clock(broker)]
+    items = [*map(_item_of, findings(broker, reloader)), *_disk(broker, reloader, days_left), *_clock(broker)]
     items += [*_configuration(reloader), *_backlogs(reloader.bridges.by_name.values())]
     items += [*_readers(broker), *_behind(far_behind)]
     if text := overdue_backup(reloader.settings, broker.core.clock.now_ms() / 1000):
@@ -53,10 +54,25 @@ def _item_of(finding: Finding) -> dict[str, Any]:
     return _item(finding.level, finding.kind, finding.text, **members)
 
 
-def _disk(broker: Broker, days_left: float | None) -> Iterator[dict[str, Any]]:
-    yield from (_item(WARNING, "storage", text) for text in broker.core.storage.warnings)
+def _disk(broker: Broker, reloader: Reloader, days_left: float | None) -> Iterator[dict[str, Any]]:
+    storage = broker.core.storage
+    yield from (_item(WARNING, "storage", text) for text in storage.warnings)
+    is_short = isinstance(storage.fault, DiskFullError)
     if days_left is not None and days_left < DISK_WARNING_DAYS:
-        yield _item(WARNING, "disk", f"At this rate, the disk is full in {days_left:.1f} days")
+        is_short = True
+        yield _item(WARNING, "disk", f"At this rate, the disk is full in {_time_left(days_left)}")
+    if is_short and (text := room_of_backups(reloader.settings)):
+        yield _item(WARNING, "backup", text)
+
+
+def _time_left(days: float) -> str:
+    """Return a time in the largest unit of which it has at least two."""
+    if days >= 2:
+        return f"{days:.1f} days"
+    minutes = round(days * 86_400) // 60
+    if minutes >= 120:
+        return counted(minutes // 60, "hour")
+    return counted(minutes, "minute") if minutes else "less than a minute"
 
 
 def _clock(broker: Broker) -> Iterator[dict[str, Any]]:

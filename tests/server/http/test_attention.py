@@ -14,7 +14,8 @@ import pytest
 from highway.alarms.monitor import Monitor
 from highway.broker import Broker
 from highway.config.expiry import ExpiringFile, Expiry
-from highway.errors import StorageError
+from highway.errors import DiskFullError, StorageError
+from highway.installed import LAST_BACKUP
 from highway.server.http.attention import FAR_BEHIND, attention
 from highway.server.http.metrics import _storage
 from highway.server.http.sampler import Sampler
@@ -60,6 +61,36 @@ def test_a_disk_that_will_be_full_soon_is_reported(
     harness: BrokerHarness, days: float | None, expected: list[tuple[str, str]]
 ) -> None:
     assert kinds(harness.broker, days_left=days) == expected
+
+
+@pytest.mark.parametrize(
+    ("seconds", "words"),
+    [
+        (0, "less than a minute"),
+        (59, "less than a minute"),
+        (60, "1 minute"),
+        (3000, "50 minutes"),
+        (7199, "119 minutes"),
+        (7200, "2 hours"),
+        (1.5 * DAY_S, "36 hours"),
+        (2.5 * DAY_S, "2.5 days"),
+    ],
+)
+def test_the_time_until_the_disk_is_full_has_a_unit_that_fits(harness, seconds, words):
+    (item,) = attention(harness.broker, server(), seconds / DAY_S)
+    assert item["text"] == f"At this rate, the disk is full in {words}"
+
+
+def test_a_short_disk_names_the_folder_of_the_timers_backups(harness, tmp_path):
+    reloader = server()
+    reloader.settings.data_dir = tmp_path
+    assert kinds(harness.broker, reloader, days_left=1) == [("warning", "disk")]
+    (tmp_path / LAST_BACKUP).write_text("/var/lib/highway-backups/20260101T000000Z\n")
+    assert kinds(harness.broker, reloader, days_left=4) == []
+    advice = "The timer keeps its backups in /var/lib/highway-backups. If that is on the same disk, delete the oldest"
+    assert attention(harness.broker, reloader, 1)[-1]["text"].startswith(advice)
+    harness.broker.core.storage._committer.refuse(DiskFullError("no space", "free some space"))
+    assert kinds(harness.broker, reloader) == [("error", "read-only"), ("warning", "backup")]
 
 
 @pytest.mark.parametrize(
