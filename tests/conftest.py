@@ -23,6 +23,8 @@ EXAMPLES = os.environ.get("HIGHWAY_EXAMPLES")
 
 # Where CI is set, pytest shows all differences of two values. For long lists of payloads, that takes minutes.
 os.environ.pop("CI", None)
+# Advice begins with `sudo` where this is set.
+os.environ.pop("SUDO_USER", None)
 # No command of a test may find a broker that is installed on this machine.
 os.environ[installed.ROOT] = os.devnull
 

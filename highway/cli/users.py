@@ -128,8 +128,18 @@ def _write(path: Path, name: str, password: bytes, done: str) -> None:
     """Change the password file, and print what was `done`."""
     stored = hash_password(password)
     with editing(path):
+        is_new = not path.exists()
         change_password_file(path, name, stored)
-    say(f"{name}: {done} {path}; `highway reload` applies it to a running broker", err=True)
+    _say_changed(f"{name}: {done}", path, is_new=is_new)
+
+
+def _say_changed(done: str, path: Path, *, is_new: bool = False) -> None:
+    """Say what was `done` to a password file. Its whole path shows if the command ran in the wrong folder."""
+    if is_new:
+        advice = "a broker reads it only if its `password_file` names this file"
+        say(f"{done} the new file {path.absolute()}; {advice}", err=True)
+    else:
+        say(f"{done} {path.absolute()}; `highway reload` applies it to a running broker", err=True)
 
 
 _name = click.argument("name")
@@ -200,7 +210,8 @@ def _generate_stored(data_dir: Path, given: NameList, *, replace: bool, until: s
 def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
     _check_new_names(given.names, user_name_fault)
     with editing(path):
-        known = load_passwords(path).hashes if path.exists() else {}
+        is_new = not path.exists()
+        known = {} if is_new else load_passwords(path).hashes
         generated = {name: generate_secret() for name in _names_to_use(given, known, str(path), replace=replace)}
         change_users(path, {name: stored for name, (_, stored) in generated.items()})
         try:
@@ -213,7 +224,7 @@ def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
             change_users(path, {name: known.get(name) for name in generated})
             raise HighwayError(f"can't print the secrets, so no user was changed: {error}") from error
     count = counted(len(generated), "user")
-    say(f"{count} written to {path}; `highway reload` applies it to a running broker", err=True)
+    _say_changed(f"{count} written to", path, is_new=is_new)
     if replace:
         _warn_of_new_users([name for name in generated if name not in known])
 
@@ -349,7 +360,7 @@ def rm(names: tuple[str, ...], path: Path, *, stored: bool) -> None:
     _require(path, *names)
     with editing(path):
         change_users(path, dict.fromkeys(names))
-    say(f"{listed(names)}: removed from {path}; `highway reload` applies it to a running broker", err=True)
+    _say_changed(f"{listed(names)}: removed from", path)
 
 
 def _require(path: Path, *names: str) -> None:

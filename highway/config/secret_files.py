@@ -33,11 +33,13 @@ def secret_file_fault(path: Path) -> str:
     found = path.stat()
     if not stat.S_ISREG(found.st_mode):
         return "is not a file"
-    if found.st_mode & stat.S_IROTH:
-        return f"all users of this machine can read it; run: chmod o-rwx {shlex.quote(str(path))}"
-    if found.st_mode & stat.S_IWOTH:
-        return f"all users of this machine can write it; run: chmod o-rwx {shlex.quote(str(path))}"
-    return ""
+    if not found.st_mode & (stat.S_IROTH | stat.S_IWOTH):
+        return ""
+    right = "read" if found.st_mode & stat.S_IROTH else "write"
+    # Only root and the owner may change a mode, and the shell that has called sudo isn't root's.
+    needs_sudo = "SUDO_USER" in os.environ or os.geteuid() not in (0, found.st_uid)
+    sudo = "sudo " if needs_sudo else ""
+    return f"all users of this machine can {right} it; run: {sudo}chmod o-rwx {shlex.quote(str(path))}"
 
 
 def find_secret_file(name: str, folder: Path) -> Path:

@@ -3,12 +3,14 @@ from __future__ import annotations
 import fcntl
 import io
 import json
+import os
 import subprocess
 import sys
 
 import pytest
 
 from highway.config.passwords import load_passwords, verify_password
+from highway.config.secret_files import secret_file_fault
 from highway.storage.disk.filesystem import DISK
 
 
@@ -26,11 +28,21 @@ def test_the_password_file_may_be_in_the_data_directory_of_a_running_broker(high
     assert [path.name for path in tmp_path.glob("passwd*")] == ["passwd"]
 
 
+@pytest.mark.parametrize(("command", "done"), [("generate", "1 user written to"), ("add", "{}: added to")])
+def test_a_new_password_file_is_called_new_and_has_its_whole_path(highway, type_in, tmp_path, command, done):
+    path = tmp_path / "passwd"
+    type_in("wonderland\nlooking glass\n")
+    first, second = (highway("users", command, name, "--file", "passwd").err for name in ("alice", "bob"))
+    advice = "a broker reads it only if its `password_file` names this file"
+    assert first == f"{done.format('alice')} the new file {path}; {advice}\n"
+    assert second == f"{done.format('bob')} {path}; `highway reload` applies it to a running broker\n"
+
+
 def test_a_user_can_be_added_changed_and_removed(highway, type_in, tmp_path):
     path = tmp_path / "passwd"
     type_in("wonderland\n")
     ran = highway("users", "add", "alice", "--file", path)
-    assert (ran.code, ran.err) == (0, f"alice: added to {path}; `highway reload` applies it to a running broker\n")
+    assert ran.code == 0
     assert path.stat().st_mode & 0o777 == 0o600
     assert verify_password(load_passwords(path).hashes["alice"], b"wonderland")
     assert load_passwords(path).hashes["alice"].startswith("$argon2id$")
@@ -121,6 +133,19 @@ def test_a_password_file_that_all_users_can_read_is_refused(highway, tmp_path):
     ran = highway("config", "check", "c.yaml")
     assert ran.code == 2
     assert "all users of this machine can read it; run: chmod o-rwx passwd" in ran.err
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o602])
+@pytest.mark.parametrize("caller", ["sudo", "the service"])
+def test_the_advice_for_an_exposed_secret_has_sudo_where_it_needs_it(tmp_path, monkeypatch, mode, caller):
+    path = tmp_path / "passwd"
+    path.write_text("")
+    path.chmod(mode)
+    if caller == "sudo":
+        monkeypatch.setenv("SUDO_USER", "operator")
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: path.stat().st_uid + 1)
+    assert secret_file_fault(path).endswith(f"run: sudo chmod o-rwx {path}")
 
 
 def test_secrets_of_plugins_are_not_shown(highway, tmp_path, monkeypatch):
