@@ -217,7 +217,15 @@ async def _check_target(target: Settings, identity: str) -> None:
             not key.startswith(_OF_NEW_BROKER) for key in _state_of(engine)
         )
         if is_used or mark is not None:
-            raise TargetNotEmptyError(f"{location_of(target)} has data of another broker", "choose an empty target")
+            # One start is enough: bridges, sinks, alarms and histories store their state before any message comes.
+            why = f"{location_of(target)} has data of another broker, which may be only what it stored at its start"
+            raise TargetNotEmptyError(why, f"choose an empty target; {_how_to_empty(target)}")
+
+
+def _how_to_empty(target: Settings) -> str:
+    if target.storage.engine == "jetstream":
+        return "if you don't need that data, delete the streams whose names begin with HW_ and KV_HW_"
+    return "to use this one, first move its contents away"
 
 
 # Copying.

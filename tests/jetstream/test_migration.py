@@ -203,8 +203,9 @@ def test_a_target_with_other_data_is_refused_and_left_as_it_is(tmp_path, server)
         with one:
             one.client("publisher").publish("plant/1", b"%d" % number)
     before = contents(other.data)
-    for source, target in ((old, cluster), (cluster, other)):
-        assert_refused(source, target, 6, "has data of another broker (choose an empty target)")
+    refusal = "has data of another broker, which may be only what it stored at its start (choose an empty target; "
+    assert_refused(old, cluster, 6, refusal + "if you don't need that data, delete the streams whose names begin with")
+    assert_refused(cluster, other, 6, refusal + "to use this one, first move its contents away)")
     assert contents(other.data) == before
     with cluster:
         assert [record.payload for record in read_log(cluster.port, "plant/#")] == [b"1"]
