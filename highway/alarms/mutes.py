@@ -1,4 +1,4 @@
-"""Mutes: for a while, nobody is notified of the alarms of some sensors. All nodes of a cluster know them.
+"""Mutes: for a while, the alarms of some sensors cause no notifications. All nodes of a cluster know the mutes.
 
     M/ NUL <topic filter>    JSON: when the mute began, and when it ends
 

@@ -20,7 +20,7 @@ from .reloader import Reloader
 
 ERROR, WARNING = "error", "warning"
 
-FAILED_FOR_S = 180.0  # the other side of a bridge, a sink or a URL may restart without anybody being told
+FAILED_FOR_S = 180.0  # so that a restart of the other side of a bridge, a sink or a URL causes no notification
 OUTAGE_FOR_S = 30.0  # the NATS servers need several seconds to choose a new leader
 _READ_ERROR_MS = 60_000  # readers retry every second, so without an error for a minute the disk works again
 _MAX_ERROR_CHARS = 200  # of a task; the log has all of it

@@ -1,4 +1,4 @@
-"""The broker tells of its own trouble: first the rules alone, then a broker without an HTTP port that nobody asks."""
+"""The broker tells of its own trouble: first the rules alone, then a broker that has no HTTP port to query."""
 
 import errno
 import json

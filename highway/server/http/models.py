@@ -320,7 +320,7 @@ class Acknowledged(TypedDict):
 
 
 class Mute(TypedDict):
-    """Nobody is notified of the alarms of the sensors that match `topic`, between two Unix times."""
+    """Between two Unix times, the alarms of the sensors that match `topic` cause no notifications."""
 
     topic: str
     since_ms: int
