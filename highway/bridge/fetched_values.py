@@ -3,8 +3,8 @@
     v/<bridge> NUL <topic here>     a digest of the payload, and `r` if the bridge has retained it
 
 The retained message of this broker doesn't always tell it: `retain: drop` keeps none, and a client may replace or
-delete it. And with MQTT 3.1.1, many brokers clear the RETAIN flag of a new message. So there, each message counts on a
-topic that has had a retained one.
+delete it. And with MQTT 3.1.1, a broker that refuses the bridge bit clears the RETAIN flag of a new message. So there,
+each message counts on a topic that has had a retained one.
 """
 
 from collections import OrderedDict

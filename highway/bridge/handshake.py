@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from highway.broker.extensions.ages import CLOCK
 from highway.broker.extensions.bridge_properties import VERSION, has_version_3, number_in
 from highway.config.bridges import BridgeSection
-from highway.mqtt import MAX_PACKET_BYTES, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
+from highway.mqtt import MAX_PACKET_BYTES, V5, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
 
 from .connection import Connection, ConnectionFailedError, NoAnswerError, connect
 
@@ -41,13 +41,14 @@ class Peer:
     has_wildcards: bool = True
     time_ms: int = 0  # the Unix time of another Highway; 0 if it has told none
     clock_ms: int | None = None  # of a Highway that tells the ages of messages
+    clears_retain_flag: bool = False  # of new messages: 3.1.1 [MQTT-3.3.1-9]. The bridge bit asks it not to
 
     @property
     def has_bookmarks(self) -> bool:
         return self.clock_ms is not None
 
 
-def _peer_of(connack: ConnackPacket) -> Peer:
+def _peer_of(packet: ConnectPacket, connack: ConnackPacket) -> Peer:
     granted, unlimited = connack.properties, Peer()
     highway = granted.first_user_property("highway") or ""
     clock = granted.first_user_property(CLOCK) if highway else None
@@ -64,6 +65,7 @@ def _peer_of(connack: ConnackPacket) -> Peer:
         has_wildcards=granted.get(PropertyId.WILDCARD_SUBSCRIPTION_AVAILABLE) != 0,
         clock_ms=None if clock is None else number_in(clock),
         time_ms=number_in(granted.first_user_property("time") or "") if highway else 0,
+        clears_retain_flag=packet.protocol_version != V5 and not packet.is_bridge,
     )
 
 
@@ -158,4 +160,4 @@ class Handshake:
             else:
                 # TLS takes up to two round trips.
                 self.timeout_s = max(self._section.connect_timeout / 1000, 3 * connection.round_trip_s)
-                return connection, _peer_of(connack)
+                return connection, _peer_of(packet, connack)

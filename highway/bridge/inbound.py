@@ -35,7 +35,7 @@ from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.log_lines import about
-from highway.mqtt import V5, PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
+from highway.mqtt import PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
 from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.topics import matches
 from highway.storage import Durability
@@ -212,7 +212,7 @@ class Inbound:
 
     def _may_have_lost_flag(self, command: Command) -> bool:
         """Return whether a message without RETAIN may have changed a retained value: 3.1.1 [MQTT-3.3.1-9]."""
-        return self._connection.version != V5 and self._values.would_change(command.topic_name, command.payload)
+        return self._remote.clears_retain_flag and self._values.would_change(command.topic_name, command.payload)
 
     def _note_value(self, command: Command, *, has_flag: bool) -> None:
         """Remember a value, so that its copy is no news, and that of an earlier value is."""

@@ -20,6 +20,13 @@ SEED = int(os.environ.get("SEED", "0"))
 BACKLOG = int(os.environ.get("BACKLOG", "70"))  # more than the window of mosquitto
 
 
+class WithoutBridgeBit(FaultProxy):
+    """Makes mosquitto refuse the bridge bit. To a plain client, it sends new messages without their RETAIN flag."""
+
+    async def _deliver(self, writer, data):
+        await super()._deliver(writer, data.replace(b"\0\4MQTT\x84", b"\0\4MQTT\x09"))
+
+
 class Site:
     """A gateway that fetches `plant/#` from a source. `expected` is the history that each topic must have."""
 
@@ -42,7 +49,7 @@ class Site:
             sensor.ping()
 
     def read_without_flag(self, topic, *payloads):
-        """Publish readings as they come from a broker that clears the RETAIN flag of new messages."""
+        """Publish readings that aren't retained."""
         self.expected[topic].extend(payloads)
         with RawClient.connected(self.port, "sensor") as sensor:
             for payload in payloads:
@@ -79,13 +86,13 @@ class Site:
 def new_site(tmp_path, new_gateway):
     with ExitStack() as stack:
 
-        def new_site(make, **settings):
+        def new_site(make, proxy=FaultProxy, **settings):
             if make == "highway":
                 port = stack.enter_context(BrokerProcess(tmp_path)).port
             else:
                 port = free_port()
                 stack.enter_context(running(make, tmp_path, port))
-            return Site(port, stack.enter_context(FaultProxy(port)), new_gateway, **settings)
+            return Site(port, stack.enter_context(proxy(port)), new_gateway, **settings)
 
         yield new_site
 
@@ -144,19 +151,33 @@ def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_agai
 
 @pytest.mark.parametrize("retain", ["keep", "drop"])
 def test_a_return_to_the_fetched_value_is_news_after_a_message_without_the_flag(new_site, retain):
-    site = new_site("mosquitto", protocol="3.1.1", retain=retain)
+    site = new_site("mosquitto", WithoutBridgeBit, protocol="3.1.1", retain=retain)
     for topic in ("door", "late door", "steady", "closed again"):
         site.read(f"plant/{topic}", b"closed")
     site.start()
-    site.read_without_flag("plant/door", b"open")
-    site.read_without_flag("plant/steady", b"closed")
-    site.read_without_flag("plant/closed again", b"open", b"closed")
+    site.read("plant/door", b"open")
+    site.read("plant/steady", b"closed")
+    site.read("plant/closed again", b"open", b"closed")
+    site.check()
+    # The bridge has seen no flag on these topics, so it takes their copies for news: see docs/limits.md.
+    site.expected = {topic: history for topic, history in site.expected.items() if "/mark/" not in topic}
+
+    site.cut()
+    site.read("plant/late door", b"open")
+    for topic in ("door", "late door"):
+        site.read(f"plant/{topic}", b"closed", qos=0)  # only its copy brings it
+    site.reconnect()
+
+
+@pytest.mark.parametrize("make", ["mosquitto", "highway"])
+def test_a_retained_value_stays_old_after_readings_that_were_not_retained(new_site, make):
+    site = new_site(make, protocol="3.1.1")
+    site.read("plant/dead", b"starting")
+    site.start()
+    site.read_without_flag("plant/dead", b"21", b"22")
     site.check()
 
     site.cut()
-    site.read_without_flag("plant/late door", b"open")
-    for topic in ("door", "late door"):
-        site.read(f"plant/{topic}", b"closed", qos=0)  # only its copy brings it
     site.reconnect()
 
 
