@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from highway.cli.admin_socket import listed
 from highway.cli.cluster_copy import cluster_of, move_to_cluster, readable_directory, scratch_directory
 from highway.cli.config_search import (
     DATA_DIR,
@@ -132,7 +133,7 @@ def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Serie
             if series is None:
                 raise room.refusal(needed, hint)
             if not series.make_room(lacking):
-                raise room.refusal(needed, f"{hint}; the newest backup and the newest intact one are never deleted")
+                raise room.refusal(needed, f"{hint}; {_what_stays(series)}")
         with show("backed up", directory_bytes(directory)) as advance:
             add_files = partial(copy_last_run, data_dir)
             made = create_backup(directory, destination, link=link, on_bytes=advance, add_files=add_files)
@@ -140,6 +141,15 @@ def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Serie
     if is_dated(destination) and os.path.realpath(data_dir) == os.path.realpath(installed_broker().data_dir):
         write_if_changed(data_dir / LAST_BACKUP, os.fsencode(destination.absolute()) + b"\n")
     return made
+
+
+def _what_stays(series: Series) -> str:
+    """Say which backups no rotation deletes. Those of a data directory that was made anew may take all the room."""
+    protected = "the newest backup and the newest intact one are never deleted"
+    names = [folder.name for folder in series.strangers()]
+    if not names:
+        return protected
+    return f"{protected}, nor are these, which are damaged or of another data directory: {listed(names)}"
 
 
 @contextmanager

@@ -164,6 +164,18 @@ def test_older_backups_are_deleted_only_if_the_new_one_then_fits(rotate, data, d
     assert (code, content(tmp_path)) == (0, [*old[2:], new])
 
 
+def test_a_refusal_names_the_backups_that_no_rotation_deletes(rotate, highway, data, disk, tmp_path):
+    of_earlier_data = dated(rotate("--copy")[1], 1)
+    shutil.rmtree(data)
+    stopped(data)
+    unreadable, own = (dated(rotate("--copy")[1], day) for day in (2, 3))
+    flip(unreadable / "MANIFEST.json", 20)
+    disk.leave(MARGIN)
+    ran = highway("backup", "rotate", "all", "--copy")
+    assert ran.code == Exit.FAILURE
+    assert [backup.name in ran.err for backup in (of_earlier_data, unreadable, own)] == [True, True, False]
+
+
 def test_hard_links_do_not_count_as_room_that_a_deletion_frees(rotate, data, disk, tmp_path):
     old = [dated(rotate()[1], day) for day in range(2)]
     disk.leave(MARGIN + copied_bytes(data) - bytes_in(old[0]))

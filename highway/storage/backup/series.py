@@ -100,6 +100,10 @@ class Series:
             if backup != newest_intact:
                 self._delete(backup)
 
+    def strangers(self) -> list[Path]:
+        """Return the folders that are named like backups of the series, but aren't known to be, and so always stay."""
+        return [backup for backup in self._dated() if not self._is_complete(backup)]
+
     def _dated(self) -> list[Path]:
         """Return the folders that are named after a time, oldest first."""
         paths = [self._folder / name for name in DISK.listdir(self._folder)]
