@@ -6,6 +6,7 @@ import os
 import random
 import socket
 from collections import defaultdict
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
@@ -18,6 +19,7 @@ from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import secret_file
 from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.servers import WebServer
@@ -199,10 +201,13 @@ def test_an_error_in_the_wait_for_disk_space_does_not_leave_the_broker_read_only
 
 def test_a_broker_whose_disk_fails_says_so_before_it_stops(tmp_path, web, monkeypatch):
     monkeypatch.setattr("highway.server.troubles.LOOK_S", 3600)
+    monkeypatch.setattr("highway.sinks.urls.LAST_ATTEMPT_S", PATIENCE_S)  # it may have to load Apprise
     broker = Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}).__enter__()
-    monkeypatch.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.EIO))
-    publish(broker)
-    wait_until(broker._run.ended.done)
+    with RawClient.connected(broker.port, "sensor") as sensor:
+        monkeypatch.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.EIO))
+        with suppress(ConnectionError):  # a write of its own may stop the broker first
+            sensor.send(packets.publish("cold/box", b"-20"))
+        wait_until(broker._run.ended.done)
     with pytest.raises(DiskFailedError):
         broker.__exit__()
     (sentence,) = told(web, "night")

@@ -64,6 +64,7 @@ def test_a_will_is_no_sign_of_life_and_a_value_that_holds_raises_its_alarm_by_th
         broker.client("dying", will=("in/a", tags(dead=1), 1, False)).reset()
         alarm = json.loads(watcher.message().payload)
     assert (alarm["topic"], alarm["state"]) == ("out/door", "above")
+    wait_until(lambda: "dead" in values(broker))  # the alarm doesn't wait for the will
     assert values(broker) == {"door": [9], "dead": [1]}
     assert last_heard(broker).keys() == {"in/a", "out/door"}
 
