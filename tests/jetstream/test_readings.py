@@ -127,4 +127,5 @@ def test_a_door_alarms_by_the_clock_at_whichever_node_its_gateway_is(new_node): 
             if name == "away":
                 gateway.disconnect()
         assert {json.loads(pager.message().payload)["topic"] for _ in range(2)} == {"door/one", "door/two"}
+    wait_until(lambda: ask(one, "devices?topic=door/away")["devices"])  # it reads what the other node has stored
     assert [row["state"] for row in ask(one, "devices?topic=door/away")["devices"]] == ["ok"]

@@ -179,6 +179,7 @@ def leave_alarms(site, run):
 def open_alarms(site):
     """Return the open alarms by topic, with the fields that 0.4.0 shows."""
     known = OPEN["warm"][0].keys()
+    wait_until(lambda: site.api("devices")["complete"])
     rows = site.api("devices?search=cold/")["devices"]
     return {row["topic"]: [{key: alarm[key] for key in known} for alarm in row["alarms"]] for row in rows}
 
