@@ -149,7 +149,7 @@ def _what_stays(series: Series) -> str:
     names = [folder.name for folder in series.strangers()]
     if not names:
         return protected
-    return f"{protected}, nor are these, which are damaged or of another data directory: {listed(names)}"
+    return f"{protected}, nor are these, which are damaged, or of another user or data directory: {listed(names)}"
 
 
 @contextmanager

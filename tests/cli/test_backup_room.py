@@ -216,6 +216,17 @@ def test_only_backups_of_this_broker_are_deleted(rotate, highway, data, tmp_path
     assert highway("backup", "verify", new).code == 0
 
 
+def test_folders_that_the_user_can_not_change_stay_and_stop_no_rotation(rotate, tmp_path, monkeypatch):
+    complete, own, unfinished = (dated(rotate()[1], day) for day in range(3))
+    (unfinished / "MANIFEST.json").unlink()
+    of_root = [complete, unfinished]
+    access = os.access
+    # The tests may run as root, whom no mode stops.
+    monkeypatch.setattr(os, "access", lambda path, mode: tmp_path / path not in of_root and access(path, mode))
+    code, new = rotate("--keep", 1)
+    assert (code, content(tmp_path), own.exists()) == (0, [*of_root, new], False)
+
+
 def test_two_rotations_exclude_each_other(rotate, tmp_path):
     made = rotate()[1]
     held = DISK.lock_directory(tmp_path / "all")

@@ -3,10 +3,12 @@
 Two backups are never deleted: the newest complete one, and the newest intact one. A backup is complete if it has a
 manifest. It is intact if it passes a verification now, because it may have been damaged after it was made.
 
-The folder may have other content, which stays: other names, links, backups of other brokers, and data directories.
+The folder may have other content, which stays: other names, links, backups of other brokers, data directories, and
+what this user can't delete, such as a backup that root has copied there.
 """
 
 import json
+import os
 import re
 import shutil
 from collections import Counter
@@ -70,7 +72,7 @@ class Series:
 
     def delete_unfinished(self) -> None:
         """Delete what a kill or a power cut has left of a backup, or of its deletion."""
-        for backup in self._dated():
+        for backup in self._deletable():
             if self._is_unfinished(backup):
                 self._delete(backup)
 
@@ -102,16 +104,20 @@ class Series:
 
     def strangers(self) -> list[Path]:
         """Return the folders that are named like backups of the series, but aren't known to be, and so always stay."""
-        return [backup for backup in self._dated() if not self._is_complete(backup)]
+        complete = self._complete()
+        return [backup for backup in self._dated() if backup not in complete]
 
     def _dated(self) -> list[Path]:
         """Return the folders that are named after a time, oldest first."""
         paths = [self._folder / name for name in DISK.listdir(self._folder)]
         return [path for path in paths if is_dated(path) and path.is_dir() and not path.is_symlink()]
 
+    def _deletable(self) -> list[Path]:
+        return [backup for backup in self._dated() if os.access(backup, os.W_OK)]
+
     def _complete(self) -> list[Path]:
         """Return the complete backups of this series, oldest first."""
-        return [backup for backup in self._dated() if self._is_complete(backup)]
+        return [backup for backup in self._deletable() if self._is_complete(backup)]
 
     def _is_complete(self, backup: Path) -> bool:
         try:
