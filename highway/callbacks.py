@@ -12,6 +12,8 @@ from highway.storage import Log, RecordBatch
 
 T = TypeVar("T")
 
+_BATCHES_IN_MEMORY = 8  # that a scan takes at once; a task for each would cost more than to search it for a topic
+
 
 async def result_of(call: Callable[[Callable[[T | Exception], None]], object]) -> T:
     """Call `call` with a callback, and return what the callback gets. If that is an error, raise it."""
@@ -82,14 +84,22 @@ async def _batches_at(log: Log, offset: int, end: int, topics: frozenset[bytes])
     batches: list[RecordBatch] = []
     if offset >= end:
         return batches
-    if (in_memory := log.read(max(offset, log.log_start_offset))) is not None:
-        batches = [in_memory]
+    if in_memory := _batches_in_memory(log, max(offset, log.log_start_offset), end):
+        batches = in_memory
     elif _can_scan(log):
         with suppress(OffsetError):
             batches = await result_of(partial(log.scan, offset, topics))
     elif (found := await batch_at(log, offset, topics)) is not None:
         batches = [found]
     return [batch for batch in batches if batch.base_offset < end]
+
+
+def _batches_in_memory(log: Log, offset: int, end: int) -> list[RecordBatch]:
+    batches: list[RecordBatch] = []
+    while offset < end and len(batches) < _BATCHES_IN_MEMORY and (batch := log.read(offset)) is not None:
+        batches.append(batch)
+        offset = batch.end_offset
+    return batches
 
 
 async def time_at(log: Log, offset: int) -> int | None:

@@ -11,6 +11,8 @@ from highway.server.http.api import Api
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 
+COUNT = 20  # more batches than a scan holds at once
+
 
 async def by_scan(harness, offsets):
     async for batch, wanted in scan(harness.storage.logs["other"], offsets):
@@ -28,18 +30,18 @@ def by_http(harness, offsets):
 def test_no_message_comes_twice_when_batches_become_one_frame(tmp_path, read):
     harness = BrokerHarness(tmp_path)
     log, publisher = harness.storage.logs["other"], harness.connect("publisher")
-    for _ in range(4):
+    for _ in range(COUNT):
         publisher.feed(packets.publish("a", b"x", qos=1, packet_id=1))
     harness.advance(1.0)
-    assert len(log.tail.batches) == 4
+    assert len(log.tail.batches) == COUNT
 
     async def offsets_read():
         found = []
-        async for record in read(harness, range(4)):
+        async for record in read(harness, range(COUNT)):
             found.append(record[OFFSET])
             log.drain()
             harness.settle()
         return found
 
-    assert asyncio.run(offsets_read()) == [0, 1, 2, 3]
-    assert log.read(3).base_offset == 0
+    assert asyncio.run(offsets_read()) == list(range(COUNT))
+    assert log.read(COUNT - 1).base_offset == 0

@@ -114,7 +114,8 @@ class Selection:
         if is_outside and not self._decoder.has_time_in_payload and not batch.may_contain(ORIGINAL_TIME):
             return _NOTHING
         if self._name:
-            return batch.of_topic(self._name)
+            narrowed = batch.narrowed(self._name)
+            return narrowed.of_topic(self._name) if narrowed.count else _NOTHING  # in a fleet, most have none
         messages = batch.columns()
         return _where(messages, list(map(self._matches.__getitem__, messages.topics)))
 
