@@ -25,7 +25,9 @@ def broker(tmp_path_factory):
                 probe.publish(topic, json.dumps({"temp": temp}).encode())
             probe.publish("site7/$highway/alarms/cellar", json.dumps(FORWARDED).encode())
             probe.publish("site7/$highway/alarms/junk", b'{"state": "above"}')
-        wait_until(lambda: request(running.data / "admin.sock", "/api/v1/alarms").json()["total"] == 3)
+        socket = running.data / "admin.sock"
+        wait_until(lambda: request(socket, "/api/v1/alarms/past").json()["alarms"])  # once its messages are synced
+        wait_until(lambda: request(socket, "/api/v1/alarms").json()["total"] == 3)
         yield running
 
 
