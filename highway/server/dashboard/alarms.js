@@ -50,7 +50,7 @@ export class AlarmDesk {
 
   muteLine({ topic, until_ms: until }) {
     return h("div", { class: "line" },
-      h("span", {}, h("span", { class: "mono" }, topic), ` is muted until ${toMinute(until)}: nobody is notified`),
+      h("span", {}, h("span", { class: "mono" }, topic), ` is muted until ${toMinute(until)}: its alarms cause no notifications`),
       h("button", { type: "button", onclick: () => this.send("DELETE", "alarms/mutes", { topic }) }, "End mute"));
   }
 
@@ -59,7 +59,7 @@ export class AlarmDesk {
   }
 
   mute(topic) {
-    const duration = prompt(`Notify nobody of this sensor's alarms for a while?\n\n${topic.slice(0, 200)}\n\nHow long, such as 30m, 2h or 1d:`, "2h");
+    const duration = prompt(`Send no notifications of this sensor's alarms for a while?\n\n${topic.slice(0, 200)}\n\nHow long, such as 30m, 2h or 1d:`, "2h");
     if (duration !== null) this.send("POST", "alarms/mutes", { topic, for: duration.trim() });
   }
 
