@@ -111,11 +111,12 @@ class Fetching:
     def __init__(self, gateway: BrokerHarness, bridge: Bridge, centre: BrokerHarness, **peer: Any) -> None:
         """`peer` replaces what the CONNACK says."""
         self._gateway, self._bridge = gateway, bridge
-        self._client = FakeClient(centre, "", clean=True, connect=bridge._connect_packet().encode())
+        connect = bridge._connect_packet()
+        self._client = FakeClient(centre, "", clean=True, connect=connect.encode())
         self._protocol = ClientProtocol(V5)
         self._unwritten: list[bytes] = []
         connack, *self._unread = self._take()
-        self.peer = replace(_peer_of(connack), **peer)
+        self.peer = replace(_peer_of(connect, connack), **peer)
         link: Any = self
         self.inbound = bridge._new_inbound(link, self.peer)
         self.write = self._unwritten.append
