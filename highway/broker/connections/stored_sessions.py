@@ -1,7 +1,7 @@
 """Load stored sessions and groups, at the start or from another node. `stored_format` describes the format."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
@@ -71,12 +71,12 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
         session.load(row, now_ms)
         upgrade.note_session(session, row)
         for subscription_row in upgrade.subscriptions_in(session, row):
-            _load_subscription(session, subscription_row, groups, upgrade)
+            _load_subscription(session, subscription_row, groups, upgrade, now_ms)
         if "notices" in row or "held" in row:
             rows_with_more.append((session, row))
 
     for owner, row in _subscription_rows(meta.items(SUBSCRIPTION + prefix), sessions):
-        _load_subscription(owner, row, groups, upgrade)
+        _load_subscription(owner, row, groups, upgrade, now_ms)
     _load_cursors(groups, sessions, prefix)
     if not prefix:
         _load_groups(groups)
@@ -94,15 +94,19 @@ def _subscription_rows(
     items: Iterable[tuple[bytes, bytes]], sessions: dict[str, Session]
 ) -> Iterator[tuple[Session, dict[str, Any]]]:
     """Yield each stored subscription with its session, oldest first. Of those to one group, the newest one counts."""
-    by_client: defaultdict[str, list[bytes]] = defaultdict(list)
-    for key, value in items:
-        by_client[key[2:].partition(b"\0")[0].decode()].append(value)
-    for client_id, owner in sessions.items():
-        rows = list(map(parse_row, by_client.get(client_id, ())))
+    for client_id, of_client in groupby(sorted(items, key=itemgetter(0)), _client_of):
+        owner = sessions.get(client_id.decode())
+        if owner is None:
+            continue
+        rows = [parse_row(value) for _, value in of_client]
         if len(rows) > 1:
             rows.sort(key=_age_of)
         for row in rows:
             yield owner, row
+
+
+def _client_of(item: tuple[bytes, bytes]) -> bytes:
+    return item[0][2:].partition(b"\0")[0]
 
 
 def _age_of(row: dict[str, Any]) -> tuple[int, int, str]:
@@ -130,7 +134,9 @@ def _load_notices_and_postponed(session: Session, row: dict[str, Any], router: R
             positions.restore_postponed(reader, feed, topic_filter.encode(), offset)
 
 
-def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, upgrade: SessionUpgrade) -> None:
+def _load_subscription(
+    session: Session, row: dict[str, Any], groups: Groups, upgrade: SessionUpgrade, now_ms: int
+) -> None:
     source, begun_ms = row["source"].encode(), row.get("begun_ms", 0)
     subscription = Subscription(
         row["name"].encode(),
@@ -139,7 +145,7 @@ def _load_subscription(session: Session, row: dict[str, Any], groups: Groups, up
         row["no_local"],
         row["retain_as_published"],
         row["identifier"],
-        begun_ms if begun_ms <= groups.core.time.now_ms() else 0,  # a clock was wrong, so any layout may be newer
+        begun_ms if begun_ms <= now_ms else 0,  # a clock was wrong, so any layout may be newer
         place=row.get("place", 0),
         is_plain=is_stored_plain(row),
         is_paused=row.get("paused_at") is not None,

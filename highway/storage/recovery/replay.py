@@ -67,7 +67,8 @@ def replay_frame(
         while position < end:
             if body[position] != RECORDS:
                 found, position = decode_entry(body, position, path)
-                _apply_runs(runs, apply)
+                if runs:
+                    _apply_runs(runs, apply)
                 if position <= end:
                     apply(entry, found)
                 entry += 1
