@@ -263,7 +263,7 @@ storage:
   # keyfile: node.key # jetstream: private key of certfile, unless it is in that file
   # credentials: node.creds # jetstream: `.creds` file with the JWT and the seed of a NATS user
   journal_file_bytes: 64MiB # size of a journal file; a few of them are used in turn
-  checkpoint_interval: 5s # a restart replays the journal since the last checkpoint
+  checkpoint_interval: 5s # with 5s or more, a checkpoint waits up to a minute while little is new
   checkpoint_bytes: 64MiB # after so much of the journal, the next checkpoint comes earlier
   cache_bytes: 64MiB # decoded frames, for subscribers that catch up
   max_backlog_bytes: 16MiB # publishers wait while more than this waits for the journal
