@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.logs.feed import NO_LIMIT, Feed
-from highway.readings.last_values import MAX_READINGS
+from highway.readings.last_values import MAX_READINGS, RECENT_READINGS, LastValues
 from highway.readings.times import CLOCK_TOLERANCE_MS
 
 from .held import HeldSearch, search_held, sources_of
@@ -42,6 +42,7 @@ class _Row(NamedTuple):
     extents: tuple[_Extent, ...]
     recent: Recent | None = None  # None if the topic has no readings
     held: HeldSearch | None = None  # with the last values of `recent`
+    partial_readings: int = 0  # that have renewed only some of its fields, since the row was made
 
 
 class _RowSearch(RecentSearch):
@@ -122,7 +123,9 @@ class LastValueCache:
         if row.recent is None:
             return True
         log = search.backwards.log_of(row.recent.source)
-        is_stored = log is not None and row.recent.offset >= log.log_start_offset
+        # A held value outlasts its message.
+        needed = row.recent.offset if row.recent.description.only_changes else row.recent.oldest_offset
+        is_stored = log is not None and needed >= log.log_start_offset
         return is_stored and not row.recent.last.future  # such readings become values as time passes
 
     async def _update_rows(
@@ -198,4 +201,17 @@ def _updated(search: _RowSearch, row: _Row, extents: tuple[_Extent, ...], newer:
     if row.recent is None or row.held is None or row.recent.source != newer.source:
         return None
     newer.last.conclude(row.held.last)
-    return _Row(extents, newer, replace(row.held, last=newer.last))
+    newer.oldest_offset = row.recent.oldest_offset
+    partial_readings = row.partial_readings
+    if not newer.description.only_changes and _is_partly_renewed(row.held.last, newer.last):
+        partial_readings += newer.readings
+    if partial_readings >= RECENT_READINGS:
+        return None  # or a field that the sensor no longer sends would stay for ever
+    return _Row(extents, newer, replace(row.held, last=newer.last), partial_readings)
+
+
+def _is_partly_renewed(before: LastValues, after: LastValues) -> bool:
+    """Return whether only some fields have a new sample. A backlog renews none, and is costly to search again."""
+    stamps = {name: state.stamp for name, state in before.fields.items()}
+    are_kept = [state.stamp == stamps.get(name) for name, state in after.fields.items()]
+    return any(are_kept) and not all(are_kept)

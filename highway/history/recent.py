@@ -26,6 +26,7 @@ class Recent:
         self.source = source
         self.commit_ms = newest.commit_ms
         self.offset = newest.offset
+        self.oldest_offset = newest.offset  # from which a last value may stem
         self.description = description
         self.default_field = DefaultField(description)
         self.last = LastValues(description, horizon_ms or 0)
@@ -125,6 +126,7 @@ class RecentSearch:
                 if found.topic not in recents:
                     recents[found.topic] = Recent(source, found, description, self._horizon_ms)
                 recent = recents[found.topic]
+                recent.oldest_offset = found.offset
                 for reading in found.readings[:most]:
                     recent.add(reading)
                     self.readings_read += 1

@@ -111,6 +111,41 @@ def test_a_held_value_stays_on_the_pages_although_its_entry_does_not_name_it(tmp
             assert rows == {"plc/1": [("count", count), ("valve", 1)], "press/1": [("count", count)]}
 
 
+def shown_fields(broker):
+    (row,) = ask(broker, "sensors")["sensors"]
+    return {value["field"] for value in row["values"]}
+
+
+@pytest.mark.parametrize("entry", [{"fields": ["temp", "error"]}, {"time_field": "ts"}])
+def test_an_open_page_drops_a_field_that_the_sensor_no_longer_sends(tmp_path, entry):
+    def reading(**others):
+        return json.dumps({"ts": time.time(), "temp": 3, **others}).encode()
+
+    with BrokerProcess(tmp_path, topics=[{"topic": "cold/+", **entry}]) as broker:
+        publish_all(broker.port, "cold/a", [reading(error=7)])
+        for _ in range(4):
+            assert shown_fields(broker) == {"temp", "error"}
+            publish_all(broker.port, "cold/a", [reading() for _ in range(25)])
+        assert shown_fields(broker) == {"temp"}
+
+
+def test_an_open_page_drops_a_value_whose_message_has_expired(tmp_path):
+    def fields_after_a_reading():
+        publish_all(broker.port, "cold/a", [b'{"temp": 3}'])
+        return shown_fields(broker)
+
+    def has_expired():
+        time.sleep(0.1)  # the sensor's interval, so that it sends far fewer than 100 readings
+        fields_after_a_reading()
+        return ask(broker, "topics")[0]["log_start_offset"] > 0
+
+    topics = [{"topic": "cold/+", "retention": "2s", "fields": ["temp", "error"]}]
+    with BrokerProcess(tmp_path, topics=topics) as broker:
+        publish_all(broker.port, "cold/a", [b'{"temp": 3, "error": 7}'])
+        wait_until(has_expired)
+        assert "error" not in fields_after_a_reading()
+
+
 def test_the_search_for_a_rare_field_ends_after_much_work(tmp_path):
     with BrokerProcess(tmp_path, topics=TOPICS[:1]) as broker:
         with broker.client("gateway") as gateway:
