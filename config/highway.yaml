@@ -98,83 +98,80 @@ reload:
 # Limits of clients. A rate is a number, or a size, for each s, m or h: 300/m allows 300 at once, and 300 in each minute. The
 # broker stops reading from a client that exceeds a rate, and drops no message for that.
 limits:
-  # Maximum number of open connections. At the limit, a new connection replaces the oldest one that has not logged in.
-  # A low open file limit (`ulimit -Hn`) reduces this number, with a warning at startup.
+  # Maximum number of open connections. At the limit, a new connection replaces the oldest connection that has not
+  # logged in yet. If all clients have logged in, new connections are refused. The open file limit (`ulimit -Hn`) can
+  # reduce the maximum, with a warning at startup.
   max_connections: 10000
-  # Maximum connections from one IP address. Clients behind Docker's proxy, NAT or a load balancer share an address.
-  # Lower this limit if no clients share one.
+  # Maximum connections from one IP address. Lower this limit only if your clients don't share an address through
+  # Docker's proxy, NAT or a load balancer.
   max_connections_per_address: 10000
-  # Time allowed for a complete CONNECT, including the TLS and WebSocket handshakes. The default is long enough for a
-  # bad radio link.
+  # Time allowed for a complete CONNECT, including the TLS and WebSocket handshakes.
   connect_timeout: 10s
-  # Maximum CONNECT packet size. The default allows a long password (JWT) and a will of a few kilobytes. Clients that
-  # have not logged in share 64 MiB of buffers; when these are full, the oldest such client is disconnected.
+  # Maximum size of a CONNECT packet, including the password (or JWT) and the Last Will (LWT).
   max_connect_packet: 64KiB
-  # Rate limit for CONNECTs from one IP address, so that it can't use up the CPU. Excess CONNECTs wait for up to
-  # `connect_timeout`.
+  # Rate limit for CONNECTs from one IP address. Excess CONNECTs wait for up to `connect_timeout`.
   connect_rate_per_address: 60000/m
-  # Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This slows down the
-  # reconnect loop of two devices with a duplicate client id.
+  # Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows the
+  # reconnect loop caused by a duplicate client id.
   reconnect_rate: 300/m
-  # Maximum packet size, and therefore message size. A client that announces a larger packet is disconnected.
+  # Maximum packet size, which limits the message size (payload size). A client that sends a larger packet is
+  # disconnected.
   max_packet: 1MiB
-  # Longest topic name or topic filter, in UTF-8. The default is the maximum of MQTT.
+  # Maximum length of a topic name or filter, in UTF-8 bytes.
   max_topic_bytes: 65535B
-  # Maximum levels in a topic name or filter. The default is the highest allowed value, and the same as mosquitto's.
+  # Maximum levels in a topic name or filter. The default matches mosquitto, and can't be raised.
   max_topic_levels: 201
-  # Rate limit for one client's messages, for example `1000/s`. A faster client is throttled. Publishers are also
-  # throttled whenever the disk can't keep up.
+  # Rate limit for one client's messages, for example `1000/s`. A faster client is throttled.
   publish_rate: unlimited
   # Rate limit for the bytes that one client sends, for example `1MiB/s`. A faster client is throttled.
   publish_bytes: unlimited
-  # Rate limit for the new topics that one client publishes on. The default allows a gateway a burst of 200,000
-  # topics, and throttles a client that keeps inventing names.
+  # Rate limit for the new topics that one client publishes on. A faster client is throttled.
   new_topics: 200000/m
   # Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads them
   # as negative numbers.
   receive_maximum: 65535
-  # Maximum keep alive of an MQTT 5 client, in whole seconds. It also applies to clients that turn keep alive off.
+  # Maximum keepalive interval for MQTT 5 clients, in whole seconds. The limit applies even if a client disables
+  # keepalive.
   max_keep_alive: unlimited
-  # Maximum unacknowledged QoS 1 and 2 messages to one client. With a lower number, a client catches up more slowly.
+  # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
-  # Limits prefetching, so that the members of a `$share` group split a backlog evenly. With `2s`, a member without a
-  # Receive Maximum may have 20 unacknowledged messages, plus as many as it acknowledges in 2 seconds. A worker that
-  # acknowledges only in batches of more than 20 then stalls.
+  # Prefetch limit that spreads a backlog evenly over a `$share` group. With `2s`, a member that acknowledges 50
+  # messages per second may have 120 in flight: two seconds' worth, plus a fixed 20. Members that set a Receive
+  # Maximum are exempt. With this limit, a worker stalls if it acknowledges only in batches of more than 20.
   share_ahead: unlimited
-  # Rate limit for sending stored messages to one client, for example `10MiB/s`. It also applies to shared
-  # subscriptions, and to each HTTP client address. Live messages are exempt.
+  # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared subscriptions
+  # and HTTP clients (per IP address). Live messages are exempt.
   catchup_bytes: unlimited
-  # Per-subscriber buffer for messages that can't wait in a log: retained messages, `$fetch` replies and `$SYS`
-  # topics. The limit applies to both unsent and unacknowledged messages. A slow client uses at most four times this
-  # size, plus one large message.
+  # Size of each subscriber's buffer for retained messages, `$fetch` replies and `$SYS` messages. The limit applies to
+  # both unsent and unacknowledged messages. A slow client uses at most four times this amount of memory, plus one
+  # large message.
   write_buffer: 256KiB
-  # How long a busy broker may delay reading packets, to batch them and save CPU time. There is no delay while few
-  # clients are active. 0s turns batching off.
+  # How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching.
   max_read_delay: 2ms
-  # Maximum subscriptions per session. It also limits pending log requests (`$replay/-100/...`, `$fetch`, `$range`).
+  # Maximum subscriptions per session. This value also limits a client's pending `$replay`, `$fetch` and `$range`
+  # requests.
   max_subscriptions: 10000
-  # Maximum number of persistent sessions, which take a few KiB each while offline. At the limit, new sessions are
-  # refused, unless `max_idle_sessions_per_user` evicts an old one.
+  # Maximum number of persistent sessions. An offline session uses a few KiB of memory. At the limit, new sessions are
+  # refused, unless `max_idle_sessions_per_user` allows an eviction.
   max_sessions: 250000
-  # Offline sessions that one user may keep once `max_sessions` is reached. Beyond this, each new session evicts that
-  # user's longest-offline session, with a warning. A device that invents client ids therefore can't lock others out.
+  # Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
+  # evicts that user's oldest offline session to admit a new session, and logs a warning. Anonymous sessions are never
+  # evicted.
   max_idle_sessions_per_user: 10000
-  # The broker-wide session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5
-  # client can ask for less. A client that stays away longer loses its subscriptions and positions, even if its
-  # messages are still stored.
+  # Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
+  # request a shorter time. After expiry, the client loses its subscriptions and its backlog.
   session_expiry: 90d
   # After a broker restart, a client's Last Will is published unless the client reconnects within this time. A Will
   # Delay Interval, if set, applies instead.
   will_grace: 30s
-  # Maximum number of retained messages. Messages on further topics are stored and delivered, but not retained.
+  # Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
+  # retained.
   max_retained: 250000
-  # Maximum total size of retained messages, including topics and properties. They are held in memory twice, and
-  # written to each checkpoint. A message that exceeds the limit is stored and delivered but not retained, and its
-  # topic's previous retained message is deleted.
+  # Maximum total size of retained messages, including topics and properties. Memory use is about twice that size. A
+  # message that would exceed the limit is stored and delivered, but its topic is left without a retained message.
   max_retained_bytes: 128MiB
-  # Memory quota that all clients share for large wills, many subscriptions and similar state. One user can take at
-  # most half. Partially received packets have a separate quota of the same size; when it is full, the broker closes
-  # the connection that has been idle longest.
+  # Memory quota that all clients share for large Last Wills, subscriptions and similar state. One user may use at
+  # most half of the quota. Partially received packets have a separate quota of equal size.
   max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it

@@ -40,8 +40,8 @@ def acl() -> None:
 def test(user: str, action: str, topic: str, config_file: Path | None, client: str | None, listener: str | None) -> int:
     """Print whether USER may do ACTION on TOPIC, and the file and line of the rule that decides.
 
-    USER "" stands for a client without a user name. A TOPIC with + or # is a topic filter, and one rule has to allow
-    all of it. Plugins are not asked. Exit code 6 when access is denied.
+    USER "" stands for a client without a user name. A TOPIC with + or # is a topic filter, which a single rule must
+    allow entirely. Plugins are not consulted. Exit code 6 when access is denied.
     """
     check_topic_filter(topic)
     source = find_configuration(config_file)

@@ -56,7 +56,7 @@ def alarms() -> None:
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
-    help=f"Maximum number of open, and of past alarms.  [default: {_OPEN_ROWS} and {_PAST_ROWS}; more with --json]",
+    help=f"Row limit for open and for past alarms.  [default: {_OPEN_ROWS} and {_PAST_ROWS}; more with --json]",
 )
 @broker_options
 @json_option
@@ -140,7 +140,7 @@ def _time(time_ms: int) -> str:
 def ack(topic_filter: str, data_dir: Path) -> None:
     """Acknowledge open alarms, which stops their reminders. Exit code 3 when none is open.
 
-    The all-clear is still sent. If the alarm fires again, it counts as a new alarm.
+    The all-clear is still sent. If the alarm fires again, it needs a new acknowledgement.
     """
     found = ask(data_dir, "POST", "alarms/ack", topic=topic_filter)
     if not found["acknowledged"]:
@@ -158,7 +158,7 @@ def ack(topic_filter: str, data_dir: Path) -> None:
 def mute(topic_filter: str, duration: str, data_dir: Path) -> None:
     """Mute alarm notifications for the matching sensors, for example during maintenance.
 
-    Alarms are still recorded. Those that are still open when the mute expires are sent then.
+    Alarms are still recorded. When the mute expires, notifications are sent for the alarms that are still open.
     """
     selection = {"topic": topic_filter, "for": duration}
     found = ask(data_dir, "POST", "alarms/mutes", **selection)

@@ -72,11 +72,11 @@ def backup() -> None:
 def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
     """Back up a data directory to DEST, even while the broker is running.
 
-    The backup contains every message that was acknowledged before it began. The command succeeds only if it has copied
-    all files of one checkpoint, and no log has missing offsets.
+    The backup contains every message that was acknowledged before the backup started. The command succeeds only if it
+    has copied all files of one checkpoint, and no log has missing offsets.
 
-    On the same file system, sealed segments are hard links and take no extra space. Elsewhere, and with --copy, they
-    are copied. MANIFEST.json lists every file with its size and checksum; it is written last.
+    On the same file system, sealed segments are hard links and take no extra space. On another file system, or with
+    --copy, the segments are copied. MANIFEST.json is written last, and lists every file with its size and checksum.
 
     For a node of a cluster, the backup has the messages and sessions of the whole cluster.
 
@@ -99,9 +99,10 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
 def rotate(folder: Path, data_dir: Path, keep: int, *, copy_all: bool) -> int:
     """Create a timestamped backup in FOLDER, and delete the oldest backups there.
 
-    This works like `highway backup create`. If disk space is short, older backups are deleted first, provided that this
-    frees enough. The newest complete backup and the newest intact one are always kept, regardless of --keep. Anything
-    else in FOLDER, including other brokers' backups, is left alone. The systemd timer runs this command.
+    Each backup is created as by `highway backup create`. If disk space is short, older backups are deleted first,
+    provided that deleting them frees enough space. The newest complete backup and the newest intact one are always
+    kept, regardless of --keep. Anything else in FOLDER, including other brokers' backups, is left alone. The systemd
+    timer runs this command.
 
     Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied).
     """
@@ -205,7 +206,7 @@ def _report(made: Backup, data_dir: Path, destination: Path) -> int:
 @click.option(
     "--skip-offsets",
     is_flag=True,
-    help="For a backup from 0.1.0: skip offsets that may have been used since. Automatic for later backups.",
+    help="For a backup from 0.1.0: skip offsets that may have been used after the backup. Newer backups don't need this.",
 )
 @json_option
 def restore(
@@ -219,11 +220,11 @@ def restore(
 ) -> int:
     """Copy the backup in SRC to a new data directory, checking every file against the manifest.
 
-    The data directory is TARGET, the one given by -c or --data-dir, or else ./highway-data. With a cluster node's
+    Specify the new data directory with TARGET, -c or --data-dir. The default is ./highway-data. With a cluster node's
     configuration, the backup is restored to its NATS servers, which must hold no Highway data.
 
-    The broker then starts as if it had crashed at the time of the backup. If the restore is interrupted or a file is
-    damaged, the directory stays incomplete, and the broker refuses to start with it.
+    After a restore, the broker starts as if it had crashed at the time of the backup. If the restore is interrupted or
+    a file is damaged, the directory stays incomplete, and the broker refuses to start with it.
 
     Exit code 3 when SRC is not a backup, 5 when a file is damaged or offsets are missing, 6 when the data directory
     isn't empty.
@@ -289,7 +290,7 @@ def _choose_target(config_file: Path | None, data_dir: Path | None) -> Path:
 @click.argument("source", metavar="SRC", type=_path)
 @json_option
 def verify(source: Path) -> int:
-    """Check every file of the backup in SRC against its manifest, then every frame as `highway log verify` does.
+    """Check every file of the backup in SRC against its manifest, and run the checks of `highway log verify`.
 
     Exit code 3 when SRC is not a backup, 5 when something is damaged.
     """

@@ -16,9 +16,9 @@ _reason = click.option("--reason", help="A note that `highway ban list` shows.")
 
 @click.group(cls=Noun)
 def ban() -> None:
-    """Keep users, client ids and addresses from connecting to the running broker.
+    """Block users, client ids and addresses from connecting to the running broker.
 
-    A ban closes open connections at once, and is stored until you remove it. Sessions and their messages stay.
+    A ban closes open connections at once, and is stored until you remove it. Sessions and their messages are kept.
     """
 
 
@@ -44,7 +44,7 @@ def user(name: str, reason: str | None, data_dir: Path) -> None:
 @broker_options
 @json_option
 def client(client_id: str, reason: str | None, data_dir: Path) -> None:
-    """Ban CLIENT_ID. A client can choose another id, so ban the user of a stolen device."""
+    """Ban CLIENT_ID. For a stolen device, ban the user instead, because a client can change its id."""
     _add(data_dir, "client", client_id, reason)
 
 

@@ -32,7 +32,7 @@ _SLOW_P99 = 10  # times the median
 
 @click.group(cls=Noun, listing=None)
 def bench() -> None:
-    """Measure the disk of this machine, or a running broker.
+    """Benchmark a local disk or a running broker.
 
     Each measurement ends within seconds. The commands generate the load on this machine, so they compete with a local
     broker for CPU time.
@@ -187,9 +187,10 @@ def _replay_verdict(done: Measured) -> str:
 @config_option(help="Measure the disk of this configuration's data directory.")
 @json_option
 def disk(directory: Path | None, config_file: Path | None, seconds: float) -> None:
-    """Measure the sync latency of the disk that holds DIRECTORY, which is the cost of SAFE. Needs no broker.
+    """Measure the sync latency of the disk that contains DIRECTORY.
 
-    Writes a file of 64 MiB there, and deletes it at the end. Without DIRECTORY and -c, it measures in this folder.
+    Each SAFE acknowledgement waits for a sync. The command writes a temporary file of 64 MiB, and needs no broker.
+    Without DIRECTORY and -c, the current directory is used.
     """
     if config_file is not None:
         if directory is not None:

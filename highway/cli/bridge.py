@@ -100,9 +100,9 @@ def show(name: str, data_dir: Path) -> None:
 @broker_options
 @json_option
 def retry(name: str, data_dir: Path) -> None:
-    """Resend the dead letters (set aside) of the bridge or sink NAME, and the messages that wait after a rejection.
+    """Resend the rejected messages of the bridge or sink NAME, including its dead letters (shown as "set aside").
 
-    Fix the cause first: `highway bridge show NAME` prints it. A message that is rejected again stays a dead letter.
+    First fix the cause, which `highway bridge show NAME` prints. A message that is rejected again stays a dead letter.
     """
     found = ask(data_dir, "POST", f"{_path(data_dir, name)}/retry")
     print_object(found, [f"sending {counted(found['waiting'], 'message')} again"])
@@ -117,7 +117,7 @@ def retry(name: str, data_dir: Path) -> None:
 def seek(name: str, to: str, log: str | None, data_dir: Path) -> None:
     """Move the bridge or sink NAME to FROM: back to resend messages, or forward to skip them.
 
-    An offset needs --log if NAME reads several logs. Another Highway and a Parquet sink discard duplicates. PostgreSQL
+    An offset needs --log if NAME reads several logs. Highway brokers and Parquet sinks discard duplicates. PostgreSQL
     and other brokers get all the messages again.
     """
     found = ask(data_dir, "POST", f"{_path(data_dir, name)}/seek", to=to, log=log)

@@ -60,11 +60,11 @@ def _find(file: Path | None, config_file: Path | None) -> Source:
 def check(file: Path | None, config_file: Path | None) -> int:
     """Check FILE, and print every problem as `file:line:column: key: what is wrong`.
 
-    This also checks the files that it names: topic entries, conf.d/, passwords, certificates. Warnings are about
-    settings that are valid but probably a mistake, such as a topic entry that never applies. For an entry with
-    `history`, it estimates the size.
+    The command also checks the files that FILE refers to: topic entries, conf.d/, passwords, certificates. Warnings are
+    about settings that are valid but probably a mistake, such as a topic entry that never applies. For an entry with
+    `history`, the command estimates the disk space needed.
 
-    With sudo, it also checks that the installed service has permission to read these files, and prints a fix.
+    With sudo, the command also checks that the installed service has permission to read these files, and prints a fix.
     """
     try:
         source = _find(file, config_file)
@@ -130,8 +130,9 @@ def show(file: Path | None, config_file: Path | None, *, effective: bool) -> Non
 def diff(file: Path | None, against: Path | None, config_file: Path | None, data_dir: Path | None) -> None:
     """Print what `highway reload` would change, one line per key, without changing anything.
 
-    The running broker computes the changes, because only it knows what a shorter retention would delete. It reads FILE,
-    or the file that it was started with. The broker is found through -c or --data-dir, or else through FILE.
+    The running broker computes the changes, because only it knows what a shorter retention would delete. The broker
+    reads FILE, which defaults to the file that the broker was started with. The broker is found through -c or
+    --data-dir, or else through FILE.
     """
     if against is not None:
         if data_dir is not None:
@@ -162,9 +163,9 @@ def diff(file: Path | None, against: Path | None, config_file: Path | None, data
 def schema(*, topics: bool) -> None:
     """Print the JSON schema of the configuration file, for editors.
 
-    The shipped files name it in their first line (yaml-language-server), so that editors can complete and check keys.
-    `highway config init` also writes the schema of topics.yaml. The schema covers single values; `highway config check`
-    also checks how they fit together.
+    The example configurations refer to the schema in their first line (yaml-language-server), so that editors can
+    complete and check keys. `highway config init` also writes the schema of topics.yaml. The schema validates each
+    value separately. `highway config check` also finds conflicts between values.
     """
     print_data(json.dumps(topics_json_schema() if topics else json_schema(), indent=2))
 

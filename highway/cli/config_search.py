@@ -32,8 +32,9 @@ _LAST_RUN = "LAST_RUN"
 _UNREADABLE = (OSError, ValueError, LookupError, TypeError)
 
 RULE = (
-    "Without -c FILE, a command uses the configuration that the broker in this folder last ran with, or else that "
-    "of the installed broker, or else the built-in one. `serve` never uses the installed broker."
+    "Without -c FILE, a command uses the configuration last used by the broker in the current directory. "
+    "If there is no such broker, the command uses the installed broker or, failing that, the built-in defaults. "
+    "`serve` never uses the installed broker."
 )
 
 config_option = functools.partial(
@@ -42,7 +43,7 @@ config_option = functools.partial(
     "--config",
     "config_file",
     type=click.Path(path_type=Path),
-    help="The broker's configuration.  [default: the one that it last ran with in this folder, or the installed one]",
+    help="The broker's configuration.  [default: the file last used in this directory, or the installed file]",
 )
 
 
@@ -195,7 +196,7 @@ DATA_DIR = click.Path(path_type=Path, readable=False)
 data_dir_option = click.option(
     "--data-dir",
     type=DATA_DIR,
-    help="The broker's data directory.  [default: that of the configuration]",
+    help="The broker's data directory.  [default: from the configuration]",
 )
 
 

@@ -20,7 +20,7 @@ _ALL_ROWS = 10**9
 @click.command()
 @click.argument("search", required=False)
 @click.option("--silent", is_flag=True, help="Only silent and overdue topics.")
-@click.option("--limit", type=click.IntRange(min=1), help=f"Maximum number.  [default: {_TABLE_ROWS}; all with --json]")
+@click.option("--limit", type=click.IntRange(min=1), help=f"Row limit.  [default: {_TABLE_ROWS}; all with --json]")
 @click.option("--forget", metavar="FILTER", help="Remove these topics from the list, until their next message.")
 @broker_options
 @json_option
@@ -29,9 +29,9 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
 
     SEARCH is text to find in a topic, a client id or the reason for a refusal.
 
-    A topic is `silent` after the `silent_after` of its topic entry. Without that key, a topic that reports regularly is
-    `overdue` after three of its usual intervals. `alarm` means that a value alarm is firing. The client shown for a
-    topic is its last publisher, which may be a gateway.
+    A topic is `silent` if it has received no message for its `silent_after` duration. Without that key, a topic that
+    reports regularly is `overdue` after three of its usual intervals. `alarm` means that a value alarm is firing. The
+    client shown for a topic is its last publisher, which may be a gateway.
     """
     if forget is not None:
         if search or silent or limit:

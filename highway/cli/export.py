@@ -125,16 +125,16 @@ def export(
 
     Each record is a row: offset, time (UTC), time_ms, topic, qos, retain, the fields that --field selects from a JSON
     payload, and the payload. A payload that isn't UTF-8 text is in payload_base64, or with Parquet in payload_bytes. In
-    CSV, missing values are empty, and lists and objects are JSON. In Parquet, a column of --field has the type integer,
-    float or boolean if all its values do, otherwise text. In CSV, text that a spreadsheet would treat as a formula is
-    prefixed with an apostrophe.
+    CSV, missing values are empty, and lists and objects are JSON. In Parquet, a --field column is integer, float or
+    boolean if all its values have that type. Other --field columns are text. In CSV, text that a spreadsheet would
+    treat as a formula is prefixed with an apostrophe.
 
-    The time is the reading's timestamp: the time field, else the time at the gateway, else the commit time. --from and
-    --until filter by this timestamp. --field defaults to the topic entry's `fields`. If the entry has `readings`, each
-    reading is a row.
+    The time column is the timestamp from the payload's time field. Without a time field, the column shows when the
+    gateway or broker first stored the message. --from and --until filter by this timestamp. --field defaults to the
+    topic entry's `fields`. If the entry has `readings`, each reading is a row.
 
-    The command only reads the data directory, so a broker may be running. It doesn't see records that are still in the
-    broker's memory. For a node of a cluster, it first copies the log from the NATS servers to a temporary folder.
+    The command only reads the data directory, so a broker may be running. Records that are still in the broker's memory
+    are omitted. In a cluster, the command first copies the log from the NATS servers to a temporary folder.
 
     To continue an interrupted export to a file, run the same command again. Until the export is complete, the file is
     named FILE.partial, and FILE.partial.state has its progress.

@@ -23,14 +23,14 @@ from highway.cli.terminal import print_data, say
     metavar="SECONDS",
     default=10.0,
     type=click.FloatRange(0, min_open=True),
-    help="Time-out for the answer.",
+    help="Response timeout.",
 )
 @json_option
 def fetch(connection: Connection, topic: str, offset: int, timeout: float) -> None:
     """Print the payload of the message at OFFSET in the log of TOPIC, byte for byte.
 
     Exit code 3 when there is no such message: it never existed, retention deleted it, or it has another topic. The
-    error names the offsets of the log.
+    error message shows the log's offset range.
     """
     check_topic_name(topic)
     with Client(connection, timeout_s=timeout) as client:

@@ -7,7 +7,7 @@ import click
 from highway.cli.positions import FORMS, POSITION
 
 EXIT_CODES = (
-    "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 not found or out of range, 4 time-out, "
+    "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 not found or out of range, 4 timeout, "
     "5 damaged, 6 refused."
 )
 
@@ -17,7 +17,7 @@ SECTIONS = {
     "Run the broker": {
         "serve": "Run the broker until SIGTERM or SIGINT.",
         "status": "Show the state of the running broker: clients, messages, and how much data a power cut would lose now.",
-        "reload": "Reload the configuration files of the running broker: all changes or none.",
+        "reload": "Reload the configuration files of the running broker atomically.",
         "config": "Check, show and compare configurations.",
     },
     "Publish and read messages": {
@@ -37,7 +37,7 @@ SECTIONS = {
     "Control access": {
         "users": "Manage the users in the password file, or those stored in the running broker.",
         "acl": "Test access rules (ACLs), and import mosquitto ACL files.",
-        "ban": "Keep users, client ids and addresses from connecting to the running broker.",
+        "ban": "Block users, client ids and addresses from connecting to the running broker.",
     },
     "Forward messages": {
         "bridge": "Show, pause and resume the bridges to other brokers, and test their topics.",
@@ -50,10 +50,10 @@ SECTIONS = {
     },
     "Import and migrate": {
         "import": "Import the configuration and data of another broker.",
-        "migrate": "Move everything that a broker has stored from a data directory to NATS servers, or back.",
+        "migrate": "Move all of a broker's data from a data directory to NATS servers, or back.",
     },
     "Tools": {
-        "bench": "Measure the disk of this machine, or a running broker.",
+        "bench": "Benchmark a local disk or a running broker.",
         "completion": "Print the completion script for SHELL.",
     },
 }

@@ -30,8 +30,9 @@ _CODECS = {number: name for name, number in CODECS.items()}
 def inspect(name: str | None, data_dir: Path, *, verify: bool) -> int:
     """List the frames in the segments of LOG, or of every log: offsets, records, bytes, codec and times.
 
-    The command only reads, so a broker may be running. The newest messages may still be in the broker's memory and
-    journal, and not yet in a segment. Damaged frames are left out: `highway log verify` names them.
+    A frame is a batch of records that were written together. The command only reads, so a broker may be running. The
+    newest messages may still be in the broker's memory and journal, and not yet in a segment. Damaged frames are left
+    out: `highway log verify` lists them.
     """
     view = view_of(data_dir, [name] if name else [])
     stored = view.logs

@@ -58,11 +58,11 @@ log.add_command(_list, "list")
 def verify(names: tuple[str, ...], data_dir: Path, *, only_new: bool) -> int:
     """Read every byte of a data directory, and report what is damaged.
 
-    For each damaged range this prints the file, the bytes, the log, the lost offsets, and the sessions and retained
-    messages that may be outdated. With LOG, only the segments of these logs are read.
+    For each damaged range, the command prints the file, the bytes, the log, the lost offsets, and the sessions and
+    retained messages that may be outdated. With LOG, only the segments of these logs are read.
 
-    The command only reads, so a broker may be running. An incomplete end of the file that the broker is writing doesn't
-    count as damage, because the journal has the same data.
+    The command only reads, so a broker may be running. An unfinished write at the end of an active file is not reported
+    as damage, because the journal has the same data.
 
     Exit code 5 when something is damaged.
     """
@@ -91,13 +91,13 @@ def _verification_lines(found: Verification) -> Iterator[str]:
 @broker_options
 @json_option
 def gaps(name: str | None, data_dir: Path) -> None:
-    """List the ranges of offsets without messages, and why. Messages that retention has deleted are not listed.
+    """List the offset ranges without messages, and their causes. Messages that retention has deleted are not listed.
 
     \b
     Reasons:
       corruption    stored messages were damaged
-      unclean-stop  left unused after a crash or a restore, because the broker may have given them to messages before
-      skipped       left out when the log took over topics of another log, so that the offsets of a topic always grow
+      unclean-stop  offsets skipped after a crash or restore, because they may already have been assigned
+      skipped       offsets skipped when a topic moved here from another log, to keep its offsets increasing
 
     The command reads the newest checkpoint, which the broker writes every few seconds. A broker may be running.
     """
@@ -129,10 +129,10 @@ def _gap_row(gap: dict[str, Any]) -> dict[str, str]:
 @click.option("--write-off-unreadable", is_flag=True, help="With --apply: record unreadable data as permanently lost.")
 @json_option
 def repair(data_dir: Path, *, apply_it: bool, write_off_unreadable: bool) -> int:
-    """Repair a data directory while no broker uses it, so that a broker can start with it.
+    """Repair a data directory so that the broker can start again. Stop the broker first.
 
-    This truncates torn writes, rebuilds indexes, rewrites damaged headers, checkpoints and snapshots, and records
-    damaged ranges as gaps. Damaged bytes in segments stay in place; everything else that is removed or replaced is
+    The repair truncates torn writes, rebuilds indexes, rewrites damaged headers, checkpoints and snapshots, and records
+    damaged ranges as gaps. Damaged bytes in segments are left in place. Everything else that is removed or replaced is
     copied to quarantine/ first. Lost messages are not recovered.
 
     Data that the disk can't read is left alone, because the reason may be a loose cable. If the disk stays unreadable,
@@ -180,7 +180,7 @@ def _print_repair(findings: list[Finding], left: list[Finding], verdict: str, **
 def dump(data_dir: Path, **options: Any) -> int:
     """Print the records of a log or topic, one per line: offset, time, QoS, topic and payload.
 
-    The command only reads, so a broker may be running. It doesn't see records that are still in the broker's memory.
+    The command only reads, so a broker may be running. Records that are still in the broker's memory are omitted.
     Ranges that can't be read are reported on standard error.
 
     Exit code 5 when something couldn't be read.

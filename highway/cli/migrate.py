@@ -31,10 +31,10 @@ def _settings_of(file: Path | None) -> Settings:
 @config_option()
 @json_option
 def migrate(source: Path | None, target: Path, config_file: Path | None) -> int:
-    """Move everything that a broker has stored from a data directory to NATS servers, or back.
+    """Move all of a broker's data from a data directory to NATS servers, or back.
 
-    The key `storage` of the two configurations says where the data is. Messages keep their offsets and times, so each
-    session continues exactly where it stopped. Retained messages and wills move, too.
+    The `storage` sections of the two configurations specify the source and the destination. Messages keep their offsets
+    and times, so each session continues exactly where it stopped. Retained messages and Last Wills are included.
 
     First stop the old broker, or all nodes of the cluster. The old data isn't changed. After an interruption, run the
     same command again: it continues where it stopped. At the end, everything is read back and compared.

@@ -19,21 +19,20 @@ from highway.installed import installed_brokers
 @click.option(
     "--allow-trim",
     is_flag=True,
-    help="Allow changes that delete stored messages, or store new messages of a SAFE log less safely.",
+    help="Allow changes that delete stored messages, or lower the durability of SAFE topics.",
 )
 @broker_options
 @json_option
 def reload(data_dir: Path, *, allow_trim: bool) -> None:
-    """Reload the configuration files of the running broker: all changes or none.
+    """Reload the configuration files of the running broker atomically.
 
-    The broker reads the files that it was started with, whatever -c names. It reports errors in them, or applies the
-    changes. It disconnects only clients whose listener was removed, or that could no longer log in.
-    `highway config diff` prints the changes without making them. `systemctl reload` runs this command. SIGHUP does
-    the same, but only the broker's log has the result.
+    The broker reads the files that it was started with, regardless of -c. If the files have errors, nothing changes. A
+    client is disconnected only if its listener was removed or its login is no longer valid. `highway config diff`
+    prints the changes without making them. `systemctl reload` runs this command. SIGHUP also triggers a reload, but
+    reports the result only in the broker's log.
 
-    Without --allow-trim, the broker refuses two kinds of changes: those that delete stored messages, such as a shorter
-    retention, and those that send new messages of a SAFE log to a log that isn't SAFE, for example because a topic
-    entry is missing.
+    Without --allow-trim, the broker refuses changes that delete stored messages, such as a shorter retention. The
+    option is also required to move topics from a SAFE log to a less durable log, for example by removing a topic entry.
     """
     with explaining_rights(data_dir):
         plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")

@@ -44,7 +44,8 @@ def list_(topic_filter: str, data_dir: Path) -> None:
 def rm(topic_filter: str, data_dir: Path, *, apply_it: bool) -> None:
     """Delete the retained messages whose topics match FILTER. Subscribers get an empty message on each topic.
 
-    Without --apply, the command asks for confirmation; in a script it only prints their number.
+    Without --apply, the command asks for confirmation. In a script, omitting --apply only prints the number of matching
+    messages.
     """
     check_topic_filter(topic_filter)
     if not apply_it:

@@ -37,8 +37,8 @@ def retention() -> None:
 def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
     """Print what would be deleted now from LOG or from all logs: segments, records, bytes and offsets.
 
-    Without --before, this shows what exceeds `retention` and `retention_bytes`. The broker deletes that within
-    `storage.reaper_interval`.
+    Without --before, the command shows the data that exceeds `retention` and `retention_bytes`. The broker deletes this
+    data within `storage.reaper_interval`.
     """
     if before is not None and log is None:
         raise click.UsageError("--before needs a LOG")
@@ -54,10 +54,10 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
 def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
     """Delete the segments of LOG that end before FROM. This can't be undone.
 
-    Without --apply, the command prints what it would delete and asks for confirmation; in a script it only prints. The
-    offsets aren't used again: readers are notified of the gap.
+    Without --apply, the command prints what it would delete and asks for confirmation. In a script, nothing is deleted
+    without --apply. Deleted offsets are never reused, and subscribers are notified of the gap.
 
-    The readings of the deleted messages stay in the history of LOG, if it has one. To delete old history, name the log
+    The readings of the deleted messages stay in the history of LOG, if it has one. To delete old history, trim the log
     _history-LOG. On a single broker, the newest history segment is kept, which covers up to 30 days of writes. A
     cluster deletes everything that was written before FROM.
     """

@@ -14,7 +14,7 @@ from highway.log_lines import LogHandler, counted
 
 
 @click.command()
-@config_option(help="The broker's configuration.  [default: the one that it last ran with in this folder]")
+@config_option(help="The broker's configuration.  [default: the file last used in this directory]")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Data directory, overriding the file.")
 @click.option("--listen", metavar="HOST:PORT", help="MQTT listener, replacing those of the file.")
 @click.option("--http", metavar="HOST:PORT", help="Address of the HTTP API, overriding the file.")
@@ -23,7 +23,7 @@ from highway.log_lines import LogHandler, counted
 @click.option(
     "--allow-trim",
     is_flag=True,
-    help="Apply a shorter history at once. In a cluster, use the file's topic entries even if they keep less.",
+    help="Apply reduced history limits at once. In a cluster, apply topic entries even if they reduce retention.",
 )
 def serve(
     config_file: Path | None,
@@ -39,10 +39,11 @@ def serve(
 
     Without a file, the broker serves MQTT on 127.0.0.1:1883 and HTTP on 127.0.0.1:8080 for all clients on this machine,
     and stores its data in ./highway-data. `highway config show` prints all settings. If this data was last used with
-    ./highway.yaml, that file is loaded. If it was last used with another file, the command prints its name and exits.
+    ./highway.yaml, that file is loaded. If the data was last used with another file, the command prints that file's
+    name and exits.
 
-    The broker is ready when it prints `highway: ready` to standard error. When the disk fails, it ends with exit code
-    74.
+    The broker is ready when it prints `highway: ready` to standard error. After a disk failure, the broker exits with
+    code 74.
     """
     from highway.server import daemon  # noqa: PLC0415  --help shouldn't load the broker
 

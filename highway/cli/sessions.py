@@ -27,7 +27,7 @@ def sessions() -> None:
 @broker_options
 @json_option
 def list_(data_dir: Path) -> None:
-    """List every session: state, lag, unacknowledged messages, and how long its window has been full.
+    """List every session: state, lag, unacknowledged messages, and how long its in-flight window has been full.
 
     SINCE is the time since the client connected or left. LAG counts the stored messages that the session will get.
     A LAG shown with <= is an upper bound, which may include messages on other topics.
@@ -75,11 +75,11 @@ def show(client: str, data_dir: Path) -> None:
     \b
     stuck       the message that was unacknowledged at the end of three or more connections in a row
     waiting     the first ten messages that the client has yet to acknowledge, oldest first
-    history     events of this session and those before it, each with the time when it last happened
+    history     events of the client's current and earlier sessions, with the latest time of each event
     missed      offsets that were deleted or damaged before the session had read them, on any topic of the log
-    unused      offsets that no message has, which a crash or a restore left behind
+    unused      offsets that the broker skipped after a crash or a restore
     skipped     messages that the client can't get
-    unacked by  the oldest offsets that each member of a shared subscription has got and not acknowledged
+    unacked by  the oldest offsets that each member of a shared subscription has received but not acknowledged
     """
     found = ask(data_dir, "GET", f"sessions/{in_path(client)}")
     lines = [f"{label:<14} {text}" for label, text in _facts(found)]
@@ -192,7 +192,7 @@ def _position(item: dict[str, Any]) -> dict[str, str]:
 @broker_options
 @json_option
 def reset(client: str, to: str, data_dir: Path) -> None:
-    """Move the subscriptions of CLIENT to FROM. Shared subscriptions and replays stay where they are.
+    """Move the subscriptions of CLIENT to FROM. Shared subscriptions and replays are not moved.
 
     The broker still resends unacknowledged messages. The exit code is 3 if the offset doesn't exist, or is ambiguous
     because the session reads several logs.
@@ -208,8 +208,8 @@ def reset(client: str, to: str, data_dir: Path) -> None:
 def skip(client: str, data_dir: Path) -> None:
     """Drop the oldest unacknowledged message of CLIENT, such as one that is too large for the device.
 
-    This disconnects the client. It gets its other messages and a gap notice when it reconnects. The message stays in the
-    log for all other subscribers. Exit code 6 when there is nothing to skip.
+    The client is disconnected. After reconnecting, the client receives its other messages and a notice of the gap. The
+    message stays in the log for all other subscribers. Exit code 6 when there is nothing to skip.
     """
     found = ask(data_dir, "POST", f"sessions/{in_path(client)}/skip")
     print_object(found, [f"{client}: skipped {found['text']}"])
@@ -222,7 +222,7 @@ def skip(client: str, data_dir: Path) -> None:
 def drop(client: str, data_dir: Path) -> None:
     """Delete the session of CLIENT: its subscriptions, positions and unacknowledged messages.
 
-    This disconnects the client. When it connects again, it gets a new session.
+    The client is disconnected, and gets a new session when it reconnects.
     """
     ask(data_dir, "DELETE", f"sessions/{in_path(client)}")
     print_object({"client": client, "dropped": True}, [f"{client}: dropped"])

@@ -18,8 +18,7 @@ from highway.log_lines import counted
 def status(data_dir: Path) -> None:
     """Show the state of the running broker: clients, messages, and how much data a power cut would lose now.
 
-    The broker counts the subscriptions every ten seconds.
-    Exit code 1 when no broker runs on the data directory.
+    The number of subscriptions is updated every ten seconds. Exit code 1 when no broker runs on the data directory.
     """
     found = ask(data_dir, "GET", "status")
     writes = "accepts messages" if found["writable"] else f"READ-ONLY: {found['fault']}"

@@ -29,7 +29,7 @@ _MIN_RECORDS = 10
 @click.command()
 @log_or_topic_argument
 @click.option("-n", "--lines", default=10, type=click.IntRange(min=0), help="Start with the last N records.")
-@click.option("--from", "start", type=POSITION, help="Start here instead.")
+@click.option("--from", "start", type=POSITION, help="Start at this position.")
 @click.option("-t", "--topic", metavar="FILTER", help="Only records of LOG whose topic matches.")
 @click.option("-C", "--count", type=click.IntRange(min=1), help="Exit after this many records.")
 @broker_options
@@ -39,8 +39,8 @@ def tail(data_dir: Path, log: str, lines: int, start: str | None, topic: str | N
 
     Each line has offset, time, topic and payload. TOPIC may have wildcards, and is followed in all its logs.
 
-    Unlike `highway sub`, this uses the socket in the broker's data directory and not MQTT. So it needs no listener, no
-    password and no permissions. Messages in a log with `delay` appear only after that delay.
+    Unlike `highway sub`, this command uses the admin socket in the data directory, and needs no MQTT listener, password
+    or access rule. Messages in a log with `delay` appear only after that delay.
     """
     start = start or (f"-{lines}" if lines else "latest")
     logs = _known_logs(data_dir, log)

@@ -57,13 +57,15 @@ class AlarmSection(Section):
     below: Number = None
     """The alarm fires below this threshold."""
     equals: _Value = None
-    """This value raises the alarm."""
+    """The alarm fires when the field has this value."""
     for_ms: Annotated[int, duration("0s", "365d")] = Field(0, alias="for")
-    """How long the value must be out of range before the alarm fires, and normal before it clears."""
+    """How long the value must be out of range before the alarm fires. The alarm clears once the value has been back in
+    range for this duration."""
     margin: Number = None
-    """Hysteresis: how far the value must be back from `above` or `below` to clear the alarm."""
+    """Hysteresis (deadband). With `above: 30` and `margin: 2`, the value must fall below 28 to clear the alarm."""
     missing_after: Annotated[int, _TIME_OR_NEVER] | None = None
-    """The field is `missing` if messages arrive without a valid value for this long. `never` turns this off."""
+    """A `missing` alarm fires if messages arrive without a valid value for this long. `never` disables the `missing`
+    alarm."""
     urgent: bool = False
     """Adds `"urgent": true` to this rule's alarms, and to the same sensor's `silent_after` alarms."""
 

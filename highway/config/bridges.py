@@ -104,17 +104,20 @@ class BridgeTopicSection(Section):
     """Topics that a bridge forwards."""
 
     direction: Literal["out", "in"] = "out"
-    """Send to the other broker, or receive from it."""
+    """Whether the bridge sends or receives these topics."""
     source: Annotated[str, AfterValidator(_check_filter)] = Field(alias="from")
     """Topic filter on the sending broker."""
     to: Annotated[str, AfterValidator(_check_target)] = _WHOLE_TOPIC
-    """Topic on the receiving broker. It ends with %t, which stands for the whole topic."""
+    """Topic on the receiving broker, such as `site7/%t`. The value must end with `%t`, which stands for the original
+    topic."""
     qos: Literal[0, 1] = 1
-    """1: resend until the receiving broker acknowledges. 0: send once."""
+    """With QoS 1, a message is resent until the receiving broker acknowledges it. With QoS 0, a message is sent
+    once."""
     exclude: list[Annotated[str, AfterValidator(_check_filter)]] = Field([])
-    """Topic filters to leave out, on the sending broker."""
+    """Filters for source topics that are not forwarded."""
     max_age: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = None
-    """Messages older than this are not forwarded. With `direction: in`, the other broker must be a Highway."""
+    """Messages older than this are not forwarded. With `direction: in`, this key requires Highway as the remote
+    broker."""
 
     def rules(self) -> list[TopicRule]:
         exclude = tuple(topic_filter.encode() for topic_filter in self.exclude)
@@ -164,15 +167,15 @@ class BridgeTlsSection(Section):
     """Connect with TLS. The PEM files are read again at every connect."""
 
     cafile: FilePath | None = None
-    """CA certificates for verifying the other broker. Default: the system's CAs."""
+    """CA certificates for verifying the remote broker. Default: the system's CAs."""
     certfile: FilePath | None = None
     """Client certificate of this bridge."""
     keyfile: FilePath | None = None
-    """Private key of certfile. Default: it is in certfile."""
+    """Private key, if not included in `certfile`."""
     alpn: Annotated[str, matching("[!-~]{1,255}", "is not the name of a protocol, such as mqtt")] | None = None
     """ALPN protocol name. AWS IoT Core needs x-amzn-mqtt-ca on port 443."""
     ciphers: Ciphers | None = None
-    """Ciphers of TLS 1.2, as for a listener. DEFAULT:@SECLEVEL=0 also accepts short keys and SHA-1."""
+    """TLS 1.2 cipher suites, in the same format as a listener's `ciphers`."""
 
     def context(self, host: str | None = None) -> ssl.SSLContext:
         """Read the files, for a connection to `host`. Raises CertificateError if one can't be used."""
@@ -190,18 +193,18 @@ _StateTopic = Annotated[str, AfterValidator(_check_topic_name), Field(min_length
 
 
 class BridgeSection(Section):
-    """A store-and-forward connection to another broker. After an outage, it resumes where it stopped."""
+    """A store-and-forward connection to a remote broker."""
 
     addresses: list[Annotated[str, AfterValidator(_check_broker_address)]] = Field(min_length=1)
-    """The other broker's addresses, as a list of HOST:PORT. The bridge tries them in order."""
+    """List of the remote broker's addresses (`HOST:PORT`), tried in order for failover."""
     topics: list[BridgeTopic] = Field(min_length=1)
     """What to forward: entries with `from` and `to`, or lines in mosquitto's `topic` syntax."""
     client_id: str | None = Field(None, max_length=200)
-    """Client id on the other broker. Default: the name of the bridge and the id of the data directory."""
+    """Client id on the remote broker. The default combines the bridge's name and the data directory's id."""
     username: str | None = None
-    """User name on the other broker."""
+    """User name on the remote broker."""
     password: SecretFileSection | None = None
-    """Password on the other broker, read again at every connect."""
+    """Password on the remote broker."""
     tls: BridgeTlsSection | None = None
     transport: Literal["tcp", "websocket"] = "tcp"
     """How the bridge connects. WebSocket uses the path /mqtt."""
@@ -212,46 +215,47 @@ class BridgeSection(Section):
     keepalive: Annotated[int, duration("1s", "12h")] = 60_000
     """Ping interval on an idle connection."""
     start: Literal["stored", "earliest", "latest"] = "stored"
-    """Where the bridge starts to send. stored: where it stopped, or with new messages if the bridge is new. earliest:
-    like stored, but a new bridge starts with the oldest stored message. latest: with new messages, after each connect.
-    A filter that you add later starts with new messages, except with `start: earliest`."""
+    """Where forwarding starts. With `stored` or `earliest`, the bridge resumes where it stopped. With `latest`, the
+    bridge skips its backlog at every connect. A new bridge or filter forwards previously stored messages only with
+    `earliest`."""
     clean_session: bool = False
-    """If true, the other broker queues nothing for the bridge during an outage. After reconnecting, the bridge gets
-    only retained and new messages. No counter reports the missed messages."""
+    """If true, the remote broker queues nothing for the bridge during an outage. After reconnecting, the bridge
+    receives only retained and new messages. No counter reports the missed messages."""
     resubscribe: bool = False
-    """Fetch the other broker's retained messages again at each connect. mosquitto queues no QoS 0 messages for an
-    offline bridge, so without this, a value that changes during an outage stays stale."""
+    """Fetch the remote broker's retained messages again at each connect. Use this key for retained QoS 0 messages,
+    which mosquitto doesn't queue during an outage."""
     live_first: bool = False
-    """After an outage, send new messages first, then the older ones. It has no effect on `direction: in`."""
+    """After an outage, send new messages before the backlog. Incoming messages are unaffected."""
     max_inflight: int = Field(2000, ge=1, le=65_000)
     """Maximum number of unacknowledged messages."""
     rate_limit: Annotated[Rate | None, byte_rate("10GiB/s")] = None
-    """Bandwidth limit for sending, for example `64KiB/s`. It has no effect on `direction: in`."""
+    """Bandwidth limit for outgoing messages, for example `64KiB/s`."""
     schedule: list[
         Annotated[str, matching(_PERIOD, "is not a period of a day: write HH:MM-HH:MM, such as 22:00-06:00")]
     ] = Field([])
-    """Daily time windows, in local time, in which the bridge is connected. Default: always."""
+    """List of daily connection windows in local time, such as `22:00-06:00`. Default: always connected."""
     backoff: Backoff = (1000, 300_000)
     """Initial and maximum delay before reconnecting, or retrying a rejected topic."""
     connect_timeout: Annotated[int, duration("100ms", "1h")] = 10_000
-    """Timeout for each of the TCP connect, TLS handshake and login. It doubles after each timeout."""
+    """Timeout for each connection step: TCP, TLS and login. The timeout doubles whenever it expires."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """If a response is due and no data is transferred for this long, the bridge reconnects and doubles this timeout."""
+    """How long to wait for a response while no data is transferred. After this time, the bridge reconnects and doubles
+    the timeout."""
     on_refused: Literal["skip", "stop"] = "skip"
-    """What to do with a permanently rejected message: keep it as a dead letter for `highway bridge retry`, or stop the
-    bridge."""
+    """What happens to a permanently rejected message. `skip` keeps the message as a dead letter for
+    `highway bridge retry`. `stop` stops the bridge."""
     retain: Literal["keep", "drop"] = "keep"
-    """Whether a retained message is retained on the receiving broker too."""
+    """Whether forwarded messages keep their RETAIN flag."""
     max_hops: int = Field(1, ge=1, le=100)
-    """Maximum number of bridges that a message may cross. This prevents loops."""
+    """Maximum number of bridges that a message may cross, to prevent loops."""
     notifications: Literal["both", "local", "off"] = "both"
-    """Which brokers get the state of the bridge, 1 or 0, on $SYS/broker/connection/NAME/state. NAME is the bridge's
-    name locally, and the bridge's client id on the other broker."""
+    """Which brokers receive the bridge's connection state (1 or 0) on `$SYS/broker/connection/NAME/state`. On this
+    broker, `NAME` is the bridge's name. On the remote broker, `NAME` is the bridge's client id."""
     state_topic: _StateTopic | None = None
-    """Topic for the bridge's state on the other broker. Set it if that broker allows no $SYS topics."""
+    """Topic for the connection state on the remote broker, for brokers that refuse `$SYS` topics."""
     local_state_topic: _StateTopic | None = None
-    """Topic for the bridge's state on this broker. If set, the state is published with QoS 1 on both brokers, so
-    offline sessions get it too. The bridge doesn't forward this topic."""
+    """Topic for the connection state on this broker. If this key is set, the bridge publishes its state with QoS 1 on
+    both brokers. The bridge doesn't forward this topic."""
 
     def rules(self) -> list[TopicRule]:
         """Return the rules of all topics. The first one that matches a topic decides."""

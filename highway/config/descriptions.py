@@ -81,23 +81,23 @@ def _check_zone(name: str) -> str:
 
 
 class FieldSection(Section):
-    """A value in the payloads. Queries, charts, exports and sinks refer to it by this name."""
+    """A named payload value, for use in queries, charts, exports and sinks."""
 
     path: Annotated[PayloadField | list[PayloadField], WrapValidator(_check_paths)] | None = None
-    """Where the value is in a reading: gps.lat, axles.0, or . for a bare value. In a list such as [temperature, t], the
-    first path with a non-null value is used. Default: the field's name."""
+    """Location of the value in the payload, such as `gps.lat`. In a list such as `[temperature, t]`, the first path
+    with a non-null value is used. Default: the field's name."""
     type: ValueType = "float"
-    """Data type. Values that can't be converted are left empty, and counted as unconverted."""
+    """Data type. Values that can't be converted are left empty."""
     unit: str | None = Field(None, min_length=1, max_length=32)
     """Unit to display, such as km/h. Values are not converted."""
     scale: Number = None
     """Factor applied to each value, such as 0.1 for a sensor that sends 215 for 21.5 °C. `valid` and `alarm` apply to
     the scaled value."""
     valid: Annotated[list[Number], BeforeValidator(_check_pair), Field(min_length=2, max_length=2)] | None = None
-    """The sensor's measuring range, such as [-55, 84]. Values outside it are treated as error codes, and count as
-    absent in charts, queries, exports, sinks and alarms."""
+    """The sensor's measuring range, such as `[-55, 84]`. Charts, queries, exports, sinks and alarms treat values
+    outside this range as missing."""
     alarm: AlarmSection | None = None
-    """Alarm rule for this field, such as {above: -15, for: 10m}."""
+    """Alarm rule for this field, such as `{above: -15, for: 10m}`."""
 
     @model_validator(mode="after")
     def _check_alarm(self) -> Self:
@@ -144,19 +144,19 @@ class DescriptionKeys(Section):
     """Payload fields, as a list of names or a mapping of names to settings. Charts default to the first numeric
     field."""
     time_field: PayloadField | None = None
-    """Payload field with the reading's timestamp. Default: the time when the message was first stored. Commands, sinks
-    and HTTP requests can override this field; `time_format` then doesn't apply."""
+    """Payload field with the reading's timestamp. Default: the time when the message was first stored. If a command,
+    sink or HTTP request specifies another time field, `time_format` is ignored."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
-    """Format of `time_field`: s, ms, us or ns since 1970 (Unix time), iso8601, or a pattern such as "%d.%m.%Y
-    %H:%M:%S". By default, the broker detects all of these except patterns."""
+    """Format of `time_field`: `s`, `ms`, `us` or `ns` for Unix time (epoch), `iso8601`, or a pattern such as
+    `%d.%m.%Y %H:%M:%S`. By default, Unix time and ISO 8601 are detected automatically."""
     time_zone: Annotated[str, AfterValidator(_check_zone)] | None = None
-    """Time zone for timestamps that have none, such as Europe/Berlin. Default: UTC."""
+    """Time zone for timestamps without a UTC offset, such as `Europe/Berlin`. Default: UTC."""
     readings: PayloadField | None = None
-    """For messages with a batch of readings: the field that contains the list, `.` if the payload is the list, or
-    `senml`."""
+    """Payload field that contains a list (JSON array) of readings. Use `.` if the whole payload is the list, or `senml`
+    for SenML."""
     only_changes: bool = False
-    """Report by exception: a value is held until the next one. Alarm timers then run without further readings, an omitted
-    field is never `missing`, and charts have steps."""
+    """Declares that the sensors report by exception, so each value remains valid until the next reading. Charts show
+    steps, and alarm timers keep running between readings. Omitting a field raises no `missing` alarm."""
 
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarms by the name of their field."""

@@ -71,29 +71,26 @@ class TlsSection(Section):
     certfile: FilePath
     """Server certificate, followed by the intermediate certificates."""
     keyfile: FilePath | None = None
-    """Private key of the certificate. Default: it is in certfile."""
+    """Private key, if not included in `certfile`."""
     cafile: FilePath | None = None
     """CA certificates for verifying clients. If you remove a CA, a reload disconnects its clients."""
     require_certificate: bool = False
-    """Refuse clients without a certificate from cafile."""
+    """Refuse clients that have no certificate signed by a CA in `cafile`."""
     crlfile: FilePath | None = None
-    """Certificate revocation lists (CRLs), one for each CA that signs client certificates. A reload disconnects revoked
-    clients. If a CRL is missing or has expired, the broker refuses all clients of that CA. The broker warns 3 to 14
-    days before a CRL expires, as near as possible to half its lifetime."""
+    """Certificate revocation lists (CRLs), one for each CA that signs client certificates. If a CA's CRL is missing or
+    expired, all clients of that CA are refused. The broker warns 3 to 14 days before a CRL expires."""
     login: Literal["either", "certificate", "password"] | None = None
-    """Source of the user name. certificate: the certificate's common name; any user name and password are ignored.
-    password: the name in CONNECT; with require_certificate, a client needs a certificate too. either (the default): the
-    name in CONNECT if the client sends a password, otherwise the certificate. mosquitto's
-    `use_identity_as_username true` corresponds to certificate, and `false` to password."""
+    """Source of the user name. `certificate` uses the client certificate's common name, like mosquitto's
+    `use_identity_as_username true`, and ignores the credentials in CONNECT. `password` uses the credentials in CONNECT,
+    even if a certificate is required. The default, `either`, uses the certificate unless the client sends a
+    password."""
     chainfile: FilePath | None = None
-    """Intermediate certificates, if certfile has only the server certificate. A listener with cafile reads its
-    intermediate certificates from cafile instead."""
+    """Intermediate certificates, if not included in `certfile`. This key can't be combined with `cafile`."""
     ciphers: Ciphers | None = None
-    """TLS 1.2 cipher suites, as an OpenSSL cipher list; unknown names are ignored. The default allows AES and ChaCha20,
-    with or without forward secrecy, and requires at least 2,048-bit RSA keys and SHA-256 signatures.
-    `ECDHE+AESGCM:ECDHE+CHACHA20` requires forward secrecy. `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys,
-    `DEFAULT:@SECLEVEL=0` adds SHA-1, and `ALL:@SECLEVEL=0` adds rare ciphers such as CCM8. Null and anonymous ciphers
-    are always disabled, and listeners don't support DHE."""
+    """TLS 1.2 cipher suites, as an OpenSSL cipher list. The default allows AES and ChaCha20, and requires at least
+    2,048-bit RSA keys and SHA-256 signatures. To require forward secrecy, use `ECDHE+AESGCM:ECDHE+CHACHA20`. For old
+    devices, `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys, and `DEFAULT:@SECLEVEL=0` accepts SHA-1. `ALL:@SECLEVEL=0`
+    enables rare ciphers such as CCM8."""
 
     @property
     def files(self) -> list[Path]:
@@ -108,8 +105,9 @@ class ListenerAuthSection(Section):
     anonymous: bool = False
     """Whether clients may connect without a user name."""
     password_file: str | None = Field(None, min_length=1)
-    """Password file for this listener. Default: `auth.password_file`. The same name in two files is the same user.
-    Stored users (those managed through the HTTP API) can log in only on listeners that use the default file."""
+    """Password file for this listener. Default: `auth.password_file`. A name that appears in several password files
+    identifies a single user. Users created through the HTTP API can log in only on listeners that use the default
+    file."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
@@ -123,13 +121,15 @@ def _check_network(text: str) -> str:
 
 
 class ProxySection(Section):
-    """The proxies through which all clients of this listener connect. Sessions, limits and bans use the client's address."""
+    """The reverse proxies or load balancers in front of this listener."""
 
     header: Literal["proxy-protocol", "x-forwarded-for"] = "proxy-protocol"
-    """How the proxy passes the client's address: in a PROXY protocol header (version 1 or 2, sent before TLS), or in
-    the WebSocket handshake. With x-forwarded-for, the client is the last address that is not in `trusted`."""
+    """How the proxy passes the client's IP address, which the broker uses for limits and bans. PROXY protocol versions
+    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener, and uses the last address in the header that
+    is not in `trusted`."""
     trusted: list[Annotated[str, AfterValidator(_check_network)]] = Field(min_length=1)
-    """IP addresses or networks of the proxies; `unix` on a Unix socket. All other peers are refused."""
+    """IP addresses or networks of the proxies, or `unix` for a Unix socket. Connections from other addresses are
+    refused."""
 
     def trusts(self, host: str) -> bool:
         """Return whether an IP address, or UNIX_PEER, is one of the proxies."""
@@ -148,27 +148,28 @@ class ListenerSection(Section):
     """An address that clients connect to."""
 
     bind: Host = "127.0.0.1"
-    """Address or host name to listen on."""
+    """IPv4 address, IPv6 address or host name to listen on."""
     port: int = Field(1883, ge=0, le=65_535)
-    """TCP port. 0 chooses a free port, which is printed at startup."""
+    """TCP port. With 0, the broker picks and prints a free port."""
     socket: Annotated[str, Field(min_length=1), AfterValidator(_socket_path)] | None = None
-    """Path of a Unix socket to listen on, instead of bind and port."""
+    """Path of a Unix socket to listen on, instead of `bind` and `port`."""
     socket_access: Literal["owner", "group", "all"] = "group"
-    """Who may open the Unix socket: only the broker's user, the file's group as well, or all users."""
+    """Who may connect to the Unix socket: only the socket's owner, the owner and the group, or all users."""
     tls: TlsSection | None = None
     """Serve over TLS 1.2 and 1.3 only."""
     websocket: Annotated[str, matching(WEBSOCKET_PATTERN, _NO_PATH)] | None = Field(
         None, json_schema_extra={"pattern": WEBSOCKET_PATTERN}
     )
-    """Serve MQTT over WebSocket, under this path, instead of over plain TCP. `any` accepts every path."""
+    """URL path for MQTT over WebSocket, which replaces plain MQTT on this listener. `any` accepts every path."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
-    """Web sites whose pages may connect over WebSocket. Default: all if clients need a password, otherwise none."""
+    """Origins of the web pages that may connect over WebSocket. By default, every origin is allowed, unless the
+    listener accepts anonymous clients or client certificates."""
     use_username_as_clientid: bool = False
-    """Use the user name as the client id, and refuse clients without a user name. This prevents users from taking each
-    other's client ids."""
+    """Use the user name as the client id, so that users can't take over each other's sessions. Clients without a user
+    name are refused."""
     max_inflight: int | None = Field(None, ge=1, le=65_535)
-    """Overrides `limits.max_inflight` for clients that set no Receive Maximum, except bridges. Use 20 for
-    microcontrollers. Programs that acknowledge in larger batches would stall, so give them another listener."""
+    """Overrides `limits.max_inflight` on this listener, except for bridges and clients that set a Receive Maximum. Use
+    20 for microcontrollers. Programs that acknowledge in larger batches need a separate listener."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 
@@ -209,11 +210,11 @@ class HttpSection(Section):
     bind: Host = "127.0.0.1"
     """Local address or host name to listen on."""
     port: int = Field(8080, ge=0, le=65_535)
-    """TCP port. 0 chooses a free port, which is printed at startup."""
+    """TCP port. With 0, the broker picks and prints a free port."""
     token: SecretFileSection | None = None
-    """API token, sent as `Authorization: Bearer TOKEN`. Required unless bind is a loopback address."""
+    """API token, sent as `Authorization: Bearer TOKEN`. A token is required unless `bind` is a loopback address."""
     read_token: SecretFileSection | None = None
-    """A read-only token, for Grafana or Prometheus. It can read everything, including messages."""
+    """Token for read-only access to everything, including messages. Use this token for Grafana and Prometheus."""
 
 
 _Right = Literal["publish", "subscribe", "replay", "fetch"]
@@ -263,23 +264,24 @@ UserOrList = Annotated[
 
 
 class AclRuleSection(Section):
-    """An access rule (ACL entry). It needs exactly one of `allow` and `deny`."""
+    """An access rule (ACL entry), with either `allow` or `deny`."""
 
     allow: RightList | None = None
-    """Permission to grant: publish, subscribe, replay, fetch, or a list of them."""
+    """One or more permissions to grant: `publish`, `subscribe`, `replay`, `fetch`."""
     deny: RightList | None = None
-    """Permission to deny, with the same values as `allow`."""
+    """One or more permissions to deny."""
     topic: Annotated[str, AfterValidator(check_acl_filter)] = Field(min_length=1)
-    """Topic filter; %c and %u stand for the client id and the user name. `$#` is all topics that begin with `$`."""
+    """Topic filter, in which `%c` stands for the client id and `%u` for the user name. `$#` matches all topics that
+    begin with `$`."""
     user: UserOrList = None
-    """The rule applies only to this user, or to a list of users. In a list, `probe-*` matches all names that begin with
+    """Restricts the rule to a user or a list of users. In a list, `probe-*` matches all names that begin with
     `probe-`."""
     client: str | None = Field(None, min_length=1)
-    """The rule applies only to the client with this id."""
+    """Restricts the rule to this client id."""
     listener: str | None = Field(None, min_length=1)
-    """The rule applies only to clients of the listener with this name."""
+    """Restricts the rule to this listener's clients."""
     anonymous: bool | None = None
-    """true: the rule applies only to clients without a user name; false: only to clients with one."""
+    """Restricts the rule to anonymous clients (`true`) or to clients with a user name (`false`)."""
 
     @model_validator(mode="after")
     def _one_of_two(self) -> Self:
@@ -289,131 +291,124 @@ class AclRuleSection(Section):
 
 
 class AuthSection(Section):
-    """Who may connect, and what they may do."""
+    """Authentication and authorisation of MQTT clients."""
 
     anonymous: bool = False
-    """Whether clients may connect without a user name. This is true if there is no `auth` section, and in the file that
-    `highway config init` writes."""
+    """Whether clients may connect without a user name. A configuration without an `auth` section allows anonymous
+    clients, as does the file from `highway config init`."""
     password_file: str | None = Field(None, min_length=1)
-    """User names and password hashes, in mosquitto's format (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth's
-    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). With this file, a client that sends a non-empty user name
-    needs the password. If no file is configured, the name is not verified, and the client logs in as anonymous.
-    Access rules ignore such a name, with one exception: on a broker with no passwords, certificates or plugins, they
-    use whatever name the client sends."""
+    """File of user names and password hashes, from mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth
+    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). A client that sends a user name must send the matching
+    password. Without a password file, user names are unverified, and clients log in as anonymous. Access rules use
+    unverified names only if the broker has no passwords, client certificates or plugins."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
-    """amqtt plugins: dotted class names with their options. They are called in this order."""
+    """Dotted class names of amqtt plugins, with their options. Plugins are called in the listed order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000
-    """How long a plugin may take to decide. Without an answer in time, the client is refused."""
+    """Timeout for a plugin's decision. A login that times out is refused."""
     plugin_cache: Annotated[int, duration("1s", "1d")] = 60_000
     """How long the broker caches a plugin's decision."""
     acl: list[AclRuleSection] | None = None
-    """Access rules (ACL). The first match decides; without a match, access is denied. Default: everything is
+    """Access rules (ACL). The first matching rule applies. If no rule matches, access is denied. Default: everything is
     allowed."""
     acl_denied: Literal["drop", "close"] = "drop"
-    """What happens if an MQTT 3 client publishes without permission. drop: the message is acknowledged and dropped.
-    close: the connection is closed. MQTT 5 clients get an error."""
+    """What happens if an MQTT 3 client publishes without permission. `drop` acknowledges and discards the message.
+    `close` disconnects the client. MQTT 5 clients get an error."""
     acl_wide_subscriptions: Literal["refuse", "filter"] = "refuse"
-    """What happens to a subscription that is wider than any rule allows. filter: the broker grants it and delivers only
-    the allowed topics, as mosquitto does. In this mode, losing a permission never pauses a subscription. Replays always
-    need permission for their whole filter. `highway acl import` sets filter."""
+    """What happens if a client subscribes to more than its rules allow, such as `#` with permission for `plant/#`.
+    `filter` accepts the subscription and skips all denied messages, as mosquitto does. Replays always need permission
+    for their whole filter. `highway acl import` sets `filter`."""
     acl_denied_will: Literal["refuse", "drop"] = "refuse"
-    """What happens if a client has no permission to publish its Last Will (LWT). refuse: the connection is refused.
-    drop: the client connects without the will. `highway acl import` sets drop."""
+    """What happens if a client has no permission to publish its Last Will. `refuse` rejects the connection. `drop`
+    accepts the connection without the Last Will. `highway acl import` sets `drop`."""
 
 
 class LimitsSection(Section):
-    """Client limits. Connections with the same client id count as one client."""
+    """Limits on clients. Per-client limits are tracked by client id."""
 
     max_connections: int = Field(_BROKER.max_connections, ge=1, le=1_000_000)
-    """Maximum number of open connections. At the limit, a new connection replaces the oldest one that has not logged
-    in. A low open file limit (`ulimit -Hn`) reduces this number, with a warning at startup."""
+    """Maximum number of open connections. At the limit, a new connection replaces the oldest connection that has not
+    logged in yet. If all clients have logged in, new connections are refused. The open file limit (`ulimit -Hn`) can
+    reduce the maximum, with a warning at startup."""
     max_connections_per_address: int = Field(_BROKER.max_connections_per_address, ge=1, le=1_000_000)
-    """Maximum connections from one IP address. Clients behind Docker's proxy, NAT or a load balancer share an address.
-    Lower this limit if no clients share one."""
+    """Maximum connections from one IP address. Lower this limit only if your clients don't share an address through
+    Docker's proxy, NAT or a load balancer."""
     max_half_open_per_address: int = Field(_BROKER.max_half_open_per_address, ge=1, le=1_000_000)
     """Has no effect. See `connect_timeout` and `max_connections`."""
     connect_timeout: Annotated[int, duration("100ms", "10m")] = _BROKER.connect_timeout_ms
-    """Time allowed for a complete CONNECT, including the TLS and WebSocket handshakes. The default is long enough for a
-    bad radio link."""
+    """Time allowed for a complete CONNECT, including the TLS and WebSocket handshakes."""
     max_connect_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_connect_packet_bytes
-    """Maximum CONNECT packet size. The default allows a long password (JWT) and a will of a few kilobytes. Clients that
-    have not logged in share 64 MiB of buffers; when these are full, the oldest such client is disconnected."""
+    """Maximum size of a CONNECT packet, including the password (or JWT) and the Last Will (LWT)."""
     connect_rate_per_address: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.connect_rate_per_address
-    """Rate limit for CONNECTs from one IP address, so that it can't use up the CPU. Excess CONNECTs wait for up to
-    `connect_timeout`."""
+    """Rate limit for CONNECTs from one IP address. Excess CONNECTs wait for up to `connect_timeout`."""
     reconnect_rate: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.reconnect_rate
-    """Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This slows down the
-    reconnect loop of two devices with a duplicate client id."""
+    """Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows
+    the reconnect loop caused by a duplicate client id."""
     max_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_packet_bytes
-    """Maximum packet size, and therefore message size. A client that announces a larger packet is disconnected."""
+    """Maximum packet size, which limits the message size (payload size). A client that sends a larger packet is
+    disconnected."""
     max_topic_bytes: Annotated[int, size("1B", "65535B")] = _BROKER.max_topic_bytes
-    """Longest topic name or topic filter, in UTF-8. The default is the maximum of MQTT."""
+    """Maximum length of a topic name or filter, in UTF-8 bytes."""
     max_topic_levels: int = Field(_BROKER.max_topic_levels, ge=1, le=MAX_LEVELS)
-    """Maximum levels in a topic name or filter. The default is the highest allowed value, and the same as
-    mosquitto's."""
+    """Maximum levels in a topic name or filter. The default matches mosquitto, and can't be raised."""
     publish_rate: Annotated[Rate | None, message_rate("100000000/s")] = _BROKER.publish_rate
-    """Rate limit for one client's messages, for example `1000/s`. A faster client is throttled. Publishers are also
-    throttled whenever the disk can't keep up."""
+    """Rate limit for one client's messages, for example `1000/s`. A faster client is throttled."""
     publish_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.publish_bytes
     """Rate limit for the bytes that one client sends, for example `1MiB/s`. A faster client is throttled."""
     new_topics: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.new_topics
-    """Rate limit for the new topics that one client publishes on. The default allows a gateway a burst of 200,000
-    topics, and throttles a client that keeps inventing names."""
+    """Rate limit for the new topics that one client publishes on. A faster client is throttled."""
     receive_maximum: int = Field(_BROKER.receive_maximum, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads
     them as negative numbers."""
     max_keep_alive: Annotated[int | None, duration("1s", "65535s", unlimited=True)] = _BROKER.max_keep_alive_ms
-    """Maximum keep alive of an MQTT 5 client, in whole seconds. It also applies to clients that turn keep alive off."""
+    """Maximum keepalive interval for MQTT 5 clients, in whole seconds. The limit applies even if a client disables
+    keepalive."""
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
-    """Maximum unacknowledged QoS 1 and 2 messages to one client. With a lower number, a client catches up more
-    slowly."""
+    """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
-    """Limits prefetching, so that the members of a `$share` group split a backlog evenly. With `2s`, a member without a
-    Receive Maximum may have 20 unacknowledged messages, plus as many as it acknowledges in 2 seconds. A worker that
-    acknowledges only in batches of more than 20 then stalls."""
+    """Prefetch limit that spreads a backlog evenly over a `$share` group. With `2s`, a member that acknowledges 50
+    messages per second may have 120 in flight: two seconds' worth, plus a fixed 20. Members that set a Receive Maximum
+    are exempt. With this limit, a worker stalls if it acknowledges only in batches of more than 20."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
-    """Rate limit for sending stored messages to one client, for example `10MiB/s`. It also applies to shared
-    subscriptions, and to each HTTP client address. Live messages are exempt."""
+    """Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared
+    subscriptions and HTTP clients (per IP address). Live messages are exempt."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
-    """Per-subscriber buffer for messages that can't wait in a log: retained messages, `$fetch` replies and `$SYS`
-    topics. The limit applies to both unsent and unacknowledged messages. A slow client uses at most four times this
-    size, plus one large message."""
+    """Size of each subscriber's buffer for retained messages, `$fetch` replies and `$SYS` messages. The limit applies
+    to both unsent and unacknowledged messages. A slow client uses at most four times this amount of memory, plus one
+    large message."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
-    """How long a busy broker may delay reading packets, to batch them and save CPU time. There is no delay while few
-    clients are active. 0s turns batching off."""
+    """How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching."""
     max_subscriptions: int = Field(_BROKER.max_subscriptions, ge=1, le=1_000_000)
-    """Maximum subscriptions per session. It also limits pending log requests (`$replay/-100/...`, `$fetch`,
-    `$range`)."""
+    """Maximum subscriptions per session. This value also limits a client's pending `$replay`, `$fetch` and `$range`
+    requests."""
     max_sessions: int = Field(_BROKER.max_sessions, ge=1, le=100_000_000)
-    """Maximum number of persistent sessions, which take a few KiB each while offline. At the limit, new sessions are
-    refused, unless `max_idle_sessions_per_user` evicts an old one."""
+    """Maximum number of persistent sessions. An offline session uses a few KiB of memory. At the limit, new sessions
+    are refused, unless `max_idle_sessions_per_user` allows an eviction."""
     max_idle_sessions_per_user: int = Field(_BROKER.max_idle_sessions_per_user, ge=1, le=100_000_000)
-    """Offline sessions that one user may keep once `max_sessions` is reached. Beyond this, each new session evicts that
-    user's longest-offline session, with a warning. A device that invents client ids therefore can't lock others out."""
+    """Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
+    evicts that user's oldest offline session to admit a new session, and logs a warning. Anonymous sessions are never
+    evicted."""
     session_expiry: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _BROKER.session_expiry_ms
-    """The broker-wide session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5
-    client can ask for less. A client that stays away longer loses its subscriptions and positions, even if its messages
-    are still stored."""
+    """Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
+    request a shorter time. After expiry, the client loses its subscriptions and its backlog."""
     will_grace: Annotated[int, duration("0s", "1d")] = _BROKER.will_grace_ms
     """After a broker restart, a client's Last Will is published unless the client reconnects within this time. A Will
     Delay Interval, if set, applies instead."""
     max_retained: int = Field(_BROKER.max_retained, ge=0, le=100_000_000)
-    """Maximum number of retained messages. Messages on further topics are stored and delivered, but not retained."""
+    """Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
+    retained."""
     max_retained_bytes: Annotated[int, size("0B", "64GiB")] = _BROKER.max_retained_bytes
-    """Maximum total size of retained messages, including topics and properties. They are held in memory twice, and
-    written to each checkpoint. A message that exceeds the limit is stored and delivered but not retained, and its
-    topic's previous retained message is deleted."""
+    """Maximum total size of retained messages, including topics and properties. Memory use is about twice that size. A
+    message that would exceed the limit is stored and delivered, but its topic is left without a retained message."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
-    """Memory quota that all clients share for large wills, many subscriptions and similar state. One user can take at
-    most half. Partially received packets have a separate quota of the same size; when it is full, the broker closes the
-    connection that has been idle longest."""
+    """Memory quota that all clients share for large Last Wills, subscriptions and similar state. One user may use at
+    most half of the quota. Partially received packets have a separate quota of equal size."""
 
 
 class LoggingSection(Section):
-    """Log lines on standard error."""
+    """The broker's diagnostic output on standard error."""
 
     format: Literal["text", "json"] = "text"
-    """Plain text followed by fields, or JSON objects."""
+    """Log format."""
     level: Literal["debug", "info", "warning", "error"] = "info"
     """Minimum log level."""
 
@@ -422,52 +417,53 @@ class ReloadSection(Section):
     """Automatic reloading when configuration files change."""
 
     watch: Annotated[int, duration("0s", "1h")] = 0
-    """How often to check the configuration files for changes, and to reload them. 0s: never."""
+    """How often to check the configuration files for changes. `0s` disables automatic reloading."""
 
 
 class LogKeys(Section):
-    """Settings of a log."""
+    """Settings of a message log, which is stored as a series of segment files."""
 
     durability: Literal["FAST", "BALANCED", "SAFE"] = "BALANCED"
     """A message is acknowledged once it is in memory (FAST), written to the journal (BALANCED), or synced to disk
     (SAFE)."""
     delay: Annotated[int, duration("0s", "365d")] = _LOG.delay_ms
-    """Subscribers see a message this long after it was stored. For an existing log, a change takes effect at the next
-    start."""
+    """Delay between storing a message and delivering it to subscribers. Changing an existing log's delay requires a
+    restart."""
     retention: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _LOG.retention_ms
     """Messages older than this are deleted, a whole segment at a time."""
     retention_bytes: Annotated[int | None, size("64KiB", "1024TiB", unlimited=True)] = _LOG.retention_bytes
-    """Maximum disk space for the log; beyond it, the oldest segment is deleted. A log can exceed this by one
-    `segment_bytes`, so a small limit needs small segments."""
+    """Maximum disk space for the log, enforced by deleting the oldest segments. A log can exceed the limit by one
+    segment, so a small limit needs a small `segment_bytes`."""
     segment_bytes: Annotated[int, size("64KiB", "4GiB")] = _LOG.segment_bytes
-    """Size at which a segment file is sealed; retention deletes sealed segments."""
+    """Size at which a segment file is closed (sealed). Retention deletes only sealed segments."""
     flush_interval: Annotated[int, duration("1ms", "1m")] = _LOG.flush_interval_ms
-    """FAST: how long an acknowledged message may exist in memory only."""
+    """How long an acknowledged `FAST` message may exist only in memory."""
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
     """Buffered messages are written to a segment when they reach this size."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """FAST and BALANCED: how long a message may wait for fdatasync. An interval above 1s also delays syncing
-    subscribers' QoS 1 positions in this log, and Last Wills on the log's topics."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). Values above `1s` also delay
+    syncing this log's subscriber positions and Last Wills."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
-    """FAST and BALANCED: sync early when this many bytes are unsynced."""
+    """Amount of unsynced `FAST` or `BALANCED` data that triggers an early sync."""
     compression: Literal["zstd", "none"] = _LOG.compression
     """Compression of segment files."""
     compression_level: int = Field(_LOG.compression_level, ge=1, le=22)
-    """zstd level, 1 to 22. For sensor readings, a level above 1 costs more than it saves."""
+    """zstd level, 1 to 22. Level 1 is recommended for sensor readings."""
     verify: Literal["cache", "direct", "off"] = _LOG.verify
-    """SAFE: how written data is read back for verification. `cache` detects memory and encoding errors, but not disk
-    faults. `direct` bypasses the page cache."""
+    """How the broker reads `SAFE` messages back to verify a write. `cache` detects memory and encoding errors, but not
+    disk faults. `direct` bypasses the page cache."""
     on_corruption: Literal["gap", "refuse"] = _LOG.on_corruption
-    """Report damaged messages as a gap, or refuse to serve the log until it is restored or repaired."""
+    """`gap` skips damaged messages and reports their offsets. `refuse` makes a damaged log unavailable until you
+    restore or repair it."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
-    """delete: messages are deleted by age and size. compact: log compaction keeps the newest message of each topic, and
-    retention is unlimited unless the entry sets it. An empty message is a tombstone, which is deleted after a day."""
+    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic, by
+    default with unlimited retention. Compaction deletes an empty message (a tombstone) after one day."""
     per_topic: bool = _LOG.per_topic
-    """Each topic that matches has a log of its own, named <log>/<topic>, with its own offsets and its own
-    `retention_bytes`. The broker removes the log when retention has deleted all its messages."""
+    """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
+    broker removes a topic's log once retention has emptied it."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a per_topic entry. Further topics go to the next matching entry, which may have the
-    same filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry, which may
+    repeat this entry's filter."""
 
 
 def _check_logged(text: str) -> str:
@@ -490,62 +486,62 @@ class TopicSection(DescriptionKeys, LogKeys):
     topic: Annotated[str, AfterValidator(_check_logged)] = Field(min_length=1)
     """MQTT topic filter. The first matching entry applies, and `highway config check` warns of unreachable entries."""
     log: str = Field(default_factory=str, pattern=NAME_PATTERN)
-    """Name of the log, using a-z, 0-9, - and _. Default: derived from the topic filter, such as highway-telemetry for
-    highway/+/telemetry."""
+    """Name of the log, using `a-z`, `0-9`, `-` and `_`. The default is derived from the filter: `highway/+/telemetry`
+    gives `highway-telemetry`."""
     history: Annotated[int, duration("1s", "36500d", unlimited=True), AfterValidator(_or_a_century)] | None = None
     """How long to keep readings as a time series for charts and queries, even after `retention` has deleted their
     messages. Default: no history."""
     history_bytes: Annotated[int, size("1MiB", "1024TiB")] | None = None
-    """If the history takes more disk space than this, its oldest readings are deleted. Default: 10GiB."""
+    """Maximum disk space for the history, enforced by deleting the oldest readings. Default: 10GiB."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
-    """Raise an alarm on $highway/alarms/<topic> if a topic has no message for this long. This detects offline
-    sensors."""
+    """Detects offline sensors: an alarm fires on `$highway/alarms/TOPIC` if a topic receives no message for this
+    long."""
 
 
 class StorageSection(Section):
-    """Where messages are stored. The size and interval settings apply to the embedded engine."""
+    """Where messages are stored. The NATS keys apply only to `jetstream`. Sizes and intervals apply only to `embedded`."""
 
     engine: Literal["embedded", "jetstream"] = _STORAGE.engine
-    """embedded: in the data directory. jetstream: on NATS servers, which needs the pip extra `jetstream`."""
+    """`embedded` stores messages in the data directory. `jetstream` stores messages on NATS servers, and needs the pip
+    extra `jetstream`."""
     servers: list[str] = Field(default_factory=list)
-    """jetstream: addresses of the NATS servers, such as `nats://10.0.0.1:4222`."""
+    """Addresses of the NATS servers, such as `nats://10.0.0.1:4222`."""
     monitors: list[str] = Field(default_factory=list)
-    """jetstream: monitoring addresses of all NATS servers, such as `http://10.0.0.1:8222`. `SAFE` needs them, to check
-    that the servers sync."""
+    """Monitoring URLs of all NATS servers, such as `http://10.0.0.1:8222`. `SAFE` durability requires these URLs, to
+    verify that the servers sync to disk."""
     replicas: int = Field(_STORAGE.replicas, ge=1, le=5)
-    """jetstream: replication factor, the number of NATS servers that store each message."""
+    """Replication factor: the number of NATS servers that store each message."""
     cafile: FilePath | None = None
-    """jetstream: CA certificates (PEM) for verifying the NATS servers. Setting this turns TLS on."""
+    """CA certificates (PEM) for verifying the NATS servers. This key enables TLS."""
     certfile: FilePath | None = None
-    """jetstream: this node's client certificate for the NATS servers."""
+    """This node's client certificate for the NATS servers."""
     keyfile: FilePath | None = None
-    """jetstream: private key of certfile, unless it is in that file."""
+    """Private key, if not included in `certfile`."""
     credentials: FilePath | None = None
-    """jetstream: `.creds` file with the JWT and the seed of a NATS user."""
+    """The `.creds` file of a NATS user."""
     journal_file_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.journal_file_bytes
-    """Size of one journal file."""
+    """Size of each file of the journal (write-ahead log)."""
     checkpoint_interval: Annotated[int, duration("100ms", "1h")] = _STORAGE.checkpoint_interval_ms
-    """Time between two checkpoints. If this is 5s or more, a checkpoint also waits for 1 MiB of new data, but for at
-    most a minute. A start after a crash may replay about twice `checkpoint_bytes` of the journal, whatever this
-    interval is."""
+    """Time between checkpoints. If the interval is at least `5s` and less than 1 MiB of data is new, the broker
+    postpones the checkpoint for up to a minute."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
-    """How much of the journal is written before the next checkpoint is due."""
+    """Amount of new journal data that triggers a checkpoint. Crash recovery may replay about twice this amount."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
-    """Size of the cache of stored messages, for subscribers that catch up."""
+    """Size of the read cache for stored messages."""
     max_backlog_bytes: Annotated[int, size("64KiB", "1GiB")] = _STORAGE.max_backlog_bytes
-    """Publishers are throttled while more than this is queued for the journal."""
+    """Maximum size of the journal's write queue. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
-    """Maximum disk space for all logs. Above this limit, the broker deletes the oldest segments of the topic entry that
-    uses the most space. Readings kept by `history` are exempt while they total less than three quarters of this
+    """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
+    topic entry that uses the most space. Readings kept by `history` are deleted only if they occupy over 75% of the
     limit."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate
-    """Read rate of the scrub, which checks sealed segments for corruption. 0B/s turns it off."""
+    """Read rate of the background corruption check (scrub). `0B/s` disables the scrub."""
     scrub_interval: Annotated[int, duration("1s", "365d")] = _STORAGE.scrub_interval_ms
     """How often the scrub checks all sealed segments."""
     reserve_bytes: Annotated[int, size("0B", "64GiB")] = _STORAGE.reserve_bytes
-    """Disk space that the broker reserves, and releases to recover from a full disk."""
+    """Disk space reserved for recovering from a full disk."""
 
 
 def _list_or_file(schema: dict[str, Any]) -> None:
@@ -560,13 +556,13 @@ class ConfigFile(Section):
     data_dir: str = Field("highway-data", min_length=1)
     """The data directory, relative to the configuration file."""
     memory_budget: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.memory_budget
-    """Memory for the newest messages of all logs. Publishers wait while this memory is full."""
+    """Memory for buffering the newest messages of all logs. Publishers are throttled while this buffer is full."""
     listeners: dict[Annotated[str, Field(pattern=NAME_PATTERN)], ListenerSection] = Field(
         default_factory=lambda: {"local": ListenerSection()}, min_length=1
     )
-    """Addresses for MQTT clients, by name."""
+    """Named listeners for MQTT clients."""
     insecure: bool = False
-    """Permit connections from other machines without a password."""
+    """Allow anonymous MQTT clients from other machines."""
     http: HttpSection | None = None
     """Serve the dashboard and the HTTP API over TCP. Without this key, the broker opens no HTTP port."""
     logging: LoggingSection = Field(default_factory=LoggingSection)
@@ -576,17 +572,17 @@ class ConfigFile(Section):
     defaults: LogKeys = Field(default_factory=LogKeys)
     """Default settings for all topic entries."""
     unmatched: Literal["store", "reject"] = "store"
-    """Messages that match no topic entry: store them in the log `other`, or refuse them."""
+    """Whether messages that match no topic entry are stored in the log `other`, or rejected."""
     replay_topics: Literal["prefixed", "plain"] = "prefixed"
-    """Whether replayed messages arrive with the `$replay/` prefix of their subscription, or on their `plain` topic."""
+    """Whether the topics of replayed messages include the subscription's `$replay/` prefix."""
     sparkplug_certificates: bool = False
     """Retain Sparkplug B birth certificates below `$sparkplug/certificates/`."""
     topics: list[TopicSection] = Field(default_factory=list, json_schema_extra=_list_or_file)
-    """List of topic entries, or the path of a file with the list. The first entry that matches decides."""
+    """List of topic entries, or the path of a file that contains the list."""
     bridges: dict[Annotated[str, Field(pattern=NAME_PATTERN)], BridgeSection] = Field(default_factory=dict)
-    """Connections to other brokers, by name."""
+    """Named connections to other brokers."""
     sinks: dict[Annotated[str, Field(pattern=NAME_PATTERN)], SinkSection] = Field(default_factory=dict)
-    """Destinations for messages, by name: databases, directories, webhooks and notifications."""
+    """Named destinations for messages: databases, directories, webhooks and notifications."""
     storage: StorageSection = Field(default_factory=StorageSection)
 
 

@@ -242,11 +242,11 @@ def _path_of_secret(name: str, info: ValidationInfo) -> str:
 
 
 class SecretFileSection(Section):
-    """A secret that is read from a file, as in `password: {file: db.password}`."""
+    """Secrets are read from files, as in `password: {file: db.password}`. Bridges and sinks reread them at every connect."""
 
     file: Annotated[str, Field(min_length=1), AfterValidator(_path_of_secret)]
-    """Path, relative to the configuration file, or a name in $CREDENTIALS_DIRECTORY. The broker refuses a file that all
-    users can read or write."""
+    """Path relative to the configuration file, or a file name in systemd's `$CREDENTIALS_DIRECTORY`. World-readable and
+    world-writable files are refused."""
 
     def read(self) -> str:
         """Return the secret as the file has it now. Raises SecretError."""

@@ -61,17 +61,15 @@ def _url(example: str, *schemes: str) -> AfterValidator:
 
 
 class ColumnSection(Section):
-    """A value in JSON payloads that becomes a column."""
+    """A column that is filled from a payload field."""
 
     type: ValueType | None = None
-    """Type of the column. A value that doesn't convert counts as missing. text takes every value, and writes numbers
-    and lists as JSON. Default: the type in `fields` of the topic entry."""
+    """Data type of the column. Default: the field's type in the topic entry."""
     field: PayloadField | None = None
-    """A name in `fields` of the topic entry, or a field of the payload: gps.lat, axles.0, or . for a bare value.
-    Default: the name of the column."""
+    """A field name from the topic entry, or a payload path such as `gps.lat`. Default: the column's name."""
     required: bool = False
-    """If true, a message without this value becomes a dead letter (Parquet skips it). If false, the column is left
-    empty."""
+    """Treat a message without this value as a dead letter, instead of leaving the column empty. Parquet sinks skip the
+    message permanently."""
 
     @property
     def kind(self) -> str:
@@ -93,9 +91,9 @@ class PostgresqlSection(Section):
     """A table in PostgreSQL or TimescaleDB, which gets each message exactly once."""
 
     url: Annotated[str, _url("postgresql://highway@db.example/plant", "postgresql", "postgres")]
-    """The database, such as postgresql://highway@db.example/plant?sslmode=verify-full."""
+    """Connection URL, such as `postgresql://highway@db.example/plant?sslmode=verify-full`."""
     password: SecretFileSection | None = None
-    """Password of the user, read again at every connect."""
+    """The database user's password."""
     table: Annotated[str, matching(_TABLE, "is not a valid table name: write TABLE or SCHEMA.TABLE")]
     """TABLE or SCHEMA.TABLE. The sink creates the table if it doesn't exist."""
 
@@ -106,7 +104,7 @@ class PostedSection(Section):
     url: str
     """Where to post."""
     token: SecretFileSection | None = None
-    """Token for the header `Authorization: Bearer`. It is read again at every connect."""
+    """Token for the `Authorization: Bearer` header."""
     cafile: FilePath | None = None
     """CA certificates (PEM) for verifying the server. Default: the system's CAs."""
 
@@ -123,12 +121,13 @@ class HttpSinkSection(PostedSection):
 
 
 class InfluxdbSection(PostedSection):
-    """InfluxDB, or another database that accepts its line protocol over HTTP. It gets each message at least once."""
+    """InfluxDB, or another database that accepts its line protocol over HTTP. Delivery is at least once."""
 
     url: Annotated[str, _url("http://influx.example:8086/api/v2/write?org=plant&bucket=readings", "http", "https")]
-    """Where to write, with the path: http://HOST:8086/api/v2/write?org=ORG&bucket=BUCKET, or /write?db=NAME."""
+    """Write endpoint, such as `http://HOST:8086/api/v2/write?org=ORG&bucket=BUCKET` or
+    `http://HOST:8086/write?db=NAME`."""
     token: SecretFileSection | None = None
-    """API token, or USER:PASSWORD for InfluxDB 1. It is read again at every connect."""
+    """API token, or `USER:PASSWORD` for InfluxDB 1."""
     measurement: str | None = Field(None, min_length=1)
     """Name of the measurement. Default: the name of the log."""
     tags: list[str] = Field([])
@@ -141,13 +140,13 @@ class NotifySection(Section):
     urls: SecretFileSection
     """A file with one Apprise URL per line. Lines that begin with `#` are comments. Changes apply without a reload."""
     pause: Backoff = (10_000, 300_000)
-    """Initial and maximum pause between notifications. The pause doubles while messages keep coming, and the messages
-    that arrive during a pause are grouped into one summary."""
+    """Initial and maximum pause between notifications. The pause doubles while messages keep arriving. Messages that
+    arrive during a pause are grouped into one summary."""
     remind: Annotated[int | None, duration("1s", "30d", unlimited=True)] = None
-    """Repeat open alarms at this interval, such as `1h`, until they clear or are acknowledged. Broker health alerts are
-    repeated too, non-urgent ones at most daily."""
+    """Interval for repeating open alarms, until they clear or are acknowledged. The interval also applies to broker
+    health alerts, but non-urgent health alerts repeat at most daily."""
     only: Literal["urgent"] | None = None
-    """With `urgent`, send only alarms from rules with `urgent: true`, and urgent health alerts."""
+    """With `only: urgent`, the sink sends only urgent alarms and urgent health alerts."""
 
     def read_urls(self) -> dict[str, int]:
         """Return the URLs with the numbers of their lines. Raises SecretError, which quotes nothing of the file."""
@@ -165,22 +164,20 @@ class NotifySection(Section):
 
 
 class SinkSection(Section):
-    """A destination for messages. It needs exactly one of `parquet`, `postgresql`, `influxdb`, `http`, `notify` and
-    `unpack`.
-    """
+    """A destination for messages, with exactly one of `parquet`, `postgresql`, `influxdb`, `http`, `notify`, `unpack`."""
 
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
     columns: dict[Annotated[str, AfterValidator(_check_column)], ColumnSection] = Field(default_factory=dict)
-    """Values of JSON payloads to write as columns, by name of the column. Default: `fields` of the topic entries."""
+    """Mapping of column names to payload fields. Default: the topic entries' `fields`."""
     time_field: PayloadField | None = None
     """Payload field with the reading's timestamp. Default: the topic entry's `time_field`."""
     payload: bool | None = None
-    """Write the whole payload, too. Default: only if the sink names no columns."""
+    """Whether to write the whole payload. Default: true unless the sink defines columns."""
     start: Literal["earliest", "latest"] = "earliest"
-    """Where a new sink starts: with the oldest stored message, or with the next one. Default for `notify` and `unpack`:
-    latest. A filter added later also starts there, unless the sink already reads that filter's log: it never
-    rewinds."""
+    """Whether a new sink starts with the oldest stored message or with new messages. `notify` and `unpack` sinks
+    default to `latest`. This key also applies to filters added later, but a sink never rewinds a log that it already
+    reads."""
     backoff: Backoff = (1000, 60_000)
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000

@@ -52,20 +52,20 @@ def _check_level(level: str) -> None:
 
 
 class UnpackSection(Section):
-    """Splits shared or encoded messages into JSON readings, and republishes them on one topic per sensor."""
+    """Decodes messages into JSON readings, and republishes the readings on one topic per sensor."""
 
     to: Annotated[str, AfterValidator(_check_template)]
-    """Topic template, such as `radio/{model}/{id}`. Each placeholder must be a whole topic level. `{$topic.1}` is a
-    level of the source topic, counted from 0."""
+    """Topic template, such as `radio/{model}/{id}`. Each placeholder must be a whole topic level. `{$topic.0}` is the
+    first level of the source topic."""
     format: Literal["json", "sparkplug", "influx"] = "json"
-    """json: the placeholders are fields of the reading. sparkplug: Sparkplug B, with `{group}`, `{node}` and
-    `{device}`. influx: the line protocol, with `{measurement}` and the names of tags."""
+    """Payload format, which determines the placeholders in `to`. JSON provides the reading's fields. Sparkplug B
+    provides `{group}`, `{node}` and `{device}`. InfluxDB line protocol provides `{measurement}` and the tag names."""
     each: PayloadField | None = None
-    """json: the list or object whose items are the readings; `{$key}` is the index or key of an item. Default: each
-    message is republished unchanged, as one reading."""
+    """Path of the JSON list or object to split into readings. The placeholder `{$key}` is an item's index or key. By
+    default, each message is republished unchanged."""
     max_topics: int = Field(10_000, ge=1, le=MAX_TOPICS)
-    """Maximum number of output topics, counted as the topics in `highway devices` that match `to`. At the limit, the
-    sink skips readings from new sensors."""
+    """Maximum number of output topics. The count includes every topic in `highway devices` that matches `to`. At the
+    limit, the sink skips readings from new sensors."""
 
     @property
     def placeholders(self) -> list[str]:

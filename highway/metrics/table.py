@@ -1,4 +1,4 @@
-"""The table of all metrics: name, labels, kind, unit, and a help text that also says what is not counted.
+"""The table of all metrics: name, labels, kind, unit, and help text.
 
 `/metrics` uses this table, and a test compares docs/metrics.md with it. Names use base units, and only the names of
 counters end in `_total`. A topic is never a label, because there may be a million topics. A log is a label; the logs of
@@ -29,134 +29,130 @@ class Metric(NamedTuple):
 
 _TABLE = """
 connections: gauge, connections
-    Open network connections of MQTT clients, including those that have not sent CONNECT yet. HTTP connections are not
-    counted.
+    Open MQTT connections (connected clients), including connections that have not sent CONNECT yet.
 connects_total{result}: counter, packets
-    CONNECT packets that were answered, by result: accepted, or the reason code of the refusal. Connections that
-    closed before the answer are not counted.
+    CONNECT packets that the broker answered. `result` is `accepted` or the reason code of the refusal.
 publish_received_total{qos, log}: counter, messages
-    Messages that were accepted into a log. Denied, refused and repeated messages are not counted, nor are messages on
-    topics without a log.
+    Messages accepted into a log (incoming message rate). Rejected messages and duplicates are not counted.
 publish_repeated_total: counter, messages
-    Messages that were acknowledged and not stored again, because their producer had sent them before.
+    Duplicate messages that the broker acknowledged but did not store again.
 publish_sent_total: counter, messages
     PUBLISH packets that the broker wrote to clients, including resent and retained messages.
 publish_dropped_total{reason}: counter, messages
-    Messages that were not delivered: slow (the client was too slow, and no log has the message), too_large (for the
-    client), expired (before delivery), member_left (QoS 2 in a shared subscription, unacknowledged when the member's
-    session ended), unmatched (no entry for the topic) or denied (no permission to publish). Messages that a slow client
-    will still get from a log are not counted.
+    Dropped messages, by reason. `slow`: a slow subscriber missed a message that is not stored in any log. `too_large`:
+    the message exceeded the subscriber's packet size limit. `expired`: the message expired before delivery.
+    `member_left`: a `$share` member's session ended with a QoS 2 message unacknowledged. `unmatched`: no topic entry
+    matched. `denied`: the publisher lacked permission.
 limited_total{limit}: counter, times
-    How often the broker enforced a limit, by configuration key. Each refused connection, subscription or retained
-    message counts once, and so does each throttling of a client. The limits max_keep_alive, session_expiry, will_grace
-    and write_buffer are not counted.
+    Refusals and throttling events, by the configuration key of the limit. `max_keep_alive`, `max_read_delay`,
+    `session_expiry`, `will_grace` and `write_buffer` are not reported.
 append_to_ack_seconds{durability}: histogram, seconds
-    Time from the append of a message to its acknowledgement. Only the slowest message of each commit is recorded. FAST
-    is not measured, because it is acknowledged at the append.
+    Latency from appending a message to acknowledging it. Only the slowest message of each commit is recorded. `FAST`
+    messages are acknowledged immediately, and are not measured.
 sync_seconds: histogram, seconds
-    Time of one fdatasync of the journal, including the time to read the synced data back. Syncs of segments are not
-    measured.
+    Duration of each journal sync (fdatasync), including read-back verification.
 commit_records: histogram, records
-    Records per journal write (frame). Session state and frames without records are not counted.
+    Messages per journal write. Writes that contain no messages are not counted.
 log_start_offset{log}: gauge, offset
-    First offset that may be readable; it increases when old segments are deleted.
+    The log's first offset, which increases when old segments are deleted.
 high_watermark{log}: gauge, offset
-    Offset after the last visible record; delayed messages are not visible yet.
+    Offset after the last message that subscribers can read. Delayed messages are excluded until they are due.
 log_bytes{log}: gauge, bytes
-    Size of the segments on disk. The newest records are not counted while they are only in the journal and in memory.
+    Disk usage of the log's segment files, excluding the journal.
 log_raw_bytes{log}: gauge, bytes
-    Size of the records in segments before compression. Records that are only in the journal are not counted.
+    Uncompressed size of the messages in the log's segment files.
 segments{log}: gauge, files
-    Segment files, including the active one. Journal files are not counted.
+    Segment files, including the file being written.
 unsynced_bytes: gauge, bytes
-    Data that a power failure would lose now: written to the journal or waiting for it, but not synced.
+    Data not yet synced to disk, which a power failure would lose.
 oldest_unsynced_age_seconds: gauge, seconds
-    Age of the oldest record that a power failure would lose now; 0 if there is none.
+    Age of the oldest unsynced message, or 0 if everything is synced.
 subscribers{state}: gauge, positions
-    For the states `live` and `catchup`: the number of log positions of online sessions and `$share` groups. For the
-    state `offline`: the number of disconnected sessions.
+    Subscribers that are up to date (`live`), reading a backlog (`catchup`) or disconnected (`offline`). A connected
+    session or `$share` group is counted once for each log that it reads.
 catchup_lag_records{log}: gauge, records
-    The largest lag of any online reader of the log, as an upper bound. Disconnected sessions are not counted.
+    Consumer lag (queue depth) of the log's slowest connected subscriber. The lag may include messages that don't match
+    the subscription.
 replayed_records_total{log}: counter, records
     Records that the broker read from the log and sent to subscribers. Live messages, shared subscriptions, HTTP
     requests and fetches are not counted.
 offset_not_found_total: counter, requests
-    Fetches by MQTT or HTTP of an offset that does not exist. Subscriptions that start after the end of a log are not
-    counted.
+    MQTT or HTTP fetch requests for an offset that does not exist.
 corrupt_records_total{log}: counter, offsets
-    Damaged offsets that recovery or readers have found since startup. Damage that an earlier run found is not counted.
+    Damaged messages newly detected since startup.
 gap_records{log, reason}: gauge, offsets
-    Offsets of the log that have no record, by reason. With the reasons unclean-stop and skipped, this is not a number
-    of lost messages.
+    Offsets that have no message, by reason. The reasons `unclean-stop` and `skipped` include offsets that were never
+    used.
 state_damaged: gauge, 0 or 1
-    1 if the last start lost changes to sessions or retained messages because of damage; earlier starts are ignored.
+    1 if the latest startup lost updates to sessions or retained messages because of corrupt data.
 gap_notices_dropped_total: counter, gaps
-    Gap and end-of-replay notices dropped before delivery. A `$gap` or `$end` message, or an MQTT 5 gap property, is
-    dropped when 100 of its kind are already queued for the client. A gap property is also dropped if it exceeded the
-    client's Maximum Packet Size on 100 messages. Delayed notices are not counted.
+    Dropped notices about missing messages (`$gap`) or the end of a replay (`$end`). The broker drops a notice if 100
+    notices are already queued, or if the notice is too large for the client.
 passed_over_total: counter, messages
-    Stored messages that a subscription skipped permanently, because the client lacks permission for their topics.
-    Messages that wait for a paused subscription are not counted.
+    Stored messages that a subscription skipped permanently, because the client lacks permission for their topics. The
+    backlog of a paused subscription is not counted.
 recovery_seconds: gauge, seconds
-    Time that the last start took to open the data directory.
+    Time taken to open the data directory at startup.
 recovered_records: gauge, records
-    Records that the last start recovered from the journal. Records that were already in segments are not counted.
+    Messages recovered from the journal into segments at startup.
 retention_deleted_bytes_total{reason}: counter, bytes
-    Size of the segments that retention has deleted since startup, by reason: age, size, or order (an operator's
-    command). Compaction is not counted.
+    Size of the segments deleted by retention, excluding compaction. `reason` is `age`, `size` or `order` (manual
+    deletion).
 deleted_messages_total{log, reason}: counter, messages
-    Messages that were deleted from the disk since startup, by reason: age, size, order (an operator's command) or
-    compaction. Damaged messages are not counted, nor are those that NATS servers delete.
+    Messages deleted from disk. `reason` is `age`, `size`, `order` (manual deletion) or `compaction`. Damaged messages
+    and deletions by NATS servers are not counted.
 deleted_bytes_total{log, reason}: counter, bytes
-    Space that the deleted messages took in segments, without the index files.
+    Disk space freed by deleting messages, excluding index files.
 scrubbed_bytes_total: counter, bytes
-    Data that the scrub has read and checked for corruption since startup. Reads by clients and by maintenance are not
-    counted.
+    Data read by the background corruption check (scrub).
 disk_free_bytes: gauge, bytes
     Free space for the broker on the file system of the data directory.
 read_only: gauge, 0 or 1
     1 while the disk accepts no writes and the broker refuses messages.
 clock_doubted: gauge, 0 or 1
-    1 while the broker does not trust the system clock; `highway status` says why. Never 1 in a cluster.
+    1 while the broker does not trust the system clock. `highway status` shows the reason. In a cluster, the value is
+    always 0.
 nats_server_up{server}: gauge, 0 or 1
-    1 if a server in storage.monitors answers; absent with the embedded engine.
+    1 if the NATS server responds at its `storage.monitors` URL (clusters only).
 nats_reconnects_total: counter, times
-    Reconnects to the NATS servers; absent with the embedded engine.
+    Reconnects to the NATS servers (clusters only).
 failing_tasks: gauge, tasks
-    Background tasks that have had an internal error, and have not yet run for at least a minute without one.
+    Background tasks with a recent internal error. A task is counted until it has run without errors for at least a
+    minute.
 task_failures_total{task}: counter, times
-    Internal errors of a background task; absent until the first error. An unreachable bridge or sink is not counted.
+    Internal errors of a background task. The metric appears after the first error. Connection failures of bridges and
+    sinks are not counted.
 reload_success: gauge, 0 or 1
-    0 if the last reload failed; 1 if it succeeded or there was none.
+    0 if the last configuration reload failed, otherwise 1.
 certificate_expiry_timestamp_seconds{listener}: gauge, seconds
-    Unix time at which the certificate of a TLS listener expires; absent if the certificate is not valid yet.
+    Unix time at which a TLS listener's certificate expires. Certificates that are not valid yet are omitted.
 tls_file_expiry_timestamp_seconds{key}: gauge, seconds
     Unix time of the earliest expiry among a file's certificates and CRLs. The label is the file's configuration key,
     such as bridges.central.tls.certfile.
 plugin_decision_seconds: histogram, seconds
     Time that authentication and topic plugins took for a decision. Cached decisions are not measured.
 silent_topics{log}: gauge, topics
-    Topics that have had no message for their silent_after duration. Reported only for topic entries that set
-    silent_after.
+    Topics that have received no message for their configured `silent_after` duration.
 value_alarms{log, field}: gauge, alarms
-    Value alarms that are firing. Only fields with an alarm rule have this metric.
+    Firing alarms, for each field that has an alarm rule.
 history_lag_records{log}: gauge, records
-    Messages whose readings are not in the history of their log yet. Charts read them from the log.
+    Messages not yet copied to the time series history. Charts already include these messages.
 history_lag_seconds{log}: gauge, seconds
-    Age of the oldest message that is not in the history yet. Up to a day, or half the retention, is normal.
+    Age of the oldest message not yet copied to the history. A lag of up to one day, or half the log's retention, is
+    normal.
 history_lost_messages_total{log}: counter, messages
-    Messages that were deleted or damaged before their readings were in the history. The counter survives restarts.
+    Messages that were deleted or damaged before being copied to the history. The counter survives restarts.
 history_bytes{log}: gauge, bytes
     Disk space of a log's time series history.
 bridge_lag_records{bridge}: gauge, records
     Records that a bridge or sink has not sent yet.
 bridge_lag_seconds{bridge}: gauge, seconds
-    Age of the oldest record that a bridge or sink has not sent yet; 0 if there is none.
+    Age of the oldest record that a bridge or sink has not sent yet, or 0 without a backlog.
 bridge_messages_total{bridge, result}: counter, messages
-    Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped`, `skipped` (dead
-    letters) or `lost` (to retention). `unconverted` counts values that don't fit a sink's column, messages with none of
-    the sink's fields, and `unpack` items that yield no reading. `sequence_gaps` counts gaps in Sparkplug sequence
-    numbers.
+    Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped` (stopped by
+    `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). The result `unconverted` covers values
+    of the wrong type, messages with none of a sink's fields, and invalid `unpack` items. `sequence_gaps` is the number
+    of gaps in Sparkplug sequence numbers.
 """
 
 # A line `name{labels}: kind, unit`, and the help text in the indented lines below it.
