@@ -135,9 +135,10 @@ limits:
   max_keep_alive: unlimited
   # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
-  # Prefetch limit that spreads a backlog evenly over a `$share` group. With `2s`, a member that acknowledges 50
-  # messages per second may have 120 in flight: two seconds' worth, plus a fixed 20. Members that set a Receive
-  # Maximum are exempt. With this limit, a worker stalls if it acknowledges only in batches of more than 20.
+  # Prefetch limit that spreads a backlog evenly over a `$share` group. Each member may have 20 messages in flight,
+  # plus the number that it acknowledges within this duration. For example, `2s` at 50 messages per second allows 120
+  # messages. Members that set a Receive Maximum are exempt. With this limit, a worker stalls if it acknowledges only
+  # in batches of more than 20.
   share_ahead: unlimited
   # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared subscriptions
   # and HTTP clients (per IP address). Live messages are exempt.
@@ -154,9 +155,9 @@ limits:
   # Maximum number of persistent sessions. An offline session uses a few KiB of memory. At the limit, new sessions are
   # refused, unless `max_idle_sessions_per_user` allows an eviction.
   max_sessions: 250000
-  # Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
-  # evicts that user's oldest offline session to admit a new session, and logs a warning. Anonymous sessions are never
-  # evicted.
+  # Number of offline sessions that one user may keep once `max_sessions` is reached. To admit a new session, the
+  # broker evicts the oldest offline session of a user who exceeds this number. The broker logs a warning about
+  # evictions. Anonymous sessions are never evicted.
   max_idle_sessions_per_user: 10000
   # Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
   # request a shorter time. After expiry, the client loses its subscriptions and its backlog.
@@ -167,8 +168,9 @@ limits:
   # Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
   # retained.
   max_retained: 250000
-  # Maximum total size of retained messages, including topics and properties. Memory use is about twice that size. A
-  # message that would exceed the limit is stored and delivered, but its topic is left without a retained message.
+  # Maximum total size of retained messages, including topics and properties. Retained messages are kept in memory
+  # twice, and are written to checkpoints. A message that would exceed the limit is stored and delivered, but not
+  # retained. The topic's previous retained message is deleted in that case.
   max_retained_bytes: 128MiB
   # Memory quota that all clients share for large Last Wills, subscriptions and similar state. One user may use at
   # most half of the quota. Partially received packets have a separate quota of equal size.

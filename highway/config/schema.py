@@ -77,8 +77,9 @@ class TlsSection(Section):
     require_certificate: bool = False
     """Refuse clients that have no certificate signed by a CA in `cafile`."""
     crlfile: FilePath | None = None
-    """Certificate revocation lists (CRLs), one for each CA that signs client certificates. If a CA's CRL is missing or
-    expired, all clients of that CA are refused. The broker warns 3 to 14 days before a CRL expires."""
+    """Certificate revocation lists (CRLs), one for each CA that signs client certificates. A reload disconnects revoked
+    clients. If a CA's CRL is missing or expired, all clients of that CA are refused. The broker warns 3 to 14 days
+    before a CRL expires."""
     login: Literal["either", "certificate", "password"] | None = None
     """Source of the user name. `certificate` uses the client certificate's common name, like mosquitto's
     `use_identity_as_username true`, and ignores the credentials in CONNECT. `password` uses the credentials in CONNECT,
@@ -365,9 +366,10 @@ class LimitsSection(Section):
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
-    """Prefetch limit that spreads a backlog evenly over a `$share` group. With `2s`, a member that acknowledges 50
-    messages per second may have 120 in flight: two seconds' worth, plus a fixed 20. Members that set a Receive Maximum
-    are exempt. With this limit, a worker stalls if it acknowledges only in batches of more than 20."""
+    """Prefetch limit that spreads a backlog evenly over a `$share` group. Each member may have 20 messages in flight,
+    plus the number that it acknowledges within this duration. For example, `2s` at 50 messages per second allows 120
+    messages. Members that set a Receive Maximum are exempt. With this limit, a worker stalls if it acknowledges only in
+    batches of more than 20."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
     """Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared
     subscriptions and HTTP clients (per IP address). Live messages are exempt."""
@@ -384,9 +386,9 @@ class LimitsSection(Section):
     """Maximum number of persistent sessions. An offline session uses a few KiB of memory. At the limit, new sessions
     are refused, unless `max_idle_sessions_per_user` allows an eviction."""
     max_idle_sessions_per_user: int = Field(_BROKER.max_idle_sessions_per_user, ge=1, le=100_000_000)
-    """Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
-    evicts that user's oldest offline session to admit a new session, and logs a warning. Anonymous sessions are never
-    evicted."""
+    """Number of offline sessions that one user may keep once `max_sessions` is reached. To admit a new session, the
+    broker evicts the oldest offline session of a user who exceeds this number. The broker logs a warning about
+    evictions. Anonymous sessions are never evicted."""
     session_expiry: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _BROKER.session_expiry_ms
     """Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
     request a shorter time. After expiry, the client loses its subscriptions and its backlog."""
@@ -397,15 +399,16 @@ class LimitsSection(Section):
     """Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
     retained."""
     max_retained_bytes: Annotated[int, size("0B", "64GiB")] = _BROKER.max_retained_bytes
-    """Maximum total size of retained messages, including topics and properties. Memory use is about twice that size. A
-    message that would exceed the limit is stored and delivered, but its topic is left without a retained message."""
+    """Maximum total size of retained messages, including topics and properties. Retained messages are kept in memory
+    twice, and are written to checkpoints. A message that would exceed the limit is stored and delivered, but not
+    retained. The topic's previous retained message is deleted in that case."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
     """Memory quota that all clients share for large Last Wills, subscriptions and similar state. One user may use at
     most half of the quota. Partially received packets have a separate quota of equal size."""
 
 
 class LoggingSection(Section):
-    """The broker's diagnostic output on standard error."""
+    """Diagnostic output, written to standard error. The broker has no log file or syslog option."""
 
     format: Literal["text", "json"] = "text"
     """Log format."""
@@ -441,8 +444,8 @@ class LogKeys(Section):
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
     """Buffered messages are written to a segment when they reach this size."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). Values above `1s` also delay
-    syncing this log's subscriber positions and Last Wills."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also applies
+    to subscribers' QoS 1 acknowledgements and to Last Wills on the log's topics."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
     """Amount of unsynced `FAST` or `BALANCED` data that triggers an early sync."""
     compression: Literal["zstd", "none"] = _LOG.compression
@@ -462,8 +465,8 @@ class LogKeys(Section):
     """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
     broker removes a topic's log once retention has emptied it."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry, which may
-    repeat this entry's filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. To choose a
+    log for the excess topics, add a second entry with the same filter."""
 
 
 def _check_logged(text: str) -> str:

@@ -176,8 +176,8 @@ class SinkSection(Section):
     """Whether to write the whole payload. Default: true unless the sink defines columns."""
     start: Literal["earliest", "latest"] = "earliest"
     """Whether a new sink starts with the oldest stored message or with new messages. `notify` and `unpack` sinks
-    default to `latest`. This key also applies to filters added later, but a sink never rewinds a log that it already
-    reads."""
+    default to `latest`. The setting also applies to topic filters that you add later. However, if the sink already
+    reads the added filter's log, the sink does not go back to older messages."""
     backoff: Backoff = (1000, 60_000)
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
