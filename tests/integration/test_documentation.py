@@ -28,6 +28,21 @@ FILES = sorted(
 )
 PAGES = [path for path in FILES if path.suffix == ".md"]
 MANUAL = sorted((ROOT / "docs").glob("*.md"))
+# What packaging/ puts into /usr/share/doc/highway. tests/packages/check_deb.py checks the links in the built package.
+PACKAGED = (
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "LICENSE",
+    "README.md",
+    "SECURITY.md",
+    "config/*",
+    "docs/**/*",
+    "examples/**/*",
+    "highway/**/*.md",
+    "systemd/*.md",
+    "tests/*/README.md",
+    "tests/releases/*/withdrawn.txt",
+)
 CODE_BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 
 
@@ -55,15 +70,33 @@ def anchors(page: Path) -> set[str]:
     return set(map(anchor_of, re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)))
 
 
+def relative_links(page: Path) -> list[tuple[str, str]]:
+    """Return the path and the anchor of each link. Either may be empty."""
+    return re.findall(r"\]\((?!https?://)([^)\s#]*)#?([^)\s]*)\)", prose(page))
+
+
 def leads_somewhere(path: Path, anchor: str) -> bool:
     return path.exists() and (not anchor or anchor in anchors(path))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
-    links = re.findall(r"\]\((?!https?://)([^)\s#]*)#?([^)\s]*)\)", prose(page))
+    links = relative_links(page)
     broken = [link for link in links if not leads_somewhere(page.parent / link[0] if link[0] else page, link[1])]
     assert broken == []
+
+
+def test_no_link_is_dead_in_the_debian_package() -> None:
+    files = {path.resolve() for pattern in PACKAGED for path in ROOT.glob(pattern)}
+    targets = files | {folder for path in files for folder in path.parents}
+    dead = [
+        (str(page.relative_to(ROOT)), link)
+        for page in PAGES
+        if page.resolve() in files
+        for link, _ in relative_links(page)
+        if (page.parent / link).resolve() not in targets
+    ]
+    assert dead == [], "the package lacks these files: name them in code font instead of linking to them"
 
 
 def test_the_pages_that_code_and_shipped_files_name_exist() -> None:

@@ -181,9 +181,6 @@ class TestInstalled:
             (file.parent / link).resolve()
             for file in manual.rglob("*.md")
             for link in re.findall(r"\]\((?!https?://)([^)\s#]+)", prose(file))
-            if not (
-                link.endswith(".py") and file.is_relative_to(manual / "highway")
-            )  # these READMEs are about the source
         }
         assert any(target.suffix == ".png" for target in targets)
         assert [target for target in targets if not target.exists()] == []
