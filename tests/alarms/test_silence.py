@@ -12,6 +12,7 @@ from highway import Broker
 from highway.alarms.monitor import Monitor
 from highway.alarms.silence import sender as alarms
 from highway.alarms.silence.watch import DeviceWatch
+from highway.broker.devices import Refusal
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.operations import broker_uptime
 from highway.config.schema import TopicSection
@@ -355,3 +356,20 @@ def test_an_open_silence_becomes_urgent_with_a_rule_of_its_entry(site):
     entry = {"topic": "road/#", "log": "road", "silent_after": f"{LIMIT_S}s", "fields": fields}
     site.settings.file = SimpleNamespace(topics=[TopicSection.model_validate(entry)])
     assert site.run(urgencies()) == [True]
+
+
+@pytest.mark.parametrize(
+    ("retention_s", "known_s", "new_s"), [(None, 300, 60), (3600, 300, 60), (240, 120, 60), (20, 60, 10)]
+)
+def test_the_list_is_stored_less_often_while_the_logs_have_all_its_news(site, retention_s, known_s, new_s):
+    def pause_after(change):
+        site.run(site.watch.store())
+        site.wait(1)
+        change()
+        return round(site.watch._store_in_s(site.clock.monotonic()))
+
+    site.settings.logs = [SimpleNamespace(retention_ms=retention_s and 1000 * retention_s, sync_interval_ms=1000)]
+    devices = site.harness.broker.core.devices
+    assert pause_after(lambda: site.send("road/1")) == new_s
+    assert pause_after(lambda: site.send("road/1")) == known_s
+    assert pause_after(lambda: devices.note_refusal("thief", Refusal(0, "wrong password", "127.0.0.1:1"))) == new_s
