@@ -9,6 +9,8 @@
 Nothing else waits, and nothing that concerns a SAFE log. Changes that are stored together wait for the shortest of their
 intervals. Only the sync is deferred, so only a power cut can take such a change. That may repeat QoS 1 messages, and lose
 or revive a will, within the time for which the operator has accepted the loss of that log's messages.
+
+A CONNECT with both Clean Start and a session expiry replaces a stored session, so it doesn't wait.
 """
 
 from typing import Any
