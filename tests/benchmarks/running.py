@@ -20,10 +20,16 @@ from tests.benchmarks.peers import Peer
 from tests.harness.broker_process import ROOT, free_port, wait_until
 from tests.harness.certificates import Authority
 
-__all__ = ["Running"]
+__all__ = ["Running", "cpu_seconds_of"]
 
 START_S = 60.0
 STOP_S = 30.0
+
+
+def cpu_seconds_of(pid: int) -> float:
+    """Return the CPU time of all threads of a process."""
+    # This is what clock_getcpuclockid() returns on Linux. /proc has steps of 10 ms, a tenth of some loads.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def _client_context() -> ssl.SSLContext:
@@ -116,10 +122,8 @@ class Running:
         """Return the processor time of all its processes and threads."""
         total = 0.0
         for process in self._processes():
-            # This is what clock_getcpuclockid() returns on Linux. /proc has steps of 10 ms, a tenth of some loads.
-            clock_id = ~process.pid << 3 | 2
             with contextlib.suppress(OSError):
-                total += time.clock_gettime(clock_id)
+                total += cpu_seconds_of(process.pid)
         return total
 
     def main_thread_seconds(self) -> float:

@@ -32,6 +32,11 @@ class _Database(ABC):
         self.directory = Path(tempfile.mkdtemp(prefix="highway-database-"))
         self._process: subprocess.Popen[bytes] | None = None
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def _run(self, *command: object) -> subprocess.Popen[bytes]:
         with (self.directory / "stderr").open("ab") as stderr:
             return subprocess.Popen(
@@ -170,17 +175,19 @@ def _query(url: str, sql: str) -> list[tuple[Any, ...]]:
 
 
 class Influxdb(_Database):
-    """InfluxDB 1 with the database `plant`."""
+    """InfluxDB 1 with the database `plant`. `data_settings` are further lines for the section `[data]`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *data_settings: str) -> None:
         if shutil.which("influxd") is None:
             pytest.skip("InfluxDB is not installed (Debian 12: influxdb)")
         super().__init__()
         self.url = f"http://127.0.0.1:{self.port}/write?db=plant"
         settings = [f'bind-address = "127.0.0.1:{free_port()}"', "reporting-disabled = true"]
+        settings += ["reporting-enabled = false"]  # the key in Debian's build
         settings += [f'[meta]\ndir = "{self.directory}/meta"']
-        settings += [f'[data]\ndir = "{self.directory}/data"\nwal-dir = "{self.directory}/wal"']
-        settings += [f'[http]\nbind-address = "127.0.0.1:{self.port}"\n[monitor]\nstore-enabled = false']
+        settings += [f'[data]\ndir = "{self.directory}/data"\nwal-dir = "{self.directory}/wal"', *data_settings]
+        settings += [f'[http]\nbind-address = "127.0.0.1:{self.port}"\nlog-enabled = false']
+        settings += ["[monitor]\nstore-enabled = false", f'[coordinator]\nwrite-timeout = "{PATIENCE_S:.0f}s"']
         (self.directory / "influxdb.conf").write_text("\n".join(settings))
 
     def _command(self) -> list[object]:
