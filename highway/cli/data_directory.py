@@ -1,7 +1,6 @@
 """What the commands for data directories share: checks, findings as text and JSON, and ranges of a log."""
 
 import os
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,10 +17,10 @@ from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
 from highway.mqtt.topics import matches
 from highway.readings.selection import Selection
-from highway.record_fields import OFFSET, TOPIC
+from highway.record_fields import TOPIC
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
 from highway.storage.checking.findings import Finding, Verification
-from highway.storage.checking.stored_records import iterate_batches, iterate_records, offset_at, offset_of_last
+from highway.storage.checking.stored_records import iterate_batches, iterate_records
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.segment.records import Columns, Record
@@ -151,38 +150,6 @@ def topic_test(topic_filter: str | None) -> Callable[[Record], bool]:
 def topic_names(topic_filter: str | None) -> frozenset[bytes]:
     """Return the filter in the form with which a read skips other topics; empty for all topics."""
     return frozenset() if topic_filter is None else frozenset([topic_filter.encode()])
-
-
-def offset_of(log: RecoveredLog, position: From) -> int:
-    """Return the offset of `position`, counting records of all topics."""
-    match position.kind:
-        case FromKind.EARLIEST:
-            return log.state.log_start
-        case FromKind.LATEST:
-            return log.end
-        case FromKind.OFFSET:
-            return position.value
-        case FromKind.LAST:
-            return offset_of_last(log, position.value)
-        case FromKind.TIME:
-            return offset_at(log, position.value)
-
-
-def first_offset(log: RecoveredLog, position: From, topic_filter: str | None, end: int | None) -> int:
-    """Return the offset to start at. For the last n records, only those below `end` that match the filter count."""
-    if position.kind is not FromKind.LAST or topic_filter is None:
-        return offset_of(log, position)
-    wanted = topic_test(topic_filter)
-    records = iterate_records(log, 0, end, lambda _: None, topic_names(topic_filter))
-    offsets = (record[OFFSET] for record in records if wanted(record))
-    last = deque(offsets, maxlen=position.value)
-    return last[0] if last else log.end
-
-
-def offsets_between(log: RecoveredLog, start: From, until: From, topic_filter: str | None) -> range:
-    """Return the offsets that a log has between two positions."""
-    end = min(offset_of(log, until), log.end)
-    return range(min(max(first_offset(log, start, topic_filter, end), log.state.log_start), end), end)
 
 
 def warn_of_missing_offsets(ends: Iterable[int], start: From, until: From) -> None:

@@ -19,7 +19,6 @@ from highway.cli.cluster_copy import readable_directory
 from highway.cli.config_search import broker_options
 from highway.cli.data_directory import (
     choose_log,
-    offsets_between,
     refuse_history,
     selected_messages,
     view_of,
@@ -29,6 +28,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import log_or_topic_argument
 from highway.cli.output import json_option, print_object, progress, remark, wants_json
 from highway.cli.positions import POSITION, parse_position
+from highway.cli.query_logs import DirectoryLog, offsets_between
 from highway.cli.terminal import say, shown_data
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
@@ -252,10 +252,10 @@ def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, 
     """Return the range of a new export. It doesn't include records that arrive while it runs."""
     first, last = parse_position(start), parse_position("latest" if until is None else until)
     warn_of_missing_offsets([log.end], first, last)
-    committed = search = offsets_between(log, first, last, topic)
+    committed = search = offsets_between(DirectoryLog(log), first, last, topic)
     period = Period.between(first, last)
     if period != Period() and first.kind is not FromKind.LAST:  # the last n records are counted from the end
-        search = offsets_between(log, *searched(first, last, time_field), topic)
+        search = offsets_between(DirectoryLog(log), *searched(first, last, time_field), topic)
     return Progress(
         committed.start,
         committed.stop,

@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.history_logs import history_log_of
 from highway.callbacks import batch_at, result_of
 from highway.cli.data_directory import topic_names, topic_test
@@ -80,29 +79,14 @@ class _ClusterLog:
         self.end = log.high_watermark
         self.wall_ms: Callable[[int], int] = engine.time.wall_ms
 
-    def offsets_between(self, start: From, until: From, topic_filter: str | None) -> range:
-        end = min(self._offset_of(until, None, self.end), self.end)
-        first = self._offset_of(start, topic_filter, self.end if topic_filter is None else end)
-        return range(min(max(first, self.extent.start), end), end)
+    def offset_at(self, time_ms: int) -> int:
+        offset: int = _wait_for(result_of(partial(self._log.offset_at, time_ms)), self._loop)
+        return offset
 
-    def _offset_of(self, position: From, topic_filter: str | None, end: int) -> int:
-        match position.kind:
-            case FromKind.EARLIEST:
-                return self.extent.start
-            case FromKind.LATEST:
-                return self.end
-            case FromKind.OFFSET:
-                return position.value
-            case FromKind.LAST:
-                return self._first_of_last(position.value, topic_filter, end)
-            case FromKind.TIME:
-                offset: int = _wait_for(result_of(partial(self._log.offset_at, position.value)), self._loop)
-                return offset
-
-    def _first_of_last(self, count: int, topic_filter: str | None, end: int) -> int:
-        """Return the offset of the first of the last `count` matching records below `end`."""
+    def first_of_last(self, count: int, topic_filter: str | None, until: int) -> int:
         is_wanted = topic_test(topic_filter)
-        first, width = end, count
+        first = end = until
+        width = count
         while count and end > self.extent.start:
             window = range(max(end - width, self.extent.start), end)
             last: deque[int] = deque(maxlen=count)

@@ -1,16 +1,19 @@
 """What a query needs of a log, and that for a data directory. `query_cluster` has it for a cluster."""
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, Protocol, TypeAlias
 
-from highway.broker.extensions.replay_requests import From
-from highway.cli.data_directory import offsets_between, selected_messages
+from highway.broker.extensions.replay_requests import From, FromKind
+from highway.cli.data_directory import selected_messages, topic_names, topic_test
 from highway.descriptions import Description
 from highway.history.stored import stored_mark
 from highway.readings.coverage import Extent
 from highway.readings.marks import Mark
 from highway.readings.selection import Selection
+from highway.record_fields import OFFSET
 from highway.storage import Columns
+from highway.storage.checking.stored_records import iterate_records, offset_at, offset_of_last
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 
@@ -25,14 +28,38 @@ class QueriedLog(Protocol):
     end: int
     wall_ms: Callable[[int], int]  # returns the time of the wall clock for a commit time
 
-    def offsets_between(self, start: From, until: From, topic_filter: str | None) -> range:
-        """Return the offsets between two positions. For the last n records, only those that match the filter count."""
+    def offset_at(self, time_ms: int) -> int:
+        """Return the offset of the first record that was stored at a Unix time or later."""
+
+    def first_of_last(self, count: int, topic_filter: str | None, until: int) -> int:
+        """Return where the last `count` matching records below `until` begin. Without a filter, `until` is `end`."""
 
     def select(self, selection: Selection, faults: Faults) -> Iterator[Columns]:
         """Yield the selected readings, a batch at a time. Add to `faults` what is missing."""
 
     def last_mark(self, faults: Faults) -> Mark | None:
         """Return the last mark of a history log."""
+
+
+def offsets_between(log: QueriedLog, start: From, until: From, topic_filter: str | None) -> range:
+    """Return the offsets between two positions. For the last n records, only those that match the filter count."""
+    end = min(_offset_of(log, until, None, log.end), log.end)
+    first = _offset_of(log, start, topic_filter, log.end if topic_filter is None else end)
+    return range(min(max(first, log.extent.start), end), end)
+
+
+def _offset_of(log: QueriedLog, position: From, topic_filter: str | None, end: int) -> int:
+    match position.kind:
+        case FromKind.EARLIEST:
+            return log.extent.start
+        case FromKind.LATEST:
+            return log.end
+        case FromKind.OFFSET:
+            return position.value
+        case FromKind.LAST:
+            return log.first_of_last(position.value, topic_filter, end)
+        case FromKind.TIME:
+            return log.offset_at(position.value)
 
 
 class QueriedLogs(NamedTuple):
@@ -52,8 +79,15 @@ class DirectoryLog:
         self.end = log.end
         self.wall_ms: Callable[[int], int] = log.calendar.wall_ms
 
-    def offsets_between(self, start: From, until: From, topic_filter: str | None) -> range:
-        return offsets_between(self._log, start, until, topic_filter)
+    def offset_at(self, time_ms: int) -> int:
+        return offset_at(self._log, time_ms)
+
+    def first_of_last(self, count: int, topic_filter: str | None, until: int) -> int:
+        if topic_filter is None:
+            return offset_of_last(self._log, count)
+        records = iterate_records(self._log, 0, until, lambda _: None, topic_names(topic_filter))
+        last = deque((record[OFFSET] for record in filter(topic_test(topic_filter), records)), maxlen=count)
+        return last[0] if last else until
 
     def select(self, selection: Selection, faults: Faults) -> Iterator[Columns]:
         return selected_messages(self._log, selection, lambda lost: self._note(lost, faults))

@@ -15,7 +15,7 @@ from highway.broker.history_logs import history_log_of, is_history_log, message_
 from highway.cli.cluster_copy import cluster_of
 from highway.cli.data_directory import check_logs, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
-from highway.cli.query_logs import DirectoryLog, Faults, QueriedLog, QueriedLogs
+from highway.cli.query_logs import DirectoryLog, Faults, QueriedLog, QueriedLogs, offsets_between
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
 from highway.mqtt.topics import has_wildcard
@@ -65,7 +65,7 @@ class _Log:
         self._topic = request.topic
         self._period = Period.between(request.start, request.until)
         start, until = searched(request.start, request.until, self.description.time_field)
-        self._offsets = log.offsets_between(start, until, request.topic)
+        self._offsets = offsets_between(log, start, until, request.topic)
         self._coverage, self._first_block = Coverage(), 0
         # The offsets of the spans that have no reading of the period: in the log of messages, and in the history log.
         self._other_messages: list[tuple[int, int]] = []
@@ -76,7 +76,7 @@ class _Log:
         if history is not None and self._uses_history:
             self._coverage = coverage_of(history.last_mark(faults), log.extent, history.extent, entry, log.wall_ms)
             # A block is stored after its messages, so an earlier one has no readings of the period.
-            self._first_block = history.offsets_between(start, From(FromKind.LATEST), None).start
+            self._first_block = offsets_between(history, start, From(FromKind.LATEST), None).start
             # One topic has about as many blocks as there are marks, so for it the marks would save nothing.
             if self._period != Period() and has_wildcard((self._topic or "#").encode()):
                 self._find_other_spans(history)
