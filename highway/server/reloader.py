@@ -64,6 +64,7 @@ logger = logging.getLogger("highway.server")
 # Log lines about one reload. Thousands of changed entries would block the event loop.
 MAX_LOGGED_CHANGES = 100
 CLUSTER_INTERVAL_S = 0.5  # how often a node asks for the topic entries of its cluster
+STORED_S = 5.0  # how long a reload waits for the storage; the outage of a cluster may last for hours
 
 _LAST_GOOD_HEADER = """\
 # Written by Highway: the configuration in force, with all defaults and environment variables filled in.
@@ -208,8 +209,9 @@ class Reloader:
 
     async def record_run(self) -> None:
         """Wait until commands and the next start can see which settings are in force."""
-        with suppress(StorageError):  # the engine reports it
-            await result_of(partial(self.broker.core.storage.after, SAFE))  # the descriptions
+        with suppress(StorageError, TimeoutError):  # the engine reports a fault or an outage
+            async with asyncio.timeout(STORED_S):
+                await result_of(partial(self.broker.core.storage.after, SAFE))  # the descriptions
         await asyncio.to_thread(record_run, self.settings, self.source)
 
     async def _apply(self, settings: Settings, decisions: dict[str, Decision]) -> None:
