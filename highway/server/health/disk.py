@@ -39,7 +39,7 @@ class Disk:
             return  # the logs can't grow, which is no reason for an all-clear
         stored = sum(totals.stored_bytes for totals in self.totals.values())
         histories = (storage.logs.get(history_log_of(name)) for name in self.totals)
-        stored += sum(history.stored_bytes for history in histories if history is not None)
+        stored += sum(history.totals().stored_bytes for history in histories if history is not None)
         self._trend.append((self._core.clock.monotonic(), stored))
 
     @property
