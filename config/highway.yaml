@@ -114,8 +114,8 @@ limits:
   # Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows the
   # reconnect loop caused by a duplicate client id.
   reconnect_rate: 300/m
-  # Maximum packet size, which limits the message size (payload size). A client that sends a larger packet is
-  # disconnected.
+  # Maximum packet size, which limits the message size (payload size, mosquitto's `message_size_limit`). A client that
+  # sends a larger packet is disconnected.
   max_packet: 1MiB
   # Maximum length of a topic name or filter, in UTF-8 bytes.
   max_topic_bytes: 65535B
@@ -125,7 +125,7 @@ limits:
   publish_rate: unlimited
   # Rate limit for the bytes that one client sends, for example `1MiB/s`. A faster client is throttled.
   publish_bytes: unlimited
-  # Rate limit for the new topics that one client publishes on. A faster client is throttled.
+  # Rate limit for one client's messages on previously unused topics. A faster client is throttled.
   new_topics: 200000/m
   # Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads them
   # as negative numbers.
@@ -143,9 +143,9 @@ limits:
   # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared subscriptions
   # and HTTP clients (per IP address). Live messages are exempt.
   catchup_bytes: unlimited
-  # Size of each subscriber's buffer for retained messages, `$fetch` replies and `$SYS` messages. The limit applies to
-  # both unsent and unacknowledged messages. A slow client uses at most four times this amount of memory, plus one
-  # large message.
+  # Size of each subscriber's buffer for unsent or unacknowledged retained messages, `$fetch` replies and `$SYS`
+  # messages. Other messages wait in their logs. A slow client uses at most four times this size, plus one large
+  # message.
   write_buffer: 256KiB
   # How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching.
   max_read_delay: 2ms
@@ -168,12 +168,13 @@ limits:
   # Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
   # retained.
   max_retained: 250000
-  # Maximum total size of retained messages, including topics and properties. Retained messages are kept in memory
-  # twice, and are written to checkpoints. A message that would exceed the limit is stored and delivered, but not
-  # retained. The topic's previous retained message is deleted in that case.
+  # Maximum total size of retained messages, including topics and properties. The broker keeps two copies in memory,
+  # and one in its checkpoints. If a message would exceed the limit, the broker stores and delivers it without
+  # retaining it, and deletes the topic's previous retained message.
   max_retained_bytes: 128MiB
-  # Memory quota that all clients share for large Last Wills, subscriptions and similar state. One user may use at
-  # most half of the quota. Partially received packets have a separate quota of equal size.
+  # Memory quota that all clients share for unusually large session state, such as hundreds of subscriptions or a
+  # large Last Will. One user may use at most half of the quota. Partially received packets have a separate quota of
+  # equal size.
   max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it

@@ -167,7 +167,8 @@ class BridgeTlsSection(Section):
     """Connect with TLS. The PEM files are read again at every connect."""
 
     cafile: FilePath | None = None
-    """CA certificates for verifying the remote broker. Default: the system's CAs."""
+    """CA certificates for verifying the remote broker. Default: the system's CAs. Verification can't be disabled
+    (mosquitto's `bridge_insecure`)."""
     certfile: FilePath | None = None
     """Client certificate of this bridge."""
     keyfile: FilePath | None = None
@@ -215,9 +216,9 @@ class BridgeSection(Section):
     keepalive: Annotated[int, duration("1s", "12h")] = 60_000
     """Ping interval on an idle connection."""
     start: Literal["stored", "earliest", "latest"] = "stored"
-    """Where forwarding starts. With `stored` or `earliest`, the bridge resumes where it stopped. With `latest`, the
-    bridge skips its backlog at every connect. A new bridge or filter forwards previously stored messages only with
-    `earliest`."""
+    """Where outgoing forwarding starts. A new bridge or filter starts with new messages (`stored`) or the oldest
+    message (`earliest`), and resumes where it stopped after an outage. With `latest`, the bridge skips its backlog at
+    every connect."""
     clean_session: bool = False
     """If true, the remote broker queues nothing for the bridge during an outage. After reconnecting, the bridge
     receives only retained and new messages. No counter reports the missed messages."""
@@ -237,10 +238,10 @@ class BridgeSection(Section):
     backoff: Backoff = (1000, 300_000)
     """Initial and maximum delay before reconnecting, or retrying a rejected topic."""
     connect_timeout: Annotated[int, duration("100ms", "1h")] = 10_000
-    """Timeout for each connection step: TCP, TLS and login. The timeout doubles whenever it expires."""
+    """Timeout for each connection step: TCP, TLS and login. Each expiry doubles the timeout, up to a limit."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """How long to wait for a response while no data is transferred. After this time, the bridge reconnects and doubles
-    the timeout."""
+    """If the bridge awaits a response and the connection is idle for this long, the bridge reconnects and doubles the
+    timeout."""
     on_refused: Literal["skip", "stop"] = "skip"
     """What happens to a permanently rejected message. `skip` keeps the message as a dead letter for
     `highway bridge retry`. `stop` stops the bridge."""
@@ -254,8 +255,8 @@ class BridgeSection(Section):
     state_topic: _StateTopic | None = None
     """Topic for the connection state on the remote broker, for brokers that refuse `$SYS` topics."""
     local_state_topic: _StateTopic | None = None
-    """Topic for the connection state on this broker. If this key is set, the bridge publishes its state with QoS 1 on
-    both brokers. The bridge doesn't forward this topic."""
+    """Topic for the connection state on this broker, which the bridge never forwards. With this key, both brokers get
+    the state with QoS 1, so offline subscribers receive it later."""
 
     def rules(self) -> list[TopicRule]:
         """Return the rules of all topics. The first one that matches a topic decides."""

@@ -84,8 +84,8 @@ class FieldSection(Section):
     """A named payload value, for use in queries, charts, exports and sinks."""
 
     path: Annotated[PayloadField | list[PayloadField], WrapValidator(_check_paths)] | None = None
-    """Location of the value in the payload, such as `gps.lat`. In a list such as `[temperature, t]`, the first path
-    with a non-null value is used. Default: the field's name."""
+    """Location of the value in the payload, such as `gps.lat`. If you list alternatives, such as `[temperature, t]`,
+    the first non-null value is used. Default: the field's name."""
     type: ValueType = "float"
     """Data type. Values that can't be converted are left empty."""
     unit: str | None = Field(None, min_length=1, max_length=32)
@@ -144,8 +144,8 @@ class DescriptionKeys(Section):
     """Payload fields, as a list of names or a mapping of names to settings. Charts default to the first numeric
     field."""
     time_field: PayloadField | None = None
-    """Payload field with the reading's timestamp. Default: the time when the message was first stored. If a command,
-    sink or HTTP request specifies another time field, `time_format` is ignored."""
+    """Payload field with the reading's timestamp. Default: the time when the message was first stored. Commands, sinks
+    and HTTP requests can choose another field, whose format is detected automatically."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
     """Format of `time_field`: `s`, `ms`, `us` or `ns` for Unix time (epoch), `iso8601`, or a pattern such as
     `%d.%m.%Y %H:%M:%S`. By default, Unix time and ISO 8601 are detected automatically."""

@@ -71,7 +71,7 @@ class TlsSection(Section):
     certfile: FilePath
     """Server certificate, followed by the intermediate certificates."""
     keyfile: FilePath | None = None
-    """Private key, if not included in `certfile`."""
+    """Private key without a passphrase, if not included in `certfile`."""
     cafile: FilePath | None = None
     """CA certificates for verifying clients. If you remove a CA, a reload disconnects its clients."""
     require_certificate: bool = False
@@ -104,11 +104,10 @@ class ListenerAuthSection(Section):
     """Authentication for this listener, overriding the same keys in `auth`."""
 
     anonymous: bool = False
-    """Whether clients may connect without a user name."""
+    """Whether clients may connect without a user name. This section doesn't inherit `auth.anonymous`."""
     password_file: str | None = Field(None, min_length=1)
-    """Password file for this listener. Default: `auth.password_file`. A name that appears in several password files
-    identifies a single user. Users created through the HTTP API can log in only on listeners that use the default
-    file."""
+    """Password file for this listener. Default: `auth.password_file`. The same name in two files is the same user.
+    Users created through the HTTP API can log in only on listeners that use the default file."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
@@ -146,10 +145,10 @@ def _socket_path(path: str, info: ValidationInfo) -> str:
 
 
 class ListenerSection(Section):
-    """An address that clients connect to."""
+    """An address that clients connect to. QUIC is not supported. TCP_NODELAY is always on."""
 
     bind: Host = "127.0.0.1"
-    """IPv4 address, IPv6 address or host name to listen on."""
+    """IP address or host name to listen on. For all interfaces, use `0.0.0.0` (IPv4) or `"::"` (IPv6 only)."""
     port: int = Field(1883, ge=0, le=65_535)
     """TCP port. With 0, the broker picks and prints a free port."""
     socket: Annotated[str, Field(min_length=1), AfterValidator(_socket_path)] | None = None
@@ -163,14 +162,15 @@ class ListenerSection(Section):
     )
     """URL path for MQTT over WebSocket, which replaces plain MQTT on this listener. `any` accepts every path."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
-    """Origins of the web pages that may connect over WebSocket. By default, every origin is allowed, unless the
-    listener accepts anonymous clients or client certificates."""
+    """Origins of the web pages that may connect over WebSocket. By default, listeners that accept anonymous clients or
+    client certificates refuse cross-origin pages, and other listeners allow every origin."""
     use_username_as_clientid: bool = False
     """Use the user name as the client id, so that users can't take over each other's sessions. Clients without a user
     name are refused."""
     max_inflight: int | None = Field(None, ge=1, le=65_535)
     """Overrides `limits.max_inflight` on this listener, except for bridges and clients that set a Receive Maximum. Use
-    20 for microcontrollers. Programs that acknowledge in larger batches need a separate listener."""
+    20 for microcontrollers. A client that acknowledges only in batches above this limit stalls, and needs a separate
+    listener."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 
@@ -213,9 +213,11 @@ class HttpSection(Section):
     port: int = Field(8080, ge=0, le=65_535)
     """TCP port. With 0, the broker picks and prints a free port."""
     token: SecretFileSection | None = None
-    """API token, sent as `Authorization: Bearer TOKEN`. A token is required unless `bind` is a loopback address."""
+    """API token of at least 16 characters, sent as `Authorization: Bearer TOKEN`. A token is required unless `bind` is
+    a loopback address."""
     read_token: SecretFileSection | None = None
-    """Token for read-only access to everything, including messages. Use this token for Grafana and Prometheus."""
+    """Read-only token for Grafana or Prometheus, which can read everything, including messages. This key requires
+    `token`."""
 
 
 _Right = Literal["publish", "subscribe", "replay", "fetch"]
@@ -275,8 +277,7 @@ class AclRuleSection(Section):
     """Topic filter, in which `%c` stands for the client id and `%u` for the user name. `$#` matches all topics that
     begin with `$`."""
     user: UserOrList = None
-    """Restricts the rule to a user or a list of users. In a list, `probe-*` matches all names that begin with
-    `probe-`."""
+    """Restricts the rule to a user or a list of users. A trailing wildcard works only in a list, as in `[probe-*]`."""
     client: str | None = Field(None, min_length=1)
     """Restricts the rule to this client id."""
     listener: str | None = Field(None, min_length=1)
@@ -295,13 +296,13 @@ class AuthSection(Section):
     """Authentication and authorisation of MQTT clients."""
 
     anonymous: bool = False
-    """Whether clients may connect without a user name. A configuration without an `auth` section allows anonymous
-    clients, as does the file from `highway config init`."""
+    """Whether clients may connect without a user name. The default is `true` if the whole `auth` section is missing.
+    `highway config init` writes `true`."""
     password_file: str | None = Field(None, min_length=1)
     """File of user names and password hashes, from mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth
-    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). A client that sends a user name must send the matching
-    password. Without a password file, user names are unverified, and clients log in as anonymous. Access rules use
-    unverified names only if the broker has no passwords, client certificates or plugins."""
+    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). bcrypt is not supported. A client that sends a non-empty
+    user name must send the matching password. A client is anonymous unless a password, certificate or plugin verifies
+    its user name. On a broker with no authentication at all, access rules trust any user name."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Dotted class names of amqtt plugins, with their options. Plugins are called in the listed order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000
@@ -345,8 +346,8 @@ class LimitsSection(Section):
     """Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows
     the reconnect loop caused by a duplicate client id."""
     max_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_packet_bytes
-    """Maximum packet size, which limits the message size (payload size). A client that sends a larger packet is
-    disconnected."""
+    """Maximum packet size, which limits the message size (payload size, mosquitto's `message_size_limit`). A client
+    that sends a larger packet is disconnected."""
     max_topic_bytes: Annotated[int, size("1B", "65535B")] = _BROKER.max_topic_bytes
     """Maximum length of a topic name or filter, in UTF-8 bytes."""
     max_topic_levels: int = Field(_BROKER.max_topic_levels, ge=1, le=MAX_LEVELS)
@@ -356,7 +357,7 @@ class LimitsSection(Section):
     publish_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.publish_bytes
     """Rate limit for the bytes that one client sends, for example `1MiB/s`. A faster client is throttled."""
     new_topics: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.new_topics
-    """Rate limit for the new topics that one client publishes on. A faster client is throttled."""
+    """Rate limit for one client's messages on previously unused topics. A faster client is throttled."""
     receive_maximum: int = Field(_BROKER.receive_maximum, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads
     them as negative numbers."""
@@ -374,9 +375,9 @@ class LimitsSection(Section):
     """Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared
     subscriptions and HTTP clients (per IP address). Live messages are exempt."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
-    """Size of each subscriber's buffer for retained messages, `$fetch` replies and `$SYS` messages. The limit applies
-    to both unsent and unacknowledged messages. A slow client uses at most four times this amount of memory, plus one
-    large message."""
+    """Size of each subscriber's buffer for unsent or unacknowledged retained messages, `$fetch` replies and `$SYS`
+    messages. Other messages wait in their logs. A slow client uses at most four times this size, plus one large
+    message."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching."""
     max_subscriptions: int = Field(_BROKER.max_subscriptions, ge=1, le=1_000_000)
@@ -399,16 +400,17 @@ class LimitsSection(Section):
     """Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
     retained."""
     max_retained_bytes: Annotated[int, size("0B", "64GiB")] = _BROKER.max_retained_bytes
-    """Maximum total size of retained messages, including topics and properties. Retained messages are kept in memory
-    twice, and are written to checkpoints. A message that would exceed the limit is stored and delivered, but not
-    retained. The topic's previous retained message is deleted in that case."""
+    """Maximum total size of retained messages, including topics and properties. The broker keeps two copies in memory,
+    and one in its checkpoints. If a message would exceed the limit, the broker stores and delivers it without retaining
+    it, and deletes the topic's previous retained message."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
-    """Memory quota that all clients share for large Last Wills, subscriptions and similar state. One user may use at
-    most half of the quota. Partially received packets have a separate quota of equal size."""
+    """Memory quota that all clients share for unusually large session state, such as hundreds of subscriptions or a
+    large Last Will. One user may use at most half of the quota. Partially received packets have a separate quota of
+    equal size."""
 
 
 class LoggingSection(Section):
-    """Diagnostic output, written to standard error. The broker has no log file or syslog option."""
+    """Diagnostic output, written to standard error. The broker has no log file, log rotation or syslog option."""
 
     format: Literal["text", "json"] = "text"
     """Log format."""
@@ -433,40 +435,41 @@ class LogKeys(Section):
     """Delay between storing a message and delivering it to subscribers. Changing an existing log's delay requires a
     restart."""
     retention: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _LOG.retention_ms
-    """Messages older than this are deleted, a whole segment at a time."""
+    """Messages older than this are deleted, a whole segment at a time. `unlimited` keeps messages forever."""
     retention_bytes: Annotated[int | None, size("64KiB", "1024TiB", unlimited=True)] = _LOG.retention_bytes
     """Maximum disk space for the log, enforced by deleting the oldest segments. A log can exceed the limit by one
     segment, so a small limit needs a small `segment_bytes`."""
     segment_bytes: Annotated[int, size("64KiB", "4GiB")] = _LOG.segment_bytes
-    """Size at which a segment file is closed (sealed). Retention deletes only sealed segments."""
+    """Size at which a segment file is closed (sealed). Segments are also sealed by age, at least daily. Retention
+    deletes only sealed segments."""
     flush_interval: Annotated[int, duration("1ms", "1m")] = _LOG.flush_interval_ms
     """How long an acknowledged `FAST` message may exist only in memory."""
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
     """Buffered messages are written to a segment when they reach this size."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also applies
-    to subscribers' QoS 1 acknowledgements and to Last Wills on the log's topics."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also delays
+    syncing the log's subscriber positions and Last Wills."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
-    """Amount of unsynced `FAST` or `BALANCED` data that triggers an early sync."""
+    """Amount of unsynced data that triggers an early sync. The smallest setting applies to all logs."""
     compression: Literal["zstd", "none"] = _LOG.compression
     """Compression of segment files."""
     compression_level: int = Field(_LOG.compression_level, ge=1, le=22)
     """zstd level, 1 to 22. Level 1 is recommended for sensor readings."""
     verify: Literal["cache", "direct", "off"] = _LOG.verify
     """How the broker reads `SAFE` messages back to verify a write. `cache` detects memory and encoding errors, but not
-    disk faults. `direct` bypasses the page cache."""
+    disk faults. `direct` bypasses the page cache. The strictest setting among `SAFE` logs applies."""
     on_corruption: Literal["gap", "refuse"] = _LOG.on_corruption
     """`gap` skips damaged messages and reports their offsets. `refuse` makes a damaged log unavailable until you
     restore or repair it."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
-    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic, by
-    default with unlimited retention. Compaction deletes an empty message (a tombstone) after one day."""
+    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic, and
+    ignores the retention limits in `defaults`. Compaction deletes an empty message (a tombstone) after one day."""
     per_topic: bool = _LOG.per_topic
     """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
     broker removes a topic's log once retention has emptied it."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. To choose a
-    log for the excess topics, add a second entry with the same filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry, which may
+    repeat this entry's filter."""
 
 
 def _check_logged(text: str) -> str:
@@ -502,7 +505,7 @@ class TopicSection(DescriptionKeys, LogKeys):
 
 
 class StorageSection(Section):
-    """Where messages are stored. The NATS keys apply only to `jetstream`. Sizes and intervals apply only to `embedded`."""
+    """Where messages are stored. The keys from `servers` to `credentials` apply to `jetstream`, and later keys to `embedded`."""
 
     engine: Literal["embedded", "jetstream"] = _STORAGE.engine
     """`embedded` stores messages in the data directory. `jetstream` stores messages on NATS servers, and needs the pip
@@ -525,8 +528,8 @@ class StorageSection(Section):
     journal_file_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.journal_file_bytes
     """Size of each file of the journal (write-ahead log)."""
     checkpoint_interval: Annotated[int, duration("100ms", "1h")] = _STORAGE.checkpoint_interval_ms
-    """Time between checkpoints. If the interval is at least `5s` and less than 1 MiB of data is new, the broker
-    postpones the checkpoint for up to a minute."""
+    """Time between checkpoints, the saved states from which crash recovery starts. With `5s` or more, the broker waits
+    up to a minute for 1 MiB of new data."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
     """Amount of new journal data that triggers a checkpoint. Crash recovery may replay about twice this amount."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
@@ -535,8 +538,8 @@ class StorageSection(Section):
     """Maximum size of the journal's write queue. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
     """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
-    topic entry that uses the most space. Readings kept by `history` are deleted only if they occupy over 75% of the
-    limit."""
+    topic entry that uses the most space. This limit spares compacted logs, and spares `history` readings until they
+    occupy 75% of the quota."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate
@@ -559,13 +562,14 @@ class ConfigFile(Section):
     data_dir: str = Field("highway-data", min_length=1)
     """The data directory, relative to the configuration file."""
     memory_budget: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.memory_budget
-    """Memory for buffering the newest messages of all logs. Publishers are throttled while this buffer is full."""
+    """Memory for buffering the newest messages of all logs (`embedded` storage only). Publishers are throttled while
+    this buffer is full."""
     listeners: dict[Annotated[str, Field(pattern=NAME_PATTERN)], ListenerSection] = Field(
         default_factory=lambda: {"local": ListenerSection()}, min_length=1
     )
     """Named listeners for MQTT clients."""
     insecure: bool = False
-    """Allow anonymous MQTT clients from other machines."""
+    """Allow `anonymous: true` on listeners that other machines can reach without a client certificate."""
     http: HttpSection | None = None
     """Serve the dashboard and the HTTP API over TCP. Without this key, the broker opens no HTTP port."""
     logging: LoggingSection = Field(default_factory=LoggingSection)

@@ -68,8 +68,8 @@ class ColumnSection(Section):
     field: PayloadField | None = None
     """A field name from the topic entry, or a payload path such as `gps.lat`. Default: the column's name."""
     required: bool = False
-    """Treat a message without this value as a dead letter, instead of leaving the column empty. Parquet sinks skip the
-    message permanently."""
+    """Treat a message with a missing or unconvertible value as a dead letter, instead of leaving the column empty.
+    Parquet sinks keep no dead letters, and skip the message."""
 
     @property
     def kind(self) -> str:
@@ -176,8 +176,8 @@ class SinkSection(Section):
     """Whether to write the whole payload. Default: true unless the sink defines columns."""
     start: Literal["earliest", "latest"] = "earliest"
     """Whether a new sink starts with the oldest stored message or with new messages. `notify` and `unpack` sinks
-    default to `latest`. The setting also applies to topic filters that you add later. However, if the sink already
-    reads the added filter's log, the sink does not go back to older messages."""
+    default to `latest`. The setting also applies to topic filters that you add later, but a sink never rewinds a log
+    that it already reads."""
     backoff: Backoff = (1000, 60_000)
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
