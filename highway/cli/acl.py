@@ -40,8 +40,8 @@ def acl() -> None:
 def test(user: str, action: str, topic: str, config_file: Path | None, client: str | None, listener: str | None) -> int:
     """Print whether USER may do ACTION on TOPIC, and the file and line of the rule that decides.
 
-    USER "" stands for a client without a user name. A TOPIC with + or # is a topic filter, which a single rule must
-    allow entirely. Plugins are not consulted. Exit code 6 when access is denied.
+    USER "" stands for a client without a user name. If TOPIC contains + or #, a single rule must allow all matching
+    topics. Plugins are not consulted. Exit code 6 when access is denied.
     """
     check_topic_filter(topic)
     source = find_configuration(config_file)
@@ -84,8 +84,8 @@ def _listener_of(settings: Settings, name: str | None) -> str:
 def import_(file: Path) -> None:
     """Convert the mosquitto ACL file FILE to an `auth:` section for Highway.
 
-    The rules are printed in the order in which mosquitto applies them. Lines that become more restrictive are reported.
-    If a line is invalid, no rules are printed, and the exit code is 2.
+    The rules are printed in the order in which mosquitto applies them. The command reports each line that grants less
+    access in Highway than in mosquitto. If a line is invalid, no rules are printed, and the exit code is 2.
     """
     converted = convert_acl(read_text(file, _MAX_ACL_BYTES, errors="replace"))
     if converted.errors:

@@ -73,10 +73,11 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
     """Back up a data directory to DEST, even while the broker is running.
 
     The backup contains every message that was acknowledged before the backup started. The command succeeds only if it
-    has copied all files of one checkpoint, and no log has missing offsets.
+    has copied a consistent set of files, and no log has missing offsets.
 
-    On the same file system, sealed segments are hard links and take no extra space. On another file system, or with
-    --copy, the segments are copied. MANIFEST.json is written last, and lists every file with its size and checksum.
+    On the same file system, finished segment files are hard links and take no extra space. On another file system, or
+    with --copy, the segments are copied. MANIFEST.json is written last, and lists every file with its size and
+    checksum.
 
     For a node of a cluster, the backup has the messages and sessions of the whole cluster.
 
@@ -100,9 +101,9 @@ def rotate(folder: Path, data_dir: Path, keep: int, *, copy_all: bool) -> int:
     """Create a timestamped backup in FOLDER, and delete the oldest backups there.
 
     Each backup is created as by `highway backup create`. If disk space is short, older backups are deleted first,
-    provided that deleting them frees enough space. The newest complete backup and the newest intact one are always
-    kept, regardless of --keep. Anything else in FOLDER, including other brokers' backups, is left alone. The systemd
-    timer runs this command.
+    provided that deleting them frees enough space. Regardless of --keep, the command never deletes the newest finished
+    backup, or the newest backup that passes verification. Anything else in FOLDER, including other brokers' backups, is
+    left alone. The systemd timer runs this command.
 
     Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied).
     """

@@ -115,7 +115,7 @@ def retry(name: str, data_dir: Path) -> None:
 @broker_options
 @json_option
 def seek(name: str, to: str, log: str | None, data_dir: Path) -> None:
-    """Move the bridge or sink NAME to FROM: back to resend messages, or forward to skip them.
+    """Move the bridge or sink NAME to another position: back to resend messages, or forward to skip them.
 
     An offset needs --log if NAME reads several logs. Highway brokers and Parquet sinks discard duplicates. PostgreSQL
     and other brokers get all the messages again.

@@ -131,9 +131,9 @@ def export(
 
     The time column is the timestamp from the payload's time field. Without a time field, the column shows when the
     gateway or broker first stored the message. --from and --until filter by this timestamp. --field defaults to the
-    topic entry's `fields`. If the entry has `readings`, each reading is a row.
+    topic entry's `fields`. If the entry splits messages with the `readings` key, each reading gets its own row.
 
-    The command only reads the data directory, so a broker may be running. Records that are still in the broker's memory
+    The command only reads the data directory, so a broker may be running. Records not yet written to the journal
     are omitted. In a cluster, the command first copies the log from the NATS servers to a temporary folder.
 
     To continue an interrupted export to a file, run the same command again. Until the export is complete, the file is

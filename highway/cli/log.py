@@ -59,7 +59,7 @@ def verify(names: tuple[str, ...], data_dir: Path, *, only_new: bool) -> int:
     """Read every byte of a data directory, and report what is damaged.
 
     For each damaged range, the command prints the file, the bytes, the log, the lost offsets, and the sessions and
-    retained messages that may be outdated. With LOG, only the segments of these logs are read.
+    retained messages that may be outdated. If you specify logs, the segments of other logs are skipped.
 
     The command only reads, so a broker may be running. An unfinished write at the end of an active file is not reported
     as damage, because the journal has the same data.
@@ -99,7 +99,7 @@ def gaps(name: str | None, data_dir: Path) -> None:
       unclean-stop  offsets skipped after a crash or restore, because they may already have been assigned
       skipped       offsets skipped when a topic moved here from another log, to keep its offsets increasing
 
-    The command reads the newest checkpoint, which the broker writes every few seconds. A broker may be running.
+    The command reads the newest checkpoint, which may be a minute old on a quiet broker. A broker may be running.
     """
     check_directory(data_dir)
     checkpoints = CheckpointSlots(DISK, data_dir).load()
@@ -180,7 +180,7 @@ def _print_repair(findings: list[Finding], left: list[Finding], verdict: str, **
 def dump(data_dir: Path, **options: Any) -> int:
     """Print the records of a log or topic, one per line: offset, time, QoS, topic and payload.
 
-    The command only reads, so a broker may be running. Records that are still in the broker's memory are omitted.
+    The command only reads, so a broker may be running. Records not yet written to the journal are omitted.
     Ranges that can't be read are reported on standard error.
 
     Exit code 5 when something couldn't be read.

@@ -44,9 +44,9 @@ def pub(
 ) -> None:
     """Publish to a topic, and exit when the broker has acknowledged everything.
 
-    Use exactly one of -m, -f, -l and -n. With QoS 1 or 2, exit code 0 means that the broker has stored every message
-    with the topic's durability. The command reports missing permissions at QoS 1 only: at QoS 0 the broker doesn't
-    answer, and the client library ignores refusals at QoS 2.
+    Use exactly one of -m, -f, -l and -n. With QoS 1, exit code 0 means that the broker has stored every message
+    with the topic's durability. With QoS 0 or 2, a refused message may go unnoticed: the broker doesn't answer at QoS
+    0, and the client library ignores refusals at QoS 2.
     """
     check_topic_name(topic)
     if [message is not None, file is not None, stdin_line, null_message].count(True) != 1:

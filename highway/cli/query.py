@@ -77,15 +77,15 @@ def query(
     """Run SQL over the stored messages, in the dialect of DuckDB.
 
     The table `readings` has a row for each reading: time (UTC), topic, payload, commit_time, log, log_offset, qos,
-    retain, and a column for each field. Fields are discovered from the topic entries, the histories, and the first and
-    last payloads. A bare number is in the column `value`. `describe readings` lists the columns, and --field adds one.
-    --topic, --from and --until are faster than WHERE.
+    retain, and a column for each field. Fields are discovered from the topic entries, the histories, and a sample of
+    the oldest and newest payloads. A bare number is in the column `value`. `describe readings` lists the columns, and
+    --field adds one. --topic, --from and --until are faster than WHERE.
 
     With `history` in a topic entry, the table also has the readings whose messages are deleted. These rows have only
     time, topic, log and their fields.
 
-    The command only reads the data directory, so a broker may be running. Messages that are still in the broker's
-    memory are omitted. In a cluster, the command reads from the NATS servers.
+    The command only reads the data directory, so a broker may be running. Messages not yet written to the journal are
+    omitted. In a cluster, the command reads from the NATS servers.
 
     Exit code 5 when something couldn't be read; the result lacks those messages.
     """

@@ -26,10 +26,10 @@ from highway.installed import installed_brokers
 def reload(data_dir: Path, *, allow_trim: bool) -> None:
     """Reload the configuration files of the running broker atomically.
 
-    The broker reads the files that it was started with, regardless of -c. If the files have errors, nothing changes. A
-    client is disconnected only if its listener was removed or its login is no longer valid. `highway config diff`
-    prints the changes without making them. `systemctl reload` runs this command. SIGHUP also triggers a reload, but
-    reports the result only in the broker's log.
+    The broker reads the files that it was started with, regardless of -c. If the files have errors, nothing changes.
+    The command lists changed settings that need a restart. A client is disconnected only if its listener was removed or
+    its login is no longer valid. `highway config diff` prints the changes without making them. `systemctl reload` runs
+    this command. SIGHUP also triggers a reload, but reports the result only in the broker's log.
 
     Without --allow-trim, the broker refuses changes that delete stored messages, such as a shorter retention. The
     option is also required to move topics from a SAFE log to a less durable log, for example by removing a topic entry.

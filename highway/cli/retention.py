@@ -31,7 +31,7 @@ def retention() -> None:
 
 @retention.command("plan")
 @click.argument("log", required=False)
-@click.option("--before", type=POSITION, help="Show what a trim up to here would delete.")
+@click.option("--before", type=POSITION, help="Show what `trim --before FROM` would delete.")
 @broker_options
 @json_option
 def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
@@ -52,10 +52,10 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
 @broker_options
 @json_option
 def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
-    """Delete the segments of LOG that end before FROM. This can't be undone.
+    """Delete the segments of LOG that end before the position FROM. This can't be undone.
 
     Without --apply, the command prints what it would delete and asks for confirmation. In a script, nothing is deleted
-    without --apply. Deleted offsets are never reused, and subscribers are notified of the gap.
+    without --apply. Deleted offsets are never reused, and subscribers can detect the gap.
 
     The readings of the deleted messages stay in the history of LOG, if it has one. To delete old history, trim the log
     _history-LOG. On a single broker, the newest history segment is kept, which covers up to 30 days of writes. A

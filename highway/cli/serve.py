@@ -23,7 +23,7 @@ from highway.log_lines import LogHandler, counted
 @click.option(
     "--allow-trim",
     is_flag=True,
-    help="Apply reduced history limits at once. In a cluster, apply topic entries even if they reduce retention.",
+    help="Allow lowered limits to delete history at once and, in a cluster, to delete stored messages.",
 )
 def serve(
     config_file: Path | None,
@@ -37,10 +37,10 @@ def serve(
 ) -> int:
     """Run the broker until SIGTERM or SIGINT.
 
-    Without a file, the broker serves MQTT on 127.0.0.1:1883 and HTTP on 127.0.0.1:8080 for all clients on this machine,
-    and stores its data in ./highway-data. `highway config show` prints all settings. If this data was last used with
-    ./highway.yaml, that file is loaded. If the data was last used with another file, the command prints that file's
-    name and exits.
+    By default, the broker serves MQTT on 127.0.0.1:1883 and HTTP on 127.0.0.1:8080 for all clients on this machine,
+    and stores its data in ./highway-data. `highway config show` prints all settings. Without -c, the broker loads
+    ./highway.yaml if the data directory was last used with that file. If the data was last used with another file, the
+    command prints that file's name and exits.
 
     The broker is ready when it prints `highway: ready` to standard error. After a disk failure, the broker exits with
     code 74.

@@ -78,7 +78,7 @@ def show(client: str, data_dir: Path) -> None:
     history     events of the client's current and earlier sessions, with the latest time of each event
     missed      offsets that were deleted or damaged before the session had read them, on any topic of the log
     unused      offsets that the broker skipped after a crash or a restore
-    skipped     messages that the client can't get
+    skipped     messages that were not delivered because they were denied, expired or too large
     unacked by  the oldest offsets that each member of a shared subscription has received but not acknowledged
     """
     found = ask(data_dir, "GET", f"sessions/{in_path(client)}")
@@ -192,7 +192,7 @@ def _position(item: dict[str, Any]) -> dict[str, str]:
 @broker_options
 @json_option
 def reset(client: str, to: str, data_dir: Path) -> None:
-    """Move the subscriptions of CLIENT to FROM. Shared subscriptions and replays are not moved.
+    """Move the subscriptions of CLIENT to another position. Shared subscriptions and replays are not moved.
 
     The broker still resends unacknowledged messages. The exit code is 3 if the offset doesn't exist, or is ambiguous
     because the session reads several logs.

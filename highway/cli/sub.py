@@ -33,7 +33,7 @@ class _TwoMeaningsOfC(click.Command):
 @click.command(cls=_TwoMeaningsOfC)
 @connection_options
 @click.option(
-    "--config", "config_file", type=click.Path(path_type=Path), help="The broker's configuration; also -c PATH."
+    "--config", "config_file", type=click.Path(path_type=Path), help="The broker's configuration (or -c PATH)."
 )
 @click.option("-t", "--topic", "filters", required=True, multiple=True, help="Topic filter; may be repeated.")
 @click.option("--from", "start", type=POSITION, help="Replay from here, then continue live.")
@@ -60,7 +60,7 @@ def sub(
 
     With --from, the stored messages come first, in order, then the live ones.
 
-    Exit code 4 when SECONDS have passed, 3 when the broker refuses FROM, 6 when it refuses a topic filter.
+    Exit code 4 after --timeout, 3 when the broker refuses the --from position, 6 when it refuses a topic filter.
     """
     if disable_clean_session and connection.client_id is None:
         raise click.UsageError("-c needs -i, because a session belongs to a client id")

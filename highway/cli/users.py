@@ -305,7 +305,7 @@ def _check_new_names(given: list[tuple[str, str]], fault_of: Callable[[str], str
     "--old-until",
     "until",
     metavar="TIME",
-    help="When these users' other secrets expire, such as now, 30d or 2027-03-01.",
+    help="When the users' previous secrets expire, such as now, 30d or 2027-03-01.",
 )
 @_place_options
 def set_(path: Path, until: str | None, *, stored: bool) -> None:

@@ -39,18 +39,19 @@ publish_repeated_total: counter, messages
 publish_sent_total: counter, messages
     PUBLISH packets that the broker wrote to clients, including resent and retained messages.
 publish_dropped_total{reason}: counter, messages
-    Dropped messages, by reason. `slow`: a slow subscriber missed a message that is not stored in any log. `too_large`:
-    the message exceeded the subscriber's packet size limit. `expired`: the message expired before delivery.
-    `member_left`: a `$share` member's session ended with a QoS 2 message unacknowledged. `unmatched`: no topic entry
-    matched. `denied`: the publisher lacked permission.
+    Dropped messages, by reason. `slow`: a slow subscriber missed a live-only message, such as a `$SYS` update.
+    `too_large`: the message exceeded the subscriber's packet size limit. `expired`: the message expired before
+    delivery. `member_left`: a `$share` member's session ended with a QoS 2 message unacknowledged. `unmatched`: the
+    topic is reserved, or was refused by `unmatched: reject`. `denied`: the publisher lacked permission.
 limited_total{limit}: counter, times
-    Refusals and throttling events, by the configuration key of the limit. `max_keep_alive`, `max_read_delay`,
-    `session_expiry`, `will_grace` and `write_buffer` are not reported.
+    Refusals and throttling events, by the configuration key of the limit. There are no series for `max_keep_alive`,
+    `max_read_delay`, `session_expiry`, `will_grace` and `write_buffer`.
 append_to_ack_seconds{durability}: histogram, seconds
-    Latency from appending a message to acknowledging it. Only the slowest message of each commit is recorded. `FAST`
-    messages are acknowledged immediately, and are not measured.
+    Latency from appending a message to acknowledging it. Only the slowest message of each journal write or sync is
+    recorded. `FAST` messages are acknowledged immediately, and are not measured.
 sync_seconds: histogram, seconds
-    Duration of each journal sync (fdatasync), including read-back verification.
+    Duration of each journal sync (fdatasync), including read-back verification. A cluster measures writes to NATS
+    instead.
 commit_records: histogram, records
     Messages per journal write. Writes that contain no messages are not counted.
 log_start_offset{log}: gauge, offset
@@ -77,20 +78,20 @@ replayed_records_total{log}: counter, records
     Records that the broker read from the log and sent to subscribers. Live messages, shared subscriptions, HTTP
     requests and fetches are not counted.
 offset_not_found_total: counter, requests
-    MQTT or HTTP fetch requests for an offset that does not exist.
+    HTTP requests and MQTT fetches for an offset that does not exist. Subscriptions are not counted.
 corrupt_records_total{log}: counter, offsets
     Damaged messages newly detected since startup.
 gap_records{log, reason}: gauge, offsets
-    Offsets that have no message, by reason. The reasons `unclean-stop` and `skipped` include offsets that were never
-    used.
+    Offsets that have no message, by reason. For `unclean-stop` and `skipped`, the value includes unused offsets, and
+    does not measure message loss.
 state_damaged: gauge, 0 or 1
     1 if the latest startup lost updates to sessions or retained messages because of corrupt data.
 gap_notices_dropped_total: counter, gaps
     Dropped notices about missing messages (`$gap`) or the end of a replay (`$end`). The broker drops a notice if 100
     notices are already queued, or if the notice is too large for the client.
 passed_over_total: counter, messages
-    Stored messages that a subscription skipped permanently, because the client lacks permission for their topics. The
-    backlog of a paused subscription is not counted.
+    Stored messages that a subscription skipped permanently, because the client lacks permission for their topics. A
+    completely denied subscription pauses instead of skipping.
 recovery_seconds: gauge, seconds
     Time taken to open the data directory at startup.
 recovered_records: gauge, records
@@ -100,7 +101,7 @@ retention_deleted_bytes_total{reason}: counter, bytes
     deletion).
 deleted_messages_total{log, reason}: counter, messages
     Messages deleted from disk. `reason` is `age`, `size`, `order` (manual deletion) or `compaction`. Damaged messages
-    and deletions by NATS servers are not counted.
+    are not counted.
 deleted_bytes_total{log, reason}: counter, bytes
     Disk space freed by deleting messages, excluding index files.
 scrubbed_bytes_total: counter, bytes
@@ -138,8 +139,8 @@ value_alarms{log, field}: gauge, alarms
 history_lag_records{log}: gauge, records
     Messages not yet copied to the time series history. Charts already include these messages.
 history_lag_seconds{log}: gauge, seconds
-    Age of the oldest message not yet copied to the history. A lag of up to one day, or half the log's retention, is
-    normal.
+    Age of the oldest message not yet copied to the history. The lag normally reaches one day or half the log's
+    retention, whichever is shorter.
 history_lost_messages_total{log}: counter, messages
     Messages that were deleted or damaged before being copied to the history. The counter survives restarts.
 history_bytes{log}: gauge, bytes
@@ -150,7 +151,7 @@ bridge_lag_seconds{bridge}: gauge, seconds
     Age of the oldest record that a bridge or sink has not sent yet, or 0 without a backlog.
 bridge_messages_total{bridge, result}: counter, messages
     Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped` (stopped by
-    `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). The result `unconverted` covers values
+    `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` is the total of values
     of the wrong type, messages with none of a sink's fields, and invalid `unpack` items. `sequence_gaps` is the number
     of gaps in Sparkplug sequence numbers.
 """
