@@ -78,7 +78,7 @@ replayed_records_total{log}: counter, records
     Records that the broker read from the log and sent to subscribers. Live messages, shared subscriptions, HTTP
     requests and fetches are not counted.
 offset_not_found_total: counter, requests
-    HTTP requests and MQTT fetches for an offset that does not exist. Subscriptions are not counted.
+    HTTP requests and MQTT fetches for an offset that does not exist. Replays are not counted.
 corrupt_records_total{log}: counter, offsets
     Damaged messages newly detected since startup.
 gap_records{log, reason}: gauge, offsets

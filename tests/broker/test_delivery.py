@@ -246,6 +246,7 @@ def test_range_and_fetch_answer_once_and_create_no_subscription(harness: BrokerH
     reader.send(packets.subscribe(1, ("$fetch/1/a", 1), ("$range/a", 0), ("$fetch/3/a", 1), ("$fetch/9/a", 0)))
     suback, *replies = reader.take()
     assert suback == (0x90, b"\0\1\0\0\x80\x80"), "offset 3 is a message of another topic, 9 is beyond the end"
+    assert harness.broker.core.counters.offset_not_found == 2
     fetched, bounds = (packets.parse_publish(first, body) for first, body in replies)
     assert (fetched.topic, fetched.payload, fetched.qos) == ("$fetch/1/a", b"1", 0)
     assert bounds.topic == "$range/a"

@@ -365,6 +365,7 @@ class SubscribeOperation:
             why = f"no log stores topic {special.topic_filter.decode()!r}"
             raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
         if not is_range and all(special.start.value >= feed.visible_end for feed in feeds):
+            self._core.counters.offset_not_found += 1
             raise _no_offset(OffsetNotFoundError.status, feeds, special)
         await let_others_run()
         if self._room <= 0:
@@ -377,6 +378,7 @@ class SubscribeOperation:
             try:
                 _, flags, _, _, properties, payload = await fetch(feeds, special)
             except OffsetError as error:
+                self._core.counters.offset_not_found += 1
                 raise _no_offset(error.status, feeds, special) from error
             except StorageError as error:
                 raise ProtocolError(f"{UNREADABLE}: {error.detail}", REFUSED) from error
