@@ -167,8 +167,7 @@ class BridgeTlsSection(Section):
     """Connect with TLS. The PEM files are read again at every connect."""
 
     cafile: FilePath | None = None
-    """CA certificates for verifying the remote broker. Default: the system's CAs. Verification can't be disabled
-    (mosquitto's `bridge_insecure`)."""
+    """CA certificates for verifying the remote broker. Default: the system's CAs."""
     certfile: FilePath | None = None
     """Client certificate of this bridge."""
     keyfile: FilePath | None = None

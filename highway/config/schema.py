@@ -145,7 +145,7 @@ def _socket_path(path: str, info: ValidationInfo) -> str:
 
 
 class ListenerSection(Section):
-    """An address that clients connect to. QUIC is not supported. TCP_NODELAY is always on."""
+    """An address that clients connect to. TCP_NODELAY is always on."""
 
     bind: Host = "127.0.0.1"
     """IP address or host name to listen on. For all interfaces, use `0.0.0.0` (IPv4) or `"::"` (IPv6 only)."""
@@ -300,7 +300,7 @@ class AuthSection(Section):
     `highway config init` writes `true`."""
     password_file: str | None = Field(None, min_length=1)
     """File of user names and password hashes, from mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth
-    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). bcrypt is not supported. A client that sends a non-empty
+    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty
     user name must send the matching password. A client is anonymous unless a password, certificate or plugin verifies
     its user name. On a broker with no authentication at all, access rules trust any user name."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
@@ -410,7 +410,7 @@ class LimitsSection(Section):
 
 
 class LoggingSection(Section):
-    """Diagnostic output, written to standard error. The broker has no log file, log rotation or syslog option."""
+    """Diagnostic output, written to standard error."""
 
     format: Literal["text", "json"] = "text"
     """Log format."""
@@ -528,8 +528,8 @@ class StorageSection(Section):
     journal_file_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.journal_file_bytes
     """Size of each file of the journal (write-ahead log)."""
     checkpoint_interval: Annotated[int, duration("100ms", "1h")] = _STORAGE.checkpoint_interval_ms
-    """Time between checkpoints, the saved states from which crash recovery starts. With `5s` or more, the broker waits
-    up to a minute for 1 MiB of new data."""
+    """Time between checkpoints, the saved states from which crash recovery starts. If the interval is `5s` or more and less
+    than 1 MiB is new, a checkpoint waits up to a minute. Recovery may replay more than one interval of the journal."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
     """Amount of new journal data that triggers a checkpoint. Crash recovery may replay about twice this amount."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
