@@ -99,13 +99,13 @@ reload:
 # broker stops reading from a client that exceeds a rate, and drops no message for that.
 limits:
   # Maximum number of open connections. At the limit, a new connection replaces the oldest connection that has not
-  # logged in yet. If all clients have logged in, new connections are refused. The open file limit (`ulimit -Hn`) can
-  # reduce the maximum, with a warning at startup.
+  # logged in yet. If all clients have logged in, new connections are refused. If the open file limit (`ulimit -Hn`)
+  # is too low, the broker reduces this maximum and warns at startup.
   max_connections: 10000
-  # Maximum connections from one IP address. Lower this limit only if your clients don't share an address through
-  # Docker's proxy, NAT or a load balancer.
+  # Maximum connections from one IP address. Don't lower this limit if clients share an address through Docker's
+  # proxy, NAT or a load balancer.
   max_connections_per_address: 10000
-  # Time allowed for a complete CONNECT, including the TLS and WebSocket handshakes.
+  # Timeout for receiving a complete CONNECT packet, including the TLS and WebSocket handshakes.
   connect_timeout: 10s
   # Maximum size of a CONNECT packet, including the password (or JWT) and the Last Will (LWT).
   max_connect_packet: 64KiB
@@ -114,12 +114,12 @@ limits:
   # Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows the
   # reconnect loop caused by a duplicate client id.
   reconnect_rate: 300/m
-  # Maximum packet size, which limits the message size (payload size, mosquitto's `message_size_limit`). A client that
-  # sends a larger packet is disconnected.
+  # Maximum packet size, including the headers. Use this key to limit the message size (payload size), as with
+  # mosquitto's `message_size_limit`. A client that sends a larger packet is disconnected.
   max_packet: 1MiB
   # Maximum length of a topic name or filter, in UTF-8 bytes.
   max_topic_bytes: 65535B
-  # Maximum levels in a topic name or filter. The default matches mosquitto, and can't be raised.
+  # Maximum levels in a topic name or filter. The default matches mosquitto's limit, and is the highest allowed value.
   max_topic_levels: 201
   # Rate limit for one client's messages, for example `1000/s`. A faster client is throttled.
   publish_rate: unlimited
@@ -127,33 +127,33 @@ limits:
   publish_bytes: unlimited
   # Rate limit for one client's messages on previously unused topics. A faster client is throttled.
   new_topics: 200000/m
-  # Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads them
-  # as negative numbers.
+  # Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Avoid values from 32768 to 65534: Paho Java
+  # reads them as negative numbers.
   receive_maximum: 65535
-  # Maximum keepalive interval for MQTT 5 clients, in whole seconds. The limit applies even if a client disables
-  # keepalive.
+  # Maximum keepalive interval for MQTT 5 clients, in whole seconds. Clients that disable keepalive are assigned this
+  # interval too.
   max_keep_alive: unlimited
   # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
   # Prefetch limit that spreads a backlog evenly over a `$share` group. Each member may have 20 messages in flight,
-  # plus the number that it acknowledges within this duration. For example, `2s` at 50 messages per second allows 120
-  # messages. Members that set a Receive Maximum are exempt. With this limit, a worker stalls if it acknowledges only
-  # in batches of more than 20.
+  # plus as many messages as it acknowledges within this duration. With `2s` and 50 acknowledgements per second, the
+  # limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member waits
+  # for more than 20 messages before acknowledging any: delivery would stall.
   share_ahead: unlimited
-  # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared subscriptions
-  # and HTTP clients (per IP address). Live messages are exempt.
+  # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit also applies to shared
+  # subscriptions. HTTP clients are limited per IP address. Live messages are exempt.
   catchup_bytes: unlimited
-  # Size of each subscriber's buffer for unsent or unacknowledged retained messages, `$fetch` replies and `$SYS`
-  # messages. Other messages wait in their logs. A slow client uses at most four times this size, plus one large
-  # message.
+  # Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
+  # delivery is complete. All other messages are read from the logs on demand. Total buffer memory for a slow client
+  # is at most four times this size, plus one large message.
   write_buffer: 256KiB
   # How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching.
   max_read_delay: 2ms
   # Maximum subscriptions per session. This value also limits a client's pending `$replay`, `$fetch` and `$range`
   # requests.
   max_subscriptions: 10000
-  # Maximum number of persistent sessions. An offline session uses a few KiB of memory. At the limit, new sessions are
-  # refused, unless `max_idle_sessions_per_user` allows an eviction.
+  # Maximum number of persistent sessions. At the limit, new sessions are refused, unless an offline session can be
+  # evicted (see `max_idle_sessions_per_user`).
   max_sessions: 250000
   # Number of offline sessions that one user may keep once `max_sessions` is reached. To admit a new session, the
   # broker evicts the oldest offline session of a user who exceeds this number. The broker logs a warning about
@@ -162,19 +162,19 @@ limits:
   # Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
   # request a shorter time. After expiry, the client loses its subscriptions and its backlog.
   session_expiry: 90d
-  # After a broker restart, a client's Last Will is published unless the client reconnects within this time. A Will
-  # Delay Interval, if set, applies instead.
+  # After a broker restart, a client's Last Will is published unless the client reconnects within this time. A
+  # client's Will Delay Interval overrides this setting.
   will_grace: 30s
   # Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
   # retained.
   max_retained: 250000
-  # Maximum total size of retained messages, including topics and properties. The broker keeps two copies in memory,
-  # and one in its checkpoints. If a message would exceed the limit, the broker stores and delivers it without
-  # retaining it, and deletes the topic's previous retained message.
+  # Maximum total size of retained messages, including topics and properties. Each retained message is kept twice in
+  # memory and once in checkpoints. If a message would exceed the limit, the broker stores and delivers it without
+  # retaining it. In that case, the broker also deletes the topic's previous retained message.
   max_retained_bytes: 128MiB
-  # Memory quota that all clients share for unusually large session state, such as hundreds of subscriptions or a
-  # large Last Will. One user may use at most half of the quota. Partially received packets have a separate quota of
-  # equal size.
+  # Broker-wide memory quota for unusually large session state, such as hundreds of subscriptions or a large Last
+  # Will. One user may use at most half of the quota. A second quota of the same size covers partially received
+  # packets.
   max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it

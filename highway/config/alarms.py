@@ -64,8 +64,8 @@ class AlarmSection(Section):
     margin: Number = None
     """Hysteresis (deadband). With `above: 30` and `margin: 2`, the value must fall below 28 to clear the alarm."""
     missing_after: Annotated[int, _TIME_OR_NEVER] | None = None
-    """A `missing` alarm fires if messages arrive without a valid value for this long. `never` disables the `missing`
-    alarm."""
+    """A `missing` alarm fires if the field has had no valid value for this long, although messages keep arriving.
+    `never` disables the `missing` alarm."""
     urgent: bool = False
     """Adds `"urgent": true` to this rule's alarms, and to the same sensor's `silent_after` alarms."""
 

@@ -164,7 +164,7 @@ def _check_broker_address(text: str) -> str:
 
 
 class BridgeTlsSection(Section):
-    """Connect with TLS. The PEM files are read again at every connect."""
+    """Connect with TLS. The PEM files are reread for each connection."""
 
     cafile: FilePath | None = None
     """CA certificates for verifying the remote broker. Default: the system's CAs."""
@@ -215,17 +215,18 @@ class BridgeSection(Section):
     keepalive: Annotated[int, duration("1s", "12h")] = 60_000
     """Ping interval on an idle connection."""
     start: Literal["stored", "earliest", "latest"] = "stored"
-    """Where outgoing forwarding starts. A new bridge or filter starts with new messages (`stored`) or the oldest
-    message (`earliest`), and resumes where it stopped after an outage. With `latest`, the bridge skips its backlog at
-    every connect."""
+    """Where outgoing forwarding starts. When you add a bridge or a filter, `stored` skips the existing messages and
+    `earliest` forwards them. In both cases, forwarding resumes from the stored position after an outage. With `latest`,
+    the bridge skips its backlog whenever it connects."""
     clean_session: bool = False
     """If true, the remote broker queues nothing for the bridge during an outage. After reconnecting, the bridge
-    receives only retained and new messages. No counter reports the missed messages."""
+    receives only retained and new messages. Missed messages are not counted."""
     resubscribe: bool = False
-    """Fetch the remote broker's retained messages again at each connect. Use this key for retained QoS 0 messages,
-    which mosquitto doesn't queue during an outage."""
+    """Fetch the remote broker's retained messages again after every reconnection. Enable this key to recover retained
+    QoS 0 messages, which mosquitto doesn't queue during an outage."""
     live_first: bool = False
-    """After an outage, send new messages before the backlog. Incoming messages are unaffected."""
+    """After an outage, the bridge sends new messages first, then the backlog. This key affects only outgoing
+    messages."""
     max_inflight: int = Field(2000, ge=1, le=65_000)
     """Maximum number of unacknowledged messages."""
     rate_limit: Annotated[Rate | None, byte_rate("10GiB/s")] = None
@@ -235,27 +236,29 @@ class BridgeSection(Section):
     ] = Field([])
     """List of daily connection windows in local time, such as `22:00-06:00`. Default: always connected."""
     backoff: Backoff = (1000, 300_000)
-    """Initial and maximum delay before reconnecting, or retrying a rejected topic."""
+    """Initial and maximum delay before the bridge reconnects or resends a rejected message."""
     connect_timeout: Annotated[int, duration("100ms", "1h")] = 10_000
-    """Timeout for each connection step: TCP, TLS and login. Each expiry doubles the timeout, up to a limit."""
+    """Timeout for each connection step: TCP, TLS and login. After a timeout, the next attempt gets twice as long, up to
+    a maximum."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """If the bridge awaits a response and the connection is idle for this long, the bridge reconnects and doubles the
-    timeout."""
+    """How long the bridge waits for a response while no data is transferred. If the timeout expires, the bridge
+    reconnects and doubles the timeout."""
     on_refused: Literal["skip", "stop"] = "skip"
-    """What happens to a permanently rejected message. `skip` keeps the message as a dead letter for
-    `highway bridge retry`. `stop` stops the bridge."""
+    """What happens to a permanently rejected message. `skip` keeps the message as a dead letter, which `highway bridge
+    retry` can resend. `stop` stops the bridge."""
     retain: Literal["keep", "drop"] = "keep"
     """Whether forwarded messages keep their RETAIN flag."""
     max_hops: int = Field(1, ge=1, le=100)
-    """Maximum number of bridges that a message may cross, to prevent loops."""
+    """Maximum number of bridges that a message may cross. This limit prevents loops."""
     notifications: Literal["both", "local", "off"] = "both"
     """Which brokers receive the bridge's connection state (1 or 0) on `$SYS/broker/connection/NAME/state`. On this
     broker, `NAME` is the bridge's name. On the remote broker, `NAME` is the bridge's client id."""
     state_topic: _StateTopic | None = None
-    """Topic for the connection state on the remote broker, for brokers that refuse `$SYS` topics."""
+    """Remote topic that receives the connection state. Set this key if the remote broker refuses `$SYS` topics."""
     local_state_topic: _StateTopic | None = None
-    """Topic for the connection state on this broker, which the bridge never forwards. With this key, both brokers get
-    the state with QoS 1, so offline subscribers receive it later."""
+    """Local topic that receives the connection state, instead of the default `$SYS` topic. The bridge never forwards
+    this topic. If this key is set, the state is published with QoS 1 on both brokers, and is therefore queued for
+    offline subscribers."""
 
     def rules(self) -> list[TopicRule]:
         """Return the rules of all topics. The first one that matches a topic decides."""

@@ -87,12 +87,12 @@ class FieldSection(Section):
     """Location of the value in the payload, such as `gps.lat`. If you list alternatives, such as `[temperature, t]`,
     the first non-null value is used. Default: the field's name."""
     type: ValueType = "float"
-    """Data type. Values that can't be converted are left empty."""
+    """Data type. If conversion fails, the field is empty."""
     unit: str | None = Field(None, min_length=1, max_length=32)
     """Unit to display, such as km/h. Values are not converted."""
     scale: Number = None
-    """Factor applied to each value, such as 0.1 for a sensor that sends 215 for 21.5 °C. `valid` and `alarm` apply to
-    the scaled value."""
+    """Factor applied to each value. For example, 0.1 converts 215 to 21.5. `valid` and `alarm` apply to the scaled
+    value."""
     valid: Annotated[list[Number], BeforeValidator(_check_pair), Field(min_length=2, max_length=2)] | None = None
     """The sensor's measuring range, such as `[-55, 84]`. Charts, queries, exports, sinks and alarms treat values
     outside this range as missing."""
@@ -145,18 +145,19 @@ class DescriptionKeys(Section):
     field."""
     time_field: PayloadField | None = None
     """Payload field with the reading's timestamp. Default: the time when the message was first stored. Commands, sinks
-    and HTTP requests can choose another field, whose format is detected automatically."""
+    and HTTP requests can specify a different timestamp field. That field's format is detected automatically."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
     """Format of `time_field`: `s`, `ms`, `us` or `ns` for Unix time (epoch), `iso8601`, or a pattern such as
     `%d.%m.%Y %H:%M:%S`. By default, Unix time and ISO 8601 are detected automatically."""
     time_zone: Annotated[str, AfterValidator(_check_zone)] | None = None
-    """Time zone for timestamps without a UTC offset, such as `Europe/Berlin`. Default: UTC."""
+    """Time zone, such as `Europe/Berlin`, for timestamps that have no UTC offset. Default: UTC."""
     readings: PayloadField | None = None
     """Payload field that contains a list (JSON array) of readings. Use `.` if the whole payload is the list, or `senml`
     for SenML."""
     only_changes: bool = False
-    """Declares that the sensors report by exception, so each value remains valid until the next reading. Charts show
-    steps, and alarm timers keep running between readings. Omitting a field raises no `missing` alarm."""
+    """Declares that the sensors report by exception, so each value remains valid until the next reading. Values are
+    drawn as step charts, and alarm timers keep running between readings. A message that omits a field raises no
+    `missing` alarm."""
 
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarms by the name of their field."""

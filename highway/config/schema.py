@@ -71,7 +71,7 @@ class TlsSection(Section):
     certfile: FilePath
     """Server certificate, followed by the intermediate certificates."""
     keyfile: FilePath | None = None
-    """Private key without a passphrase, if not included in `certfile`."""
+    """Private key, if not included in `certfile`. Passphrases are not supported."""
     cafile: FilePath | None = None
     """CA certificates for verifying clients. If you remove a CA, a reload disconnects its clients."""
     require_certificate: bool = False
@@ -88,10 +88,10 @@ class TlsSection(Section):
     chainfile: FilePath | None = None
     """Intermediate certificates, if not included in `certfile`. This key can't be combined with `cafile`."""
     ciphers: Ciphers | None = None
-    """TLS 1.2 cipher suites, as an OpenSSL cipher list. The default allows AES and ChaCha20, and requires at least
-    2,048-bit RSA keys and SHA-256 signatures. To require forward secrecy, use `ECDHE+AESGCM:ECDHE+CHACHA20`. For old
-    devices, `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys, and `DEFAULT:@SECLEVEL=0` accepts SHA-1. `ALL:@SECLEVEL=0`
-    enables rare ciphers such as CCM8."""
+    """TLS 1.2 cipher suites, as an OpenSSL cipher list. The default allows AES and ChaCha20, and refuses RSA keys below
+    2,048 bits and signatures weaker than SHA-256. To require forward secrecy, use `ECDHE+AESGCM:ECDHE+CHACHA20`. For
+    old devices, `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys, and `DEFAULT:@SECLEVEL=0` accepts SHA-1.
+    `ALL:@SECLEVEL=0` enables rarely used ciphers such as CCM8."""
 
     @property
     def files(self) -> list[Path]:
@@ -101,13 +101,14 @@ class TlsSection(Section):
 
 
 class ListenerAuthSection(Section):
-    """Authentication for this listener, overriding the same keys in `auth`."""
+    """Per-listener overrides for the top-level `auth` section."""
 
     anonymous: bool = False
     """Whether clients may connect without a user name. This section doesn't inherit `auth.anonymous`."""
     password_file: str | None = Field(None, min_length=1)
-    """Password file for this listener. Default: `auth.password_file`. The same name in two files is the same user.
-    Users created through the HTTP API can log in only on listeners that use the default file."""
+    """Password file for this listener. Default: `auth.password_file`. A name that appears in several password files
+    identifies a single user. Users created through the HTTP API can log in only on listeners that use the default
+    file."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
@@ -125,8 +126,8 @@ class ProxySection(Section):
 
     header: Literal["proxy-protocol", "x-forwarded-for"] = "proxy-protocol"
     """How the proxy passes the client's IP address, which the broker uses for limits and bans. PROXY protocol versions
-    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener, and uses the last address in the header that
-    is not in `trusted`."""
+    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener. The header's last untrusted address is taken
+    as the client's address."""
     trusted: list[Annotated[str, AfterValidator(_check_network)]] = Field(min_length=1)
     """IP addresses or networks of the proxies, or `unix` for a Unix socket. Connections from other addresses are
     refused."""
@@ -148,7 +149,7 @@ class ListenerSection(Section):
     """An address that clients connect to. TCP_NODELAY is always on."""
 
     bind: Host = "127.0.0.1"
-    """IP address or host name to listen on. For all interfaces, use `0.0.0.0` (IPv4) or `"::"` (IPv6 only)."""
+    """IP address or host name to listen on. For all interfaces, use `0.0.0.0` (IPv4 only) or `"::"` (IPv6 only)."""
     port: int = Field(1883, ge=0, le=65_535)
     """TCP port. With 0, the broker picks and prints a free port."""
     socket: Annotated[str, Field(min_length=1), AfterValidator(_socket_path)] | None = None
@@ -156,21 +157,22 @@ class ListenerSection(Section):
     socket_access: Literal["owner", "group", "all"] = "group"
     """Who may connect to the Unix socket: only the socket's owner, the owner and the group, or all users."""
     tls: TlsSection | None = None
-    """Serve over TLS 1.2 and 1.3 only."""
+    """Enables TLS (versions 1.2 and 1.3)."""
     websocket: Annotated[str, matching(WEBSOCKET_PATTERN, _NO_PATH)] | None = Field(
         None, json_schema_extra={"pattern": WEBSOCKET_PATTERN}
     )
-    """URL path for MQTT over WebSocket, which replaces plain MQTT on this listener. `any` accepts every path."""
+    """URL path for MQTT over WebSocket. The value `any` accepts every path. A WebSocket listener doesn't accept plain
+    MQTT."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
-    """Origins of the web pages that may connect over WebSocket. By default, listeners that accept anonymous clients or
-    client certificates refuse cross-origin pages, and other listeners allow every origin."""
+    """Origins of the web pages that may connect over WebSocket. By default, cross-origin pages are refused if the
+    listener accepts anonymous clients or client certificates. Other listeners allow every origin by default."""
     use_username_as_clientid: bool = False
     """Use the user name as the client id, so that users can't take over each other's sessions. Clients without a user
     name are refused."""
     max_inflight: int | None = Field(None, ge=1, le=65_535)
-    """Overrides `limits.max_inflight` on this listener, except for bridges and clients that set a Receive Maximum. Use
-    20 for microcontrollers. A client that acknowledges only in batches above this limit stalls, and needs a separate
-    listener."""
+    """Overrides `limits.max_inflight` on this listener. Clients that set a Receive Maximum are exempt, as are Highway
+    bridges. Use 20 for microcontrollers. Delivery stalls if a client waits for more than this many messages before
+    acknowledging any. Give such clients a separate listener."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 
@@ -216,8 +218,8 @@ class HttpSection(Section):
     """API token of at least 16 characters, sent as `Authorization: Bearer TOKEN`. A token is required unless `bind` is
     a loopback address."""
     read_token: SecretFileSection | None = None
-    """Read-only token for Grafana or Prometheus, which can read everything, including messages. This key requires
-    `token`."""
+    """Read-only token for Grafana or Prometheus. The token gives read access to everything, including messages. This
+    key requires `token`."""
 
 
 _Right = Literal["publish", "subscribe", "replay", "fetch"]
@@ -299,12 +301,12 @@ class AuthSection(Section):
     """Whether clients may connect without a user name. The default is `true` if the whole `auth` section is missing.
     `highway config init` writes `true`."""
     password_file: str | None = Field(None, min_length=1)
-    """File of user names and password hashes, from mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth
-    (`PBKDF2$sha512$`, `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty
-    user name must send the matching password. A client is anonymous unless a password, certificate or plugin verifies
-    its user name. On a broker with no authentication at all, access rules trust any user name."""
+    """Password file in the format of mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth (`PBKDF2$sha512$`,
+    `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty user name must send the matching password. A
+    client is anonymous unless a password, certificate or plugin verifies its user name. However, if no authentication
+    is configured, access rules use the unverified name."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
-    """Dotted class names of amqtt plugins, with their options. Plugins are called in the listed order."""
+    """Fully qualified class names of amqtt plugins, with their options. Plugins are called in the listed order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000
     """Timeout for a plugin's decision. A login that times out is refused."""
     plugin_cache: Annotated[int, duration("1s", "1d")] = 60_000
@@ -316,9 +318,9 @@ class AuthSection(Section):
     """What happens if an MQTT 3 client publishes without permission. `drop` acknowledges and discards the message.
     `close` disconnects the client. MQTT 5 clients get an error."""
     acl_wide_subscriptions: Literal["refuse", "filter"] = "refuse"
-    """What happens if a client subscribes to more than its rules allow, such as `#` with permission for `plant/#`.
-    `filter` accepts the subscription and skips all denied messages, as mosquitto does. Replays always need permission
-    for their whole filter. `highway acl import` sets `filter`."""
+    """What happens if a client subscribes to a filter that is wider than its permissions, such as `#` when only
+    `plant/#` is allowed. `filter` accepts the subscription and skips all denied messages, as mosquitto does. A replay
+    with too wide a filter is always refused."""
     acl_denied_will: Literal["refuse", "drop"] = "refuse"
     """What happens if a client has no permission to publish its Last Will. `refuse` rejects the connection. `drop`
     accepts the connection without the Last Will. `highway acl import` sets `drop`."""
@@ -329,15 +331,15 @@ class LimitsSection(Section):
 
     max_connections: int = Field(_BROKER.max_connections, ge=1, le=1_000_000)
     """Maximum number of open connections. At the limit, a new connection replaces the oldest connection that has not
-    logged in yet. If all clients have logged in, new connections are refused. The open file limit (`ulimit -Hn`) can
-    reduce the maximum, with a warning at startup."""
+    logged in yet. If all clients have logged in, new connections are refused. If the open file limit (`ulimit -Hn`) is
+    too low, the broker reduces this maximum and warns at startup."""
     max_connections_per_address: int = Field(_BROKER.max_connections_per_address, ge=1, le=1_000_000)
-    """Maximum connections from one IP address. Lower this limit only if your clients don't share an address through
-    Docker's proxy, NAT or a load balancer."""
+    """Maximum connections from one IP address. Don't lower this limit if clients share an address through Docker's
+    proxy, NAT or a load balancer."""
     max_half_open_per_address: int = Field(_BROKER.max_half_open_per_address, ge=1, le=1_000_000)
     """Has no effect. See `connect_timeout` and `max_connections`."""
     connect_timeout: Annotated[int, duration("100ms", "10m")] = _BROKER.connect_timeout_ms
-    """Time allowed for a complete CONNECT, including the TLS and WebSocket handshakes."""
+    """Timeout for receiving a complete CONNECT packet, including the TLS and WebSocket handshakes."""
     max_connect_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_connect_packet_bytes
     """Maximum size of a CONNECT packet, including the password (or JWT) and the Last Will (LWT)."""
     connect_rate_per_address: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.connect_rate_per_address
@@ -346,12 +348,13 @@ class LimitsSection(Section):
     """Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows
     the reconnect loop caused by a duplicate client id."""
     max_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_packet_bytes
-    """Maximum packet size, which limits the message size (payload size, mosquitto's `message_size_limit`). A client
-    that sends a larger packet is disconnected."""
+    """Maximum packet size, including the headers. Use this key to limit the message size (payload size), as with
+    mosquitto's `message_size_limit`. A client that sends a larger packet is disconnected."""
     max_topic_bytes: Annotated[int, size("1B", "65535B")] = _BROKER.max_topic_bytes
     """Maximum length of a topic name or filter, in UTF-8 bytes."""
     max_topic_levels: int = Field(_BROKER.max_topic_levels, ge=1, le=MAX_LEVELS)
-    """Maximum levels in a topic name or filter. The default matches mosquitto, and can't be raised."""
+    """Maximum levels in a topic name or filter. The default matches mosquitto's limit, and is the highest allowed
+    value."""
     publish_rate: Annotated[Rate | None, message_rate("100000000/s")] = _BROKER.publish_rate
     """Rate limit for one client's messages, for example `1000/s`. A faster client is throttled."""
     publish_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.publish_bytes
@@ -359,33 +362,33 @@ class LimitsSection(Section):
     new_topics: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.new_topics
     """Rate limit for one client's messages on previously unused topics. A faster client is throttled."""
     receive_maximum: int = Field(_BROKER.receive_maximum, ge=1, le=65_535)
-    """Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Don't use 32768 to 65534: Paho Java reads
-    them as negative numbers."""
+    """Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Avoid values from 32768 to 65534: Paho Java
+    reads them as negative numbers."""
     max_keep_alive: Annotated[int | None, duration("1s", "65535s", unlimited=True)] = _BROKER.max_keep_alive_ms
-    """Maximum keepalive interval for MQTT 5 clients, in whole seconds. The limit applies even if a client disables
-    keepalive."""
+    """Maximum keepalive interval for MQTT 5 clients, in whole seconds. Clients that disable keepalive are assigned this
+    interval too."""
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
     """Prefetch limit that spreads a backlog evenly over a `$share` group. Each member may have 20 messages in flight,
-    plus the number that it acknowledges within this duration. For example, `2s` at 50 messages per second allows 120
-    messages. Members that set a Receive Maximum are exempt. With this limit, a worker stalls if it acknowledges only in
-    batches of more than 20."""
+    plus as many messages as it acknowledges within this duration. With `2s` and 50 acknowledgements per second, the
+    limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member waits
+    for more than 20 messages before acknowledging any: delivery would stall."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
-    """Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit covers shared
-    subscriptions and HTTP clients (per IP address). Live messages are exempt."""
+    """Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit also applies to shared
+    subscriptions. HTTP clients are limited per IP address. Live messages are exempt."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
-    """Size of each subscriber's buffer for unsent or unacknowledged retained messages, `$fetch` replies and `$SYS`
-    messages. Other messages wait in their logs. A slow client uses at most four times this size, plus one large
-    message."""
+    """Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
+    delivery is complete. All other messages are read from the logs on demand. Total buffer memory for a slow client is
+    at most four times this size, plus one large message."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching."""
     max_subscriptions: int = Field(_BROKER.max_subscriptions, ge=1, le=1_000_000)
     """Maximum subscriptions per session. This value also limits a client's pending `$replay`, `$fetch` and `$range`
     requests."""
     max_sessions: int = Field(_BROKER.max_sessions, ge=1, le=100_000_000)
-    """Maximum number of persistent sessions. An offline session uses a few KiB of memory. At the limit, new sessions
-    are refused, unless `max_idle_sessions_per_user` allows an eviction."""
+    """Maximum number of persistent sessions. At the limit, new sessions are refused, unless an offline session can be
+    evicted (see `max_idle_sessions_per_user`)."""
     max_idle_sessions_per_user: int = Field(_BROKER.max_idle_sessions_per_user, ge=1, le=100_000_000)
     """Number of offline sessions that one user may keep once `max_sessions` is reached. To admit a new session, the
     broker evicts the oldest offline session of a user who exceeds this number. The broker logs a warning about
@@ -394,19 +397,19 @@ class LimitsSection(Section):
     """Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
     request a shorter time. After expiry, the client loses its subscriptions and its backlog."""
     will_grace: Annotated[int, duration("0s", "1d")] = _BROKER.will_grace_ms
-    """After a broker restart, a client's Last Will is published unless the client reconnects within this time. A Will
-    Delay Interval, if set, applies instead."""
+    """After a broker restart, a client's Last Will is published unless the client reconnects within this time. A
+    client's Will Delay Interval overrides this setting."""
     max_retained: int = Field(_BROKER.max_retained, ge=0, le=100_000_000)
     """Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
     retained."""
     max_retained_bytes: Annotated[int, size("0B", "64GiB")] = _BROKER.max_retained_bytes
-    """Maximum total size of retained messages, including topics and properties. The broker keeps two copies in memory,
-    and one in its checkpoints. If a message would exceed the limit, the broker stores and delivers it without retaining
-    it, and deletes the topic's previous retained message."""
+    """Maximum total size of retained messages, including topics and properties. Each retained message is kept twice in
+    memory and once in checkpoints. If a message would exceed the limit, the broker stores and delivers it without
+    retaining it. In that case, the broker also deletes the topic's previous retained message."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
-    """Memory quota that all clients share for unusually large session state, such as hundreds of subscriptions or a
-    large Last Will. One user may use at most half of the quota. Partially received packets have a separate quota of
-    equal size."""
+    """Broker-wide memory quota for unusually large session state, such as hundreds of subscriptions or a large Last
+    Will. One user may use at most half of the quota. A second quota of the same size covers partially received
+    packets."""
 
 
 class LoggingSection(Section):
@@ -445,19 +448,21 @@ class LogKeys(Section):
     flush_interval: Annotated[int, duration("1ms", "1m")] = _LOG.flush_interval_ms
     """How long an acknowledged `FAST` message may exist only in memory."""
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
-    """Buffered messages are written to a segment when they reach this size."""
+    """Buffered messages are written to a segment when their total size reaches this value."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also delays
-    syncing the log's subscriber positions and Last Wills."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also applies
+    to subscribers' positions in this log, and to Last Wills on its topics."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
-    """Amount of unsynced data that triggers an early sync. The smallest setting applies to all logs."""
+    """Amount of unsynced data that triggers an early sync. If logs have different settings, they all use the
+    smallest."""
     compression: Literal["zstd", "none"] = _LOG.compression
     """Compression of segment files."""
     compression_level: int = Field(_LOG.compression_level, ge=1, le=22)
     """zstd level, 1 to 22. Level 1 is recommended for sensor readings."""
     verify: Literal["cache", "direct", "off"] = _LOG.verify
     """How the broker reads `SAFE` messages back to verify a write. `cache` detects memory and encoding errors, but not
-    disk faults. `direct` bypasses the page cache. The strictest setting among `SAFE` logs applies."""
+    disk faults. `direct` bypasses the page cache. If `SAFE` logs have different settings, they all use the
+    strictest."""
     on_corruption: Literal["gap", "refuse"] = _LOG.on_corruption
     """`gap` skips damaged messages and reports their offsets. `refuse` makes a damaged log unavailable until you
     restore or repair it."""
@@ -468,8 +473,8 @@ class LogKeys(Section):
     """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
     broker removes a topic's log once retention has emptied it."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry, which may
-    repeat this entry's filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. The two
+    entries may have the same filter."""
 
 
 def _check_logged(text: str) -> str:
@@ -492,7 +497,7 @@ class TopicSection(DescriptionKeys, LogKeys):
     topic: Annotated[str, AfterValidator(_check_logged)] = Field(min_length=1)
     """MQTT topic filter. The first matching entry applies, and `highway config check` warns of unreachable entries."""
     log: str = Field(default_factory=str, pattern=NAME_PATTERN)
-    """Name of the log, using `a-z`, `0-9`, `-` and `_`. The default is derived from the filter: `highway/+/telemetry`
+    """Log name, consisting of `a-z`, `0-9`, `-` and `_`. The default is derived from the filter: `highway/+/telemetry`
     gives `highway-telemetry`."""
     history: Annotated[int, duration("1s", "36500d", unlimited=True), AfterValidator(_or_a_century)] | None = None
     """How long to keep readings as a time series for charts and queries, even after `retention` has deleted their
@@ -500,12 +505,12 @@ class TopicSection(DescriptionKeys, LogKeys):
     history_bytes: Annotated[int, size("1MiB", "1024TiB")] | None = None
     """Maximum disk space for the history, enforced by deleting the oldest readings. Default: 10GiB."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
-    """Detects offline sensors: an alarm fires on `$highway/alarms/TOPIC` if a topic receives no message for this
+    """Detects offline sensors: an alarm is published on `$highway/alarms/TOPIC` if a topic receives no message for this
     long."""
 
 
 class StorageSection(Section):
-    """Where messages are stored. The keys from `servers` to `credentials` apply to `jetstream`, and later keys to `embedded`."""
+    """Where messages are stored."""
 
     engine: Literal["embedded", "jetstream"] = _STORAGE.engine
     """`embedded` stores messages in the data directory. `jetstream` stores messages on NATS servers, and needs the pip
@@ -513,8 +518,8 @@ class StorageSection(Section):
     servers: list[str] = Field(default_factory=list)
     """Addresses of the NATS servers, such as `nats://10.0.0.1:4222`."""
     monitors: list[str] = Field(default_factory=list)
-    """Monitoring URLs of all NATS servers, such as `http://10.0.0.1:8222`. `SAFE` durability requires these URLs, to
-    verify that the servers sync to disk."""
+    """Monitoring URLs of all NATS servers, such as `http://10.0.0.1:8222`. For `SAFE` durability, the broker needs
+    these URLs to verify that the servers sync to disk."""
     replicas: int = Field(_STORAGE.replicas, ge=1, le=5)
     """Replication factor: the number of NATS servers that store each message."""
     cafile: FilePath | None = None
@@ -528,18 +533,19 @@ class StorageSection(Section):
     journal_file_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.journal_file_bytes
     """Size of each file of the journal (write-ahead log)."""
     checkpoint_interval: Annotated[int, duration("100ms", "1h")] = _STORAGE.checkpoint_interval_ms
-    """Time between checkpoints, the saved states from which crash recovery starts. If the interval is `5s` or more and less
-    than 1 MiB is new, a checkpoint waits up to a minute. Recovery may replay more than one interval of the journal."""
+    """Time between checkpoints, the saved states from which crash recovery starts. If the interval is `5s` or more, the
+    broker postpones a checkpoint for up to a minute while there is less than 1 MiB of new data. Recovery may replay
+    more than one interval's worth of data."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
-    """Amount of new journal data that triggers a checkpoint. Crash recovery may replay about twice this amount."""
+    """Amount of new journal data that triggers a checkpoint."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
     """Size of the read cache for stored messages."""
     max_backlog_bytes: Annotated[int, size("64KiB", "1GiB")] = _STORAGE.max_backlog_bytes
     """Maximum size of the journal's write queue. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
-    """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
-    topic entry that uses the most space. This limit spares compacted logs, and spares `history` readings until they
-    occupy 75% of the quota."""
+    """Maximum disk space (disk quota) for all logs. Above this limit, the broker finds the topic entry whose logs are
+    largest, and deletes their oldest segments. Compacted logs are exempt from deletion. `history` readings are deleted
+    only if they occupy over 75% of the quota."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate
@@ -583,7 +589,7 @@ class ConfigFile(Section):
     replay_topics: Literal["prefixed", "plain"] = "prefixed"
     """Whether the topics of replayed messages include the subscription's `$replay/` prefix."""
     sparkplug_certificates: bool = False
-    """Retain Sparkplug B birth certificates below `$sparkplug/certificates/`."""
+    """Republish Sparkplug B birth certificates as retained messages under `$sparkplug/certificates/`."""
     topics: list[TopicSection] = Field(default_factory=list, json_schema_extra=_list_or_file)
     """List of topic entries, or the path of a file that contains the list."""
     bridges: dict[Annotated[str, Field(pattern=NAME_PATTERN)], BridgeSection] = Field(default_factory=dict)

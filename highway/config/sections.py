@@ -242,7 +242,7 @@ def _path_of_secret(name: str, info: ValidationInfo) -> str:
 
 
 class SecretFileSection(Section):
-    """Secrets are read from files, as in `password: {file: db.password}`. Bridges and sinks reread them on connecting."""
+    """Secrets are read from files, as in `password: {file: db.password}`. Bridges and sinks reread these files whenever they connect."""
 
     file: Annotated[str, Field(min_length=1), AfterValidator(_path_of_secret)]
     """Path relative to the configuration file, or a file name in systemd's `$CREDENTIALS_DIRECTORY`. World-readable and

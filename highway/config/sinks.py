@@ -68,8 +68,8 @@ class ColumnSection(Section):
     field: PayloadField | None = None
     """A field name from the topic entry, or a payload path such as `gps.lat`. Default: the column's name."""
     required: bool = False
-    """Treat a message with a missing or unconvertible value as a dead letter, instead of leaving the column empty.
-    Parquet sinks keep no dead letters, and skip the message."""
+    """If true, a message becomes a dead letter when this value is missing or can't be converted. Parquet sinks skip
+    such messages instead. With `required: false`, the column is left empty."""
 
     @property
     def kind(self) -> str:
@@ -88,7 +88,7 @@ class ParquetSection(Section):
 
 
 class PostgresqlSection(Section):
-    """A table in PostgreSQL or TimescaleDB, which gets each message exactly once."""
+    """Writes each message exactly once to a PostgreSQL or TimescaleDB table."""
 
     url: Annotated[str, _url("postgresql://highway@db.example/plant", "postgresql", "postgres")]
     """Connection URL, such as `postgresql://highway@db.example/plant?sslmode=verify-full`."""
@@ -114,7 +114,7 @@ class PostedSection(Section):
 
 
 class HttpSinkSection(PostedSection):
-    """A webhook, which receives JSON lists of rows, in order and at least once."""
+    """Posts messages to a webhook as JSON arrays of rows. Messages are delivered in order, at least once."""
 
     url: Annotated[str, _url("https://app.example/readings", "http", "https")]
     """URL to post to, such as https://app.example/readings. Redirects are not followed."""
@@ -143,8 +143,8 @@ class NotifySection(Section):
     """Initial and maximum pause between notifications. The pause doubles while messages keep arriving. Messages that
     arrive during a pause are grouped into one summary."""
     remind: Annotated[int | None, duration("1s", "30d", unlimited=True)] = None
-    """Interval for repeating open alarms, until they clear or are acknowledged. The interval also applies to broker
-    health alerts, but non-urgent health alerts repeat at most daily."""
+    """Interval between reminders about open alarms. Reminders stop when an alarm clears or is acknowledged. The
+    interval also applies to broker health alerts. Non-urgent health alerts are repeated at most once a day."""
     only: Literal["urgent"] | None = None
     """With `only: urgent`, the sink sends only urgent alarms and urgent health alerts."""
 
@@ -176,12 +176,12 @@ class SinkSection(Section):
     """Whether to write the whole payload. Default: true unless the sink defines columns."""
     start: Literal["earliest", "latest"] = "earliest"
     """Whether a new sink starts with the oldest stored message or with new messages. `notify` and `unpack` sinks
-    default to `latest`. The setting also applies to topic filters that you add later, but a sink never rewinds a log
-    that it already reads."""
+    default to `latest`. The setting also applies to topic filters that you add later. However, if the sink already
+    reads a log, it continues from its current position in that log."""
     backoff: Backoff = (1000, 60_000)
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
-    """If the server makes no progress for this long, the sink retries with a smaller batch and twice the timeout."""
+    """If a write makes no progress for this long, the sink retries with a smaller batch and twice the timeout."""
     parquet: ParquetSection | None = None
     postgresql: PostgresqlSection | None = None
     influxdb: InfluxdbSection | None = None
