@@ -33,25 +33,26 @@ connections: gauge, connections
 connects_total{result}: counter, packets
     CONNECT packets that the broker answered. `result` is `accepted` or the reason code of the refusal.
 publish_received_total{qos, log}: counter, messages
-    Messages accepted into a log (incoming message rate). Rejected messages and duplicates are not counted.
+    Incoming messages accepted into a log. Use `rate()` for the message rate. Rejected messages and duplicates are not
+    counted.
 publish_repeated_total: counter, messages
     Duplicate messages that the broker acknowledged but did not store again.
 publish_sent_total: counter, messages
-    PUBLISH packets that the broker wrote to clients, including resent and retained messages.
+    PUBLISH packets that the broker sent to clients, including retransmissions and retained messages.
 publish_dropped_total{reason}: counter, messages
-    Dropped messages, by reason. `slow`: a slow subscriber missed a live-only message, such as a `$SYS` update.
-    `too_large`: the message exceeded the subscriber's packet size limit. `expired`: the message expired before
+    Dropped messages, by reason. `slow`: a slow subscriber missed a message that is never stored, such as a `$SYS`
+    update. `too_large`: the message exceeded the subscriber's packet size limit. `expired`: the message expired before
     delivery. `member_left`: a `$share` member's session ended with a QoS 2 message unacknowledged. `unmatched`: the
     topic is reserved, or was refused by `unmatched: reject`. `denied`: the publisher lacked permission.
 limited_total{limit}: counter, times
-    Refusals and throttling events, by the configuration key of the limit. There are no series for `max_keep_alive`,
+    Refusals and throttling events caused by a limit. `limit` is the configuration key. Not counted: `max_keep_alive`,
     `max_read_delay`, `session_expiry`, `will_grace` and `write_buffer`.
 append_to_ack_seconds{durability}: histogram, seconds
-    Latency from appending a message to acknowledging it. Only the slowest message of each journal write or sync is
+    Latency from appending a message to acknowledging it. For each journal write or sync, only the highest latency is
     recorded. `FAST` messages are acknowledged immediately, and are not measured.
 sync_seconds: histogram, seconds
-    Duration of each journal sync (fdatasync), including read-back verification. A cluster measures writes to NATS
-    instead.
+    Duration of each journal sync (fdatasync), including read-back verification. In a cluster, the metric measures
+    writes to NATS.
 commit_records: histogram, records
     Messages per journal write. Writes that contain no messages are not counted.
 log_start_offset{log}: gauge, offset
@@ -75,30 +76,30 @@ catchup_lag_records{log}: gauge, records
     Consumer lag (queue depth) of the log's slowest connected subscriber. The lag may include messages that don't match
     the subscription.
 replayed_records_total{log}: counter, records
-    Records that the broker read from the log and sent to subscribers. Live messages, shared subscriptions, HTTP
-    requests and fetches are not counted.
+    Records sent to subscribers during catch-up or replay. Deliveries through shared subscriptions, HTTP and `$fetch`
+    are not counted.
 offset_not_found_total: counter, requests
-    HTTP requests and MQTT fetches for an offset that does not exist. Replays are not counted.
+    HTTP and `$fetch` requests for an offset that does not exist. Replays are not counted.
 corrupt_records_total{log}: counter, offsets
     Damaged messages newly detected since startup.
 gap_records{log, reason}: gauge, offsets
-    Offsets that have no message, by reason. For `unclean-stop` and `skipped`, the value includes unused offsets, and
-    does not measure message loss.
+    Offsets that have no message, by reason. The `unclean-stop` and `skipped` values include offsets that were never
+    used, so they can overstate message loss.
 state_damaged: gauge, 0 or 1
-    1 if the latest startup lost updates to sessions or retained messages because of corrupt data.
+    1 if corruption prevented the broker from fully restoring sessions or retained messages at startup.
 gap_notices_dropped_total: counter, gaps
     Dropped notices about missing messages (`$gap`) or the end of a replay (`$end`). The broker drops a notice if 100
     notices are already queued, or if the notice is too large for the client.
 passed_over_total: counter, messages
-    Stored messages that a subscription skipped permanently, because the client lacks permission for their topics. A
-    completely denied subscription pauses instead of skipping.
+    Stored messages that a subscription skipped permanently, because the client lacks permission for their topics. If
+    the entire topic filter is denied, the subscription pauses and skips nothing.
 recovery_seconds: gauge, seconds
     Time taken to open the data directory at startup.
 recovered_records: gauge, records
     Messages recovered from the journal into segments at startup.
 retention_deleted_bytes_total{reason}: counter, bytes
-    Size of the segments deleted by retention, excluding compaction. `reason` is `age`, `size` or `order` (manual
-    deletion).
+    Size of the segments deleted by retention or manually. Compaction is not counted. `reason` is `age`, `size` or
+    `order` (manual deletion).
 deleted_messages_total{log, reason}: counter, messages
     Messages deleted from disk. `reason` is `age`, `size`, `order` (manual deletion) or `compaction`. Damaged messages
     are not counted.
@@ -107,7 +108,7 @@ deleted_bytes_total{log, reason}: counter, bytes
 scrubbed_bytes_total: counter, bytes
     Data read by the background corruption check (scrub).
 disk_free_bytes: gauge, bytes
-    Free space for the broker on the file system of the data directory.
+    Free space available to the broker on the data directory's file system.
 read_only: gauge, 0 or 1
     1 while the disk accepts no writes and the broker refuses messages.
 clock_doubted: gauge, 0 or 1
@@ -131,7 +132,7 @@ tls_file_expiry_timestamp_seconds{key}: gauge, seconds
     Unix time of the earliest expiry among a file's certificates and CRLs. The label is the file's configuration key,
     such as bridges.central.tls.certfile.
 plugin_decision_seconds: histogram, seconds
-    Time that authentication and topic plugins took for a decision. Cached decisions are not measured.
+    Time that a plugin took to authenticate a client or authorise topic access. Cached decisions are not measured.
 silent_topics{log}: gauge, topics
     Topics that have received no message for their configured `silent_after` duration.
 value_alarms{log, field}: gauge, alarms
@@ -139,8 +140,8 @@ value_alarms{log, field}: gauge, alarms
 history_lag_records{log}: gauge, records
     Messages not yet copied to the time series history. Charts already include these messages.
 history_lag_seconds{log}: gauge, seconds
-    Age of the oldest message not yet copied to the history. The lag normally reaches one day or half the log's
-    retention, whichever is shorter.
+    Age of the oldest message not yet copied to the history. The normal maximum is one day or half the log's retention
+    period, whichever is shorter.
 history_lost_messages_total{log}: counter, messages
     Messages that were deleted or damaged before being copied to the history. The counter survives restarts.
 history_bytes{log}: gauge, bytes
@@ -148,12 +149,12 @@ history_bytes{log}: gauge, bytes
 bridge_lag_records{bridge}: gauge, records
     Records that a bridge or sink has not sent yet.
 bridge_lag_seconds{bridge}: gauge, seconds
-    Age of the oldest record that a bridge or sink has not sent yet, or 0 without a backlog.
+    Age of the oldest record that a bridge or sink has not sent yet, or 0 if there is none.
 bridge_messages_total{bridge, result}: counter, messages
     Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped` (stopped by
-    `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` is the total of values
-    of the wrong type, messages with none of a sink's fields, and invalid `unpack` items. `sequence_gaps` is the number
-    of gaps in Sparkplug sequence numbers.
+    `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` counts conversion
+    failures: wrongly typed values, messages containing none of the sink's fields, and invalid `unpack` items.
+    `sequence_gaps` is the number of gaps in Sparkplug sequence numbers.
 """
 
 # A line `name{labels}: kind, unit`, and the help text in the indented lines below it.

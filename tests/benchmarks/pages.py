@@ -18,10 +18,10 @@ _PAIRS = f"persistent pairs: {FEW_SENSORS} sensors"
 
 # The rows of the README, all from the group STORED: label, row and quantity.
 HEADLINES = [
-    ("CPU time for a sensor that wakes, publishes and leaves", f"wake: {FEW_SENSORS} sensors", "cpu_us"),
-    ("CPU time for a sensor that returns to missed commands", f"return: {FEW_SENSORS} sensors", "cpu_us"),
-    ("CPU time for a message to a persistent session", _PAIRS, "cpu_us"),
-    ("memory during these messages", _PAIRS, "memory_mib"),
+    ("CPU time for a sensor that connects, publishes and disconnects", f"wake: {FEW_SENSORS} sensors", "cpu_us"),
+    ("CPU time for a sensor that reconnects and receives missed commands", f"return: {FEW_SENSORS} sensors", "cpu_us"),
+    ("CPU time to deliver a message to a persistent session", _PAIRS, "cpu_us"),
+    ("peak memory in the persistent-session test", _PAIRS, "memory_mib"),
 ]
 
 _BLOCK = re.compile(r"<!-- bench: ([^>]+) -->\n.*?<!-- end -->", re.DOTALL)

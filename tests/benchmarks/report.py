@@ -34,7 +34,7 @@ CHARTS = {
 
 # Field of Sample -> its heading and unit.
 COSTS = {
-    "cpu_us": ("CPU time for each", "us"),
+    "cpu_us": ("CPU time per operation", "us"),
     "p99_ms": ("p99 latency", "ms"),
     "memory_mib": ("peak memory", "MiB"),
 }
@@ -132,8 +132,8 @@ def machine(disk: Disk) -> list[str]:
     return [
         f"- {len(os.sched_getaffinity(0))} processors ({model}), {psutil.virtual_memory().total / 2**30:.0f} GiB",
         f"- {platform.system()} {platform.release()}, {python}",
-        f"- 4 KiB synced in {disk.p50_ms:.2g} ms (p99 {disk.p99_ms:.2g} ms)",
-        f"- load average at the start {load:.1f}",
+        f"- 4 KiB fsync: {disk.p50_ms:.2g} ms (p99 {disk.p99_ms:.2g} ms)",
+        f"- initial load average: {load:.1f}",
     ]
 
 

@@ -57,8 +57,8 @@ FLEET = "fleet"
 RETURN = "return: 10,000 sensors"
 WAKE = "wake"
 TLS_WAKE = "wake with TLS"
-PACED = "pairs at 1,000 a second"
-CHURN = "5,000 pairs at 5,000 a second, with churn"
+PACED = "1,000 pairs (1,000 messages/s)"
+CHURN = "5,000 pairs with churn (5,000 messages/s)"
 
 
 def _load_row(group: str, name: str, load: Callable[[Running, float], Sample]) -> Row:
@@ -102,7 +102,7 @@ def _stored_rows() -> list[Row]:
 
 DEVICES = 200  # behind one gateway
 TRAFFIC = "real traffic"
-GATEWAYS = f"8 gateways for {DEVICES} devices each"
+GATEWAYS = f"8 gateways with {DEVICES} devices each"
 
 
 def _traffic_rows() -> list[Row]:
@@ -110,14 +110,14 @@ def _traffic_rows() -> list[Row]:
     gateway = replace(varied, devices=DEVICES)
     return [
         _ingest(GATEWAYS, gateway, TRAFFIC),
-        _ingest("the same, MQTT 5 with a user property", replace(gateway, user_property=True), TRAFFIC),
-        _fanout_of("the same to 10 subscribers", gateway, 10, TRAFFIC),
+        _ingest("8 gateways using an MQTT 5 user property", replace(gateway, user_property=True), TRAFFIC),
+        _fanout_of("8 gateways, 10 subscribers", gateway, 10, TRAFFIC),
         _ingest(
             "1,000 devices, one message in flight",
             replace(varied, publishers=1000, window=1, topics=1000),
             TRAFFIC,
         ),
-        _ingest("8 devices with messages of many sizes", varied, TRAFFIC),
+        _ingest("8 devices, mixed message sizes", varied, TRAFFIC),
     ]
 
 

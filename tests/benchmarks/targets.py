@@ -51,10 +51,10 @@ TARGETS = [
     Target(FLEET, CHURN, "BALANCED", "", 10, at_most=True, quantity="p99_ms"),
     Target("real traffic", GATEWAYS, "FAST", "mosquitto", 3),
     Target("real traffic", GATEWAYS, "SAFE", "mosquitto", 2),
-    Target("real traffic", "the same, MQTT 5 with a user property", "FAST", "mosquitto", 2.5),
-    Target("real traffic", "the same to 10 subscribers", "FAST", "mosquitto", 8),
+    Target("real traffic", "8 gateways using an MQTT 5 user property", "FAST", "mosquitto", 2.5),
+    Target("real traffic", "8 gateways, 10 subscribers", "FAST", "mosquitto", 8),
     Target("real traffic", "1,000 devices, one message in flight", "FAST", "mosquitto", 0.8),
-    Target("real traffic", "8 devices with messages of many sizes", "FAST", "mosquitto", 4),
+    Target("real traffic", "8 devices, mixed message sizes", "FAST", "mosquitto", 4),
     *(
         Target("one topic a connection", _BASE, mode, "mosquitto", wanted)
         for mode, wanted in (("FAST", 6), ("BALANCED", 5), ("SAFE", 4))
