@@ -89,7 +89,7 @@ def test_a_bridge_of_version_1_gets_higher_sequences_in_each_generation(harness)
 
 
 def test_commands_wait_a_week_with_the_configuration_of_the_guide(tmp_path):
-    guide = (ROOT / "docs" / "gateways.md").read_text("utf-8").partition("## Set up the centre")[2]
+    guide = (ROOT / "docs" / "gateways.md").read_text("utf-8").partition("## Set up the central broker")[2]
     (tmp_path / "c.yaml").write_text(guide.partition("```yaml")[2].partition("auth:")[0])
     harness = BrokerHarness(tmp_path / "data", ((b"site7/commands/#", "site7-commands", Durability.BALANCED),))
     harness.storage.change_logs(Source(tmp_path / "c.yaml", environ={}).load().logs[:1])
