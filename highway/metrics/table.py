@@ -54,13 +54,13 @@ sync_seconds: histogram, seconds
     Duration of each journal sync (fdatasync), including read-back verification. In a cluster, the metric measures
     writes to NATS.
 commit_records: histogram, records
-    Messages per journal write. Writes that contain no messages are not counted.
+    Messages per write to the journal (write-ahead log). Writes that contain no messages are not counted.
 log_start_offset{log}: gauge, offset
     The log's first offset, which increases when old segments are deleted.
 high_watermark{log}: gauge, offset
     Offset after the last message that subscribers can read. Delayed messages are excluded until they are due.
 log_bytes{log}: gauge, bytes
-    Disk usage of the log's segment files, excluding the journal.
+    Disk usage of the log's segment files, excluding the journal (write-ahead log).
 log_raw_bytes{log}: gauge, bytes
     Uncompressed size of the messages in the log's segment files.
 segments{log}: gauge, files
@@ -96,7 +96,7 @@ passed_over_total: counter, messages
 recovery_seconds: gauge, seconds
     Time taken to open the data directory at startup.
 recovered_records: gauge, records
-    Messages recovered from the journal into segments at startup.
+    Messages recovered from the journal (write-ahead log) at startup.
 retention_deleted_bytes_total{reason}: counter, bytes
     Size of the segments deleted by retention or manually. Compaction is not counted. `reason` is `age`, `size` or
     `order` (manual deletion).
@@ -112,7 +112,7 @@ disk_free_bytes: gauge, bytes
 read_only: gauge, 0 or 1
     1 while the disk accepts no writes and the broker refuses messages.
 clock_doubted: gauge, 0 or 1
-    1 while the broker does not trust the system clock. `highway status` shows the reason. In a cluster, the value is
+    1 while the broker suspects a wrong system time. `highway status` shows the reason. In a cluster, the value is
     always 0.
 nats_server_up{server}: gauge, 0 or 1
     1 if the NATS server responds at its `storage.monitors` URL (clusters only).
