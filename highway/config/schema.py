@@ -164,8 +164,8 @@ class ListenerSection(Section):
     """URL path for MQTT over WebSocket. The value `any` accepts every path. A WebSocket listener doesn't accept plain
     MQTT."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
-    """Origins of the web pages that may connect over WebSocket. By default, cross-origin pages are refused if the
-    listener accepts anonymous clients or client certificates. Other listeners allow every origin by default."""
+    """Origins of the web pages that may connect over WebSocket. Without this key, a listener that accepts anonymous
+    clients or client certificates refuses cross-origin pages, and any other listener accepts them."""
     use_username_as_clientid: bool = False
     """Use the user name as the client id, so that users can't take over each other's sessions. Clients without a user
     name are refused."""
@@ -319,8 +319,8 @@ class AuthSection(Section):
     `close` disconnects the client. MQTT 5 clients get an error."""
     acl_wide_subscriptions: Literal["refuse", "filter"] = "refuse"
     """What happens if a client subscribes to a filter that is wider than its permissions, such as `#` when only
-    `plant/#` is allowed. `filter` accepts the subscription and skips all denied messages, as mosquitto does. A replay
-    with too wide a filter is always refused."""
+    `plant/#` is allowed. `refuse` rejects the subscription. `filter` accepts the subscription and skips all denied
+    messages, as mosquitto does. A replay with too wide a filter is always refused."""
     acl_denied_will: Literal["refuse", "drop"] = "refuse"
     """What happens if a client has no permission to publish its Last Will. `refuse` rejects the connection. `drop`
     accepts the connection without the Last Will. `highway acl import` sets `drop`."""
@@ -432,8 +432,8 @@ class LogKeys(Section):
     """Settings of a message log, which is stored as a series of segment files."""
 
     durability: Literal["FAST", "BALANCED", "SAFE"] = "BALANCED"
-    """A message is acknowledged once it is in memory (FAST), written to the journal (BALANCED), or synced to disk
-    (SAFE)."""
+    """A message is acknowledged once it is in memory (FAST), written to the write-ahead log (BALANCED), or synced to
+    disk (SAFE)."""
     delay: Annotated[int, duration("0s", "365d")] = _LOG.delay_ms
     """Delay between storing a message and delivering it to subscribers. Changing an existing log's delay requires a
     restart."""
@@ -450,8 +450,8 @@ class LogKeys(Section):
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
     """Buffered messages are written to a segment when their total size reaches this value."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also applies
-    to subscribers' positions in this log, and to Last Wills on its topics."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also delays
+    the syncing of subscribers' positions in this log, and of Last Wills on its topics."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
     """Amount of unsynced data that triggers an early sync. If logs have different settings, they all use the
     smallest."""
@@ -467,14 +467,15 @@ class LogKeys(Section):
     """`gap` skips damaged messages and reports their offsets. `refuse` makes a damaged log unavailable until you
     restore or repair it."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
-    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic, and
-    ignores the retention limits in `defaults`. Compaction deletes an empty message (a tombstone) after one day."""
+    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic. A
+    compacted log obeys retention limits only if they are set in its own `topics` entry. Compaction deletes an empty
+    message (a tombstone) after one day."""
     per_topic: bool = _LOG.per_topic
     """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
     broker removes a topic's log once retention has emptied it."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. The two
-    entries may have the same filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. That
+    fallback entry may repeat this entry's filter."""
 
 
 def _check_logged(text: str) -> str:
@@ -537,21 +538,21 @@ class StorageSection(Section):
     broker postpones a checkpoint for up to a minute while there is less than 1 MiB of new data. Recovery may replay
     more than one interval's worth of data."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
-    """Amount of new journal data that triggers a checkpoint."""
+    """Amount of new data in the write-ahead log that triggers a checkpoint."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
     """Size of the read cache for stored messages."""
     max_backlog_bytes: Annotated[int, size("64KiB", "1GiB")] = _STORAGE.max_backlog_bytes
-    """Maximum size of the journal's write queue. At the limit, publishers are throttled (backpressure)."""
+    """Maximum size of the queue for the write-ahead log. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
-    """Maximum disk space (disk quota) for all logs. Above this limit, the broker finds the topic entry whose logs are
-    largest, and deletes their oldest segments. Compacted logs are exempt from deletion. `history` readings are deleted
-    only if they occupy over 75% of the quota."""
+    """Maximum disk space (disk quota) for all logs. Above this limit, the broker finds the entry in `topics` whose logs
+    are largest, and deletes their oldest segments. Compacted logs are exempt from deletion. `history` readings are
+    deleted only if they occupy over 75% of the quota."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate
     """Read rate of the background corruption check (scrub). `0B/s` disables the scrub."""
     scrub_interval: Annotated[int, duration("1s", "365d")] = _STORAGE.scrub_interval_ms
-    """How often the scrub checks all sealed segments."""
+    """How often closed segment files are checked for corruption."""
     reserve_bytes: Annotated[int, size("0B", "64GiB")] = _STORAGE.reserve_bytes
     """Disk space reserved for recovering from a full disk."""
 
@@ -591,7 +592,8 @@ class ConfigFile(Section):
     sparkplug_certificates: bool = False
     """Republish Sparkplug B birth certificates as retained messages under `$sparkplug/certificates/`."""
     topics: list[TopicSection] = Field(default_factory=list, json_schema_extra=_list_or_file)
-    """List of topic entries, or the path of a file that contains the list."""
+    """List of topic entries (topic filters with their storage settings), or the path of a file that contains the
+    list."""
     bridges: dict[Annotated[str, Field(pattern=NAME_PATTERN)], BridgeSection] = Field(default_factory=dict)
     """Named connections to other brokers."""
     sinks: dict[Annotated[str, Field(pattern=NAME_PATTERN)], SinkSection] = Field(default_factory=dict)
