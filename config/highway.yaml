@@ -135,10 +135,10 @@ limits:
   max_keep_alive: unlimited
   # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
-  # Prefetch limit that spreads a backlog evenly over a `$share` group. Each member may have 20 messages in flight,
-  # plus as many messages as it acknowledges within this duration. With `2s` and 50 acknowledgements per second, the
-  # limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member waits
-  # for more than 20 messages before acknowledging any: delivery would stall.
+  # Prefetch limit, given as a duration, that spreads a backlog evenly over a `$share` group. Each member may have 20
+  # messages in flight, plus as many messages as it acknowledges within this duration. With `2s` and 50
+  # acknowledgements per second, the limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't
+  # set this limit if a member waits for more than 20 messages before acknowledging any: delivery would stall.
   share_ahead: unlimited
   # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit also applies to shared
   # subscriptions. HTTP clients are limited per IP address. Live messages are exempt.

@@ -88,8 +88,9 @@ class TlsSection(Section):
     chainfile: FilePath | None = None
     """Intermediate certificates, if not included in `certfile`. This key can't be combined with `cafile`."""
     ciphers: Ciphers | None = None
-    """TLS 1.2 cipher suites, as an OpenSSL cipher list. The default allows AES and ChaCha20, and refuses RSA keys below
-    2,048 bits and signatures weaker than SHA-256. To require forward secrecy, use `ECDHE+AESGCM:ECDHE+CHACHA20`. For
+    """TLS 1.2 cipher suites, as an OpenSSL cipher list. The default allows AES and ChaCha20. By default, RSA keys need
+    at least 2,048 bits, and signatures need at least SHA-256. To require forward secrecy, use
+    `ECDHE+AESGCM:ECDHE+CHACHA20`. For
     old devices, `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys, and `DEFAULT:@SECLEVEL=0` accepts SHA-1.
     `ALL:@SECLEVEL=0` enables rarely used ciphers such as CCM8."""
 
@@ -370,7 +371,8 @@ class LimitsSection(Section):
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
-    """Prefetch limit that spreads a backlog evenly over a `$share` group. Each member may have 20 messages in flight,
+    """Prefetch limit, given as a duration, that spreads a backlog evenly over a `$share` group. Each member may have 20
+    messages in flight,
     plus as many messages as it acknowledges within this duration. With `2s` and 50 acknowledgements per second, the
     limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member waits
     for more than 20 messages before acknowledging any: delivery would stall."""
@@ -461,8 +463,8 @@ class LogKeys(Section):
     """zstd level, 1 to 22. Level 1 is recommended for sensor readings."""
     verify: Literal["cache", "direct", "off"] = _LOG.verify
     """How the broker reads `SAFE` messages back to verify a write. `cache` detects memory and encoding errors, but not
-    disk faults. `direct` bypasses the page cache. If `SAFE` logs have different settings, they all use the
-    strictest."""
+    disk faults. `direct` bypasses the page cache. All `SAFE` logs use the strictest configured mode: `direct`, then
+    `cache`, then `off`."""
     on_corruption: Literal["gap", "refuse"] = _LOG.on_corruption
     """`gap` skips damaged messages and reports their offsets. `refuse` makes a damaged log unavailable until you
     restore or repair it."""

@@ -83,8 +83,8 @@ offset_not_found_total: counter, requests
 corrupt_records_total{log}: counter, offsets
     Damaged messages newly detected since startup.
 gap_records{log, reason}: gauge, offsets
-    Offsets that have no message, by reason. The `unclean-stop` and `skipped` values include offsets that were never
-    used, so they can overstate message loss.
+    Offsets that have no message, by reason. For the reasons `unclean-stop` and `skipped`, the count includes unused
+    offsets, and can exceed the number of lost messages.
 state_damaged: gauge, 0 or 1
     1 if corruption prevented the broker from fully restoring sessions or retained messages at startup.
 gap_notices_dropped_total: counter, gaps
@@ -140,7 +140,8 @@ value_alarms{log, field}: gauge, alarms
 history_lag_records{log}: gauge, records
     Messages not yet copied to the time series history. Charts already include these messages.
 history_lag_seconds{log}: gauge, seconds
-    Age of the oldest message not yet copied to the history. The normal maximum is one day or half the log's retention
+    Age of the oldest message not yet copied to the history. A healthy broker lags by up to one day or half the log's
+    retention
     period, whichever is shorter.
 history_lost_messages_total{log}: counter, messages
     Messages that were deleted or damaged before being copied to the history. The counter survives restarts.
