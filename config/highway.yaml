@@ -135,12 +135,12 @@ limits:
   max_keep_alive: unlimited
   # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
-  # Prefetch limit, given as a duration, that spreads a backlog evenly over a `$share` group. Each member may have 20
-  # messages in flight, plus as many messages as it acknowledges within this duration. With `2s` and 50
-  # acknowledgements per second, the limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't
-  # set this limit if a member waits for more than 20 messages before acknowledging any: delivery would stall.
+  # How many seconds of work each member of a `$share` group may prefetch. A limit spreads a backlog evenly over the
+  # group. A member's in-flight window is 20 messages, plus its acknowledgement rate times this duration. With `2s`
+  # and 50 acknowledgements per second, the limit is 20 + 100 messages. Members that set a Receive Maximum are exempt.
+  # Don't set this limit if a member acknowledges in batches of more than 20, because delivery would stall.
   share_ahead: unlimited
-  # Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit also applies to shared
+  # Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
   # subscriptions. HTTP clients are limited per IP address. Live messages are exempt.
   catchup_bytes: unlimited
   # Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until

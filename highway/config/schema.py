@@ -371,13 +371,13 @@ class LimitsSection(Section):
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
-    """Prefetch limit, given as a duration, that spreads a backlog evenly over a `$share` group. Each member may have 20
-    messages in flight,
-    plus as many messages as it acknowledges within this duration. With `2s` and 50 acknowledgements per second, the
-    limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member waits
-    for more than 20 messages before acknowledging any: delivery would stall."""
+    """How many seconds of work each member of a `$share` group may prefetch. A limit spreads a backlog evenly over the
+    group. A member's in-flight window is 20 messages, plus its acknowledgement rate times this duration. With `2s` and
+    50 acknowledgements per second, the
+    limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member
+    acknowledges in batches of more than 20, because delivery would stall."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
-    """Rate limit for sending stored messages to one client, for example `10MiB/s`. The limit also applies to shared
+    """Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
     subscriptions. HTTP clients are limited per IP address. Live messages are exempt."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
     """Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
@@ -476,8 +476,8 @@ class LogKeys(Section):
     """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
     broker removes a topic's log once retention has emptied it."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. That
-    fallback entry may repeat this entry's filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. To choose a
+    log for those topics, add a second entry with the same filter."""
 
 
 def _check_logged(text: str) -> str:

@@ -79,7 +79,7 @@ class ColumnSection(Section):
 
 
 class ParquetSection(Section):
-    """Parquet files, one for each log and period. A file appears when it is complete."""
+    """Writes one Parquet file per log every hour or day. A file appears when it is complete."""
 
     directory: FilePath
     """Where to write the files. Each sink needs its own directory."""
@@ -143,7 +143,8 @@ class NotifySection(Section):
     """Initial and maximum pause between notifications. The pause doubles while messages keep arriving. Messages that
     arrive during a pause are grouped into one summary."""
     remind: Annotated[int | None, duration("1s", "30d", unlimited=True)] = None
-    """Interval between reminders about open alarms. Reminders stop when an alarm clears or is acknowledged. The
+    """Interval between reminders about open alarms. By default, no reminders are sent. Reminders stop when an alarm
+    clears or is acknowledged. The
     interval also applies to broker health alerts. Non-urgent health alerts are repeated at most once a day."""
     only: Literal["urgent"] | None = None
     """With `only: urgent`, the sink sends only urgent alarms and urgent health alerts."""
