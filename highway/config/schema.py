@@ -90,9 +90,8 @@ class TlsSection(Section):
     ciphers: Ciphers | None = None
     """TLS 1.2 cipher suites, as an OpenSSL cipher list. The default allows AES and ChaCha20. By default, RSA keys need
     at least 2,048 bits, and signatures need at least SHA-256. To require forward secrecy, use
-    `ECDHE+AESGCM:ECDHE+CHACHA20`. For
-    old devices, `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys, and `DEFAULT:@SECLEVEL=0` accepts SHA-1.
-    `ALL:@SECLEVEL=0` enables rarely used ciphers such as CCM8."""
+    `ECDHE+AESGCM:ECDHE+CHACHA20`. For old devices, `DEFAULT:@SECLEVEL=1` accepts 1,024-bit keys, and
+    `DEFAULT:@SECLEVEL=0` accepts SHA-1. `ALL:@SECLEVEL=0` enables rarely used ciphers such as CCM8."""
 
     @property
     def files(self) -> list[Path]:
@@ -373,9 +372,8 @@ class LimitsSection(Section):
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
     """How many seconds of work each member of a `$share` group may prefetch. A limit spreads a backlog evenly over the
     group. A member's in-flight window is 20 messages, plus its acknowledgement rate times this duration. With `2s` and
-    50 acknowledgements per second, the
-    limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't set this limit if a member
-    acknowledges in batches of more than 20, because delivery would stall."""
+    50 acknowledgements per second, the limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't
+    set this limit if a member acknowledges in batches of more than 20, because delivery would stall."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
     """Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
     subscriptions. HTTP clients are limited per IP address. Live messages are exempt."""

@@ -144,8 +144,8 @@ class NotifySection(Section):
     arrive during a pause are grouped into one summary."""
     remind: Annotated[int | None, duration("1s", "30d", unlimited=True)] = None
     """Interval between reminders about open alarms. By default, no reminders are sent. Reminders stop when an alarm
-    clears or is acknowledged. The
-    interval also applies to broker health alerts. Non-urgent health alerts are repeated at most once a day."""
+    clears or is acknowledged. The interval also applies to broker health alerts. Non-urgent health alerts are repeated
+    at most once a day."""
     only: Literal["urgent"] | None = None
     """With `only: urgent`, the sink sends only urgent alarms and urgent health alerts."""
 
