@@ -2,7 +2,6 @@
 
 import heapq
 import re
-from collections.abc import Iterator
 from functools import lru_cache
 from itertools import islice
 
@@ -48,15 +47,10 @@ def topic_of(entry: bytes) -> bytes:
     return entry.partition(b"\0")[2]
 
 
-async def iterate_in_order(topics: list[bytes], most: int | None = None) -> Iterator[bytes]:
-    """Return an iterator of the first sorted topics, and let live messages pass meanwhile. It merges as it advances."""
-    starts = range(0, len(topics), _SORTED_AT_ONCE)
-    entry_of = _known_sortable if len(topics) <= _MAX_KNOWN else sortable
-    parts = [sorted(map(entry_of, topics[at : at + _SORTED_AT_ONCE]))[:most] async for at in in_turns(starts)]
-    return map(topic_of, islice(heapq.merge(*parts), most))
-
-
 async def in_order(topics: list[bytes], start: int = 0, stop: int | None = None) -> list[bytes]:
     """Return a slice of the sorted topics, and let live messages pass meanwhile."""
-    first = [topic async for topic in in_turns(await iterate_in_order(topics, stop))]
-    return first[start:]
+    starts = range(0, len(topics), _SORTED_AT_ONCE)
+    entry_of = _known_sortable if len(topics) <= _MAX_KNOWN else sortable
+    parts = [sorted(map(entry_of, topics[at : at + _SORTED_AT_ONCE]))[:stop] async for at in in_turns(starts)]
+    first = [entry async for entry in in_turns(islice(heapq.merge(*parts), stop))]
+    return list(map(topic_of, first[start:]))

@@ -3,7 +3,7 @@
 The values come from the logs, so they are the same after a restart and at every node.
 """
 
-from functools import partial
+from functools import cache, partial
 
 from aiohttp import web
 
@@ -27,13 +27,14 @@ from .last_values import (
     only_described,
     shortened,
 )
-from .name_order import in_order, iterate_in_order
+from .name_order import in_order
 from .openapi import COUNT, json_of, operation, query
 from .records import parse_number
 from .row_alarms import RowAlarms
 
 DEFAULT_ROWS = 50
 MAX_ROWS = 500
+_STEP_TOPICS = 500
 _MAX_OTHER_VALUES = 12  # of a topic without described ones
 
 
@@ -75,19 +76,19 @@ async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> l
 
 async def _described_first(broker: Broker, topics: list[bytes], start: int, stop: int) -> list[bytes]:
     """Return a slice of the sorted topics. Those with `fields` come first, or discovery topics would bury the sensors."""
-    core = broker.core
-    if not any(description.fields for description in core.settings.descriptions.values()):
-        return await in_order(topics, start, stop)
+    description_of = cache(broker.core.description_of)
     described: list[bytes] = []
     others: list[bytes] = []
-    async for topic in in_turns(await iterate_in_order(topics)):
-        route = broker.router.route_in_use(topic)  # a new route would displace that of a live topic
-        feed = broker.logs.find(topic) if route is None else route.feed
-        has_fields = isinstance(feed, Feed) and core.description_of(feed.log.name).fields
-        (described if has_fields else others).append(topic)
-        if len(described) == stop:
-            break
-    return (described + others)[start:stop]
+    async for at in in_turns(range(0, len(topics), _STEP_TOPICS)):
+        for topic in topics[at : at + _STEP_TOPICS]:
+            route = broker.router.route_in_use(topic)  # a new route would displace that of a live topic
+            feed = broker.logs.find(topic) if route is None else route.feed
+            has_fields = isinstance(feed, Feed) and description_of(feed.log.name).fields
+            (described if has_fields else others).append(topic)
+    found = await in_order(described, start, stop) if start < len(described) else []
+    if stop > len(described):
+        found += await in_order(others, max(0, start - len(described)), stop - len(described))
+    return found
 
 
 @operation(
