@@ -99,8 +99,8 @@ reload:
 # broker stops reading from a client that exceeds a rate, and drops no message for that.
 limits:
   # Maximum number of open connections. At the limit, a new connection replaces the oldest connection that has not
-  # logged in yet. If all clients have logged in, new connections are refused. If the open file limit (`ulimit -Hn`)
-  # is too low, the broker reduces this maximum and warns at startup.
+  # logged in yet. If there is no such connection, the new one is refused. If the open file limit (`ulimit -Hn`) is
+  # too low, the broker reduces this maximum and warns at startup.
   max_connections: 10000
   # Maximum connections from one IP address. Don't lower this limit if clients share an address through Docker's
   # proxy, NAT or a load balancer.
@@ -125,7 +125,7 @@ limits:
   publish_rate: unlimited
   # Rate limit for the bytes that one client sends, for example `1MiB/s`. A faster client is throttled.
   publish_bytes: unlimited
-  # Rate limit for one client's messages on previously unused topics. A faster client is throttled.
+  # Rate limit for one client's messages on topics new to the broker. A faster client is throttled.
   new_topics: 200000/m
   # Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Avoid values from 32768 to 65534: Paho Java
   # reads them as negative numbers.
@@ -135,13 +135,13 @@ limits:
   max_keep_alive: unlimited
   # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
-  # How many seconds of work each member of a `$share` group may prefetch. A limit spreads a backlog evenly over the
-  # group. A member's in-flight window is 20 messages, plus its acknowledgement rate times this duration. With `2s`
-  # and 50 acknowledgements per second, the limit is 20 + 100 messages. Members that set a Receive Maximum are exempt.
-  # Don't set this limit if a member acknowledges in batches of more than 20, because delivery would stall.
+  # How many seconds of work each member of a `$share` group may prefetch. Set this key to spread a backlog evenly
+  # over the group. With `2s`, a member that acknowledges 50 messages per second may have 120 in flight: 2 seconds'
+  # worth, plus a fixed 20. Members that set a Receive Maximum are exempt. Don't set this limit if a member
+  # acknowledges in batches of more than 20, because delivery would stall.
   share_ahead: unlimited
   # Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
-  # subscriptions. HTTP clients are limited per IP address. Live messages are exempt.
+  # subscriptions. Over HTTP, the limit is per IP address. Live messages are exempt.
   catchup_bytes: unlimited
   # Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
   # delivery is complete. All other messages are read from the logs on demand. Total buffer memory for a slow client
@@ -155,9 +155,9 @@ limits:
   # Maximum number of persistent sessions. At the limit, new sessions are refused, unless an offline session can be
   # evicted (see `max_idle_sessions_per_user`).
   max_sessions: 250000
-  # Number of offline sessions that one user may keep once `max_sessions` is reached. To admit a new session, the
-  # broker evicts the oldest offline session of a user who exceeds this number. The broker logs a warning about
-  # evictions. Anonymous sessions are never evicted.
+  # Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
+  # evicts that user's oldest offline session to admit a new one, and logs a warning. Anonymous sessions are never
+  # evicted.
   max_idle_sessions_per_user: 10000
   # Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
   # request a shorter time. After expiry, the client loses its subscriptions and its backlog.
@@ -165,16 +165,15 @@ limits:
   # After a broker restart, a client's Last Will is published unless the client reconnects within this time. A
   # client's Will Delay Interval overrides this setting.
   will_grace: 30s
-  # Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
-  # retained.
+  # Maximum number of retained messages. At the limit, a retained message on a new topic is treated as an ordinary
+  # message.
   max_retained: 250000
   # Maximum total size of retained messages, including topics and properties. Each retained message is kept twice in
-  # memory and once in checkpoints. If a message would exceed the limit, the broker stores and delivers it without
-  # retaining it. In that case, the broker also deletes the topic's previous retained message.
+  # memory and once on disk, in checkpoints. A retained message that doesn't fit is treated as an ordinary message,
+  # and the topic's previous retained message is deleted.
   max_retained_bytes: 128MiB
   # Broker-wide memory quota for unusually large session state, such as hundreds of subscriptions or a large Last
-  # Will. One user may use at most half of the quota. A second quota of the same size covers partially received
-  # packets.
+  # Will. One user may use at most half of the quota. Partially received packets have a separate quota of this size.
   max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it

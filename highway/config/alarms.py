@@ -64,7 +64,7 @@ class AlarmSection(Section):
     margin: Number = None
     """Hysteresis (deadband). With `above: 30` and `margin: 2`, the value must fall below 28 to clear the alarm."""
     missing_after: Annotated[int, _TIME_OR_NEVER] | None = None
-    """A `missing` alarm fires if the field has had no valid value for this long, although messages keep arriving.
+    """A `missing` alarm fires if messages keep arriving, but the field has no valid value for this long.
     `never` disables the `missing` alarm."""
     urgent: bool = False
     """Adds `"urgent": true` to this rule's alarms, and to the same sensor's `silent_after` alarms."""

@@ -116,8 +116,8 @@ class BridgeTopicSection(Section):
     exclude: list[Annotated[str, AfterValidator(_check_filter)]] = Field([])
     """Filters for source topics that are not forwarded."""
     max_age: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = None
-    """Messages older than this are not forwarded. With `direction: in`, this key requires Highway as the remote
-    broker."""
+    """Messages older than this are not forwarded. With `direction: in`, this key works only if the remote broker is
+    Highway."""
 
     def rules(self) -> list[TopicRule]:
         exclude = tuple(topic_filter.encode() for topic_filter in self.exclude)
@@ -220,7 +220,7 @@ class BridgeSection(Section):
     the bridge skips its backlog whenever it connects."""
     clean_session: bool = False
     """If true, the remote broker queues nothing for the bridge during an outage. After reconnecting, the bridge
-    receives only retained and new messages. Missed messages appear in no counter."""
+    receives only retained and new messages. Messages missed during the outage aren't counted."""
     resubscribe: bool = False
     """Fetch the remote broker's retained messages again after every reconnection. Enable this key to recover retained
     QoS 0 messages, which mosquitto doesn't queue during an outage."""
@@ -238,10 +238,10 @@ class BridgeSection(Section):
     backoff: Backoff = (1000, 300_000)
     """Initial and maximum delay before the bridge reconnects or resends a rejected message."""
     connect_timeout: Annotated[int, duration("100ms", "1h")] = 10_000
-    """Timeout for each connection step: TCP, TLS and login. After a timeout, the next attempt gets twice as long, up to
-    a maximum."""
+    """Timeout for each connection step: TCP, TLS and login. The timeout doubles whenever it expires, up to the longest
+    `backoff` or eight times this setting, whichever is greater."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """How long the bridge waits for a response while no data is transferred. If the timeout expires, the bridge
+    """How long the bridge waits for a response on a silent connection. If the timeout expires, the bridge
     reconnects and doubles the timeout."""
     on_refused: Literal["skip", "stop"] = "skip"
     """What happens to a permanently rejected message. `skip` keeps the message as a dead letter, which `highway bridge
@@ -257,8 +257,7 @@ class BridgeSection(Section):
     """Remote topic that receives the connection state. Set this key if the remote broker refuses `$SYS` topics."""
     local_state_topic: _StateTopic | None = None
     """Local topic that receives the connection state, instead of the default `$SYS` topic. The bridge never forwards
-    this topic. If this key is set, the state is published with QoS 1 on both brokers, and is therefore queued for
-    offline subscribers."""
+    this topic. Setting this key also makes both brokers queue the state for offline subscribers (QoS 1)."""
 
     def rules(self) -> list[TopicRule]:
         """Return the rules of all topics. The first one that matches a topic decides."""

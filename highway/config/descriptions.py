@@ -145,7 +145,7 @@ class DescriptionKeys(Section):
     field."""
     time_field: PayloadField | None = None
     """Payload field with the reading's timestamp. Default: the time when the message was first stored. Commands, sinks
-    and HTTP requests can specify a different timestamp field. That field's format is detected automatically."""
+    and HTTP requests can specify a different timestamp field, whose format is detected automatically."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
     """Format of `time_field`: `s`, `ms`, `us` or `ns` for Unix time (epoch), `iso8601`, or a pattern such as
     `%d.%m.%Y %H:%M:%S`. By default, Unix time and ISO 8601 are detected automatically."""
@@ -156,8 +156,8 @@ class DescriptionKeys(Section):
     for SenML."""
     only_changes: bool = False
     """Declares that the sensors report by exception, so each value remains valid until the next reading. Values are
-    drawn as step charts, and alarm timers keep running between readings. A message that omits a field raises no
-    `missing` alarm."""
+    drawn as step charts, and alarm timers keep running between readings. An omitted field counts as unchanged, and
+    raises no `missing` alarm."""
 
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarms by the name of their field."""

@@ -106,9 +106,8 @@ class ListenerAuthSection(Section):
     anonymous: bool = False
     """Whether clients may connect without a user name. This section doesn't inherit `auth.anonymous`."""
     password_file: str | None = Field(None, min_length=1)
-    """Password file for this listener. Default: `auth.password_file`. A name that appears in several password files
-    identifies a single user. Users created through the HTTP API can log in only on listeners that use the default
-    file."""
+    """Password file for this listener. Default: `auth.password_file`. The same name in two password files is the same
+    user. Users created through the HTTP API can log in only on listeners that use `auth.password_file`."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
@@ -126,8 +125,8 @@ class ProxySection(Section):
 
     header: Literal["proxy-protocol", "x-forwarded-for"] = "proxy-protocol"
     """How the proxy passes the client's IP address, which the broker uses for limits and bans. PROXY protocol versions
-    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener. The header's last untrusted address is taken
-    as the client's address."""
+    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener. The broker uses that header's last address
+    that isn't in `trusted`."""
     trusted: list[Annotated[str, AfterValidator(_check_network)]] = Field(min_length=1)
     """IP addresses or networks of the proxies, or `unix` for a Unix socket. Connections from other addresses are
     refused."""
@@ -164,15 +163,15 @@ class ListenerSection(Section):
     """URL path for MQTT over WebSocket. The value `any` accepts every path. A WebSocket listener doesn't accept plain
     MQTT."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
-    """Origins of the web pages that may connect over WebSocket. Without this key, a listener that accepts anonymous
-    clients or client certificates refuses cross-origin pages, and any other listener accepts them."""
+    """Origins of the web pages that may connect over WebSocket. Default: same-origin pages if the listener accepts
+    anonymous clients or client certificates, otherwise all pages."""
     use_username_as_clientid: bool = False
     """Use the user name as the client id, so that users can't take over each other's sessions. Clients without a user
     name are refused."""
     max_inflight: int | None = Field(None, ge=1, le=65_535)
     """Overrides `limits.max_inflight` on this listener. Clients that set a Receive Maximum are exempt, as are Highway
-    bridges. Use 20 for microcontrollers. Delivery stalls if a client waits for more than this many messages before
-    acknowledging any. Give such clients a separate listener."""
+    bridges. Use 20 for microcontrollers. Clients that acknowledge in batches larger than this limit would stall, so
+    give them a separate listener."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 
@@ -279,7 +278,7 @@ class AclRuleSection(Section):
     """Topic filter, in which `%c` stands for the client id and `%u` for the user name. `$#` matches all topics that
     begin with `$`."""
     user: UserOrList = None
-    """Restricts the rule to a user or a list of users. A trailing wildcard works only in a list, as in `[probe-*]`."""
+    """Restricts the rule to a user or a list of users. To match a name prefix, you must use a list: `[probe-*]`."""
     client: str | None = Field(None, min_length=1)
     """Restricts the rule to this client id."""
     listener: str | None = Field(None, min_length=1)
@@ -302,9 +301,9 @@ class AuthSection(Section):
     `highway config init` writes `true`."""
     password_file: str | None = Field(None, min_length=1)
     """Password file in the format of mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth (`PBKDF2$sha512$`,
-    `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty user name must send the matching password. A
-    client is anonymous unless a password, certificate or plugin verifies its user name. However, if no authentication
-    is configured, access rules use the unverified name."""
+    `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty user name must send the matching password. If
+    any listener uses passwords, client certificates or authentication plugins, clients with unverified names count as
+    anonymous. Otherwise, access rules trust the name that a client sends."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Fully qualified class names of amqtt plugins, with their options. Plugins are called in the listed order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000
@@ -331,7 +330,7 @@ class LimitsSection(Section):
 
     max_connections: int = Field(_BROKER.max_connections, ge=1, le=1_000_000)
     """Maximum number of open connections. At the limit, a new connection replaces the oldest connection that has not
-    logged in yet. If all clients have logged in, new connections are refused. If the open file limit (`ulimit -Hn`) is
+    logged in yet. If there is no such connection, the new one is refused. If the open file limit (`ulimit -Hn`) is
     too low, the broker reduces this maximum and warns at startup."""
     max_connections_per_address: int = Field(_BROKER.max_connections_per_address, ge=1, le=1_000_000)
     """Maximum connections from one IP address. Don't lower this limit if clients share an address through Docker's
@@ -360,7 +359,7 @@ class LimitsSection(Section):
     publish_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.publish_bytes
     """Rate limit for the bytes that one client sends, for example `1MiB/s`. A faster client is throttled."""
     new_topics: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.new_topics
-    """Rate limit for one client's messages on previously unused topics. A faster client is throttled."""
+    """Rate limit for one client's messages on topics new to the broker. A faster client is throttled."""
     receive_maximum: int = Field(_BROKER.receive_maximum, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages from one MQTT 5 client. Avoid values from 32768 to 65534: Paho Java
     reads them as negative numbers."""
@@ -370,13 +369,13 @@ class LimitsSection(Section):
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
-    """How many seconds of work each member of a `$share` group may prefetch. A limit spreads a backlog evenly over the
-    group. A member's in-flight window is 20 messages, plus its acknowledgement rate times this duration. With `2s` and
-    50 acknowledgements per second, the limit is 20 + 100 messages. Members that set a Receive Maximum are exempt. Don't
-    set this limit if a member acknowledges in batches of more than 20, because delivery would stall."""
+    """How many seconds of work each member of a `$share` group may prefetch. Set this key to spread a backlog evenly
+    over the group. With `2s`, a member that acknowledges 50 messages per second may have 120 in flight: 2 seconds'
+    worth, plus a fixed 20. Members that set a Receive Maximum are exempt. Don't set this limit if a member acknowledges
+    in batches of more than 20, because delivery would stall."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
     """Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
-    subscriptions. HTTP clients are limited per IP address. Live messages are exempt."""
+    subscriptions. Over HTTP, the limit is per IP address. Live messages are exempt."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
     """Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
     delivery is complete. All other messages are read from the logs on demand. Total buffer memory for a slow client is
@@ -390,9 +389,9 @@ class LimitsSection(Section):
     """Maximum number of persistent sessions. At the limit, new sessions are refused, unless an offline session can be
     evicted (see `max_idle_sessions_per_user`)."""
     max_idle_sessions_per_user: int = Field(_BROKER.max_idle_sessions_per_user, ge=1, le=100_000_000)
-    """Number of offline sessions that one user may keep once `max_sessions` is reached. To admit a new session, the
-    broker evicts the oldest offline session of a user who exceeds this number. The broker logs a warning about
-    evictions. Anonymous sessions are never evicted."""
+    """Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
+    evicts that user's oldest offline session to admit a new one, and logs a warning. Anonymous sessions are never
+    evicted."""
     session_expiry: Annotated[int | None, duration("1s", "36500d", unlimited=True)] = _BROKER.session_expiry_ms
     """Session expiry time: how long a persistent session is kept while its client is offline. An MQTT 5 client can
     request a shorter time. After expiry, the client loses its subscriptions and its backlog."""
@@ -400,16 +399,15 @@ class LimitsSection(Section):
     """After a broker restart, a client's Last Will is published unless the client reconnects within this time. A
     client's Will Delay Interval overrides this setting."""
     max_retained: int = Field(_BROKER.max_retained, ge=0, le=100_000_000)
-    """Maximum number of retained messages. At the limit, messages on new topics are stored and delivered, but not
-    retained."""
+    """Maximum number of retained messages. At the limit, a retained message on a new topic is treated as an ordinary
+    message."""
     max_retained_bytes: Annotated[int, size("0B", "64GiB")] = _BROKER.max_retained_bytes
     """Maximum total size of retained messages, including topics and properties. Each retained message is kept twice in
-    memory and once in checkpoints. If a message would exceed the limit, the broker stores and delivers it without
-    retaining it. In that case, the broker also deletes the topic's previous retained message."""
+    memory and once on disk, in checkpoints. A retained message that doesn't fit is treated as an ordinary message, and
+    the topic's previous retained message is deleted."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
     """Broker-wide memory quota for unusually large session state, such as hundreds of subscriptions or a large Last
-    Will. One user may use at most half of the quota. A second quota of the same size covers partially received
-    packets."""
+    Will. One user may use at most half of the quota. Partially received packets have a separate quota of this size."""
 
 
 class LoggingSection(Section):
@@ -450,11 +448,10 @@ class LogKeys(Section):
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
     """Buffered messages are written to a segment when their total size reaches this value."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also delays
-    the syncing of subscribers' positions in this log, and of Last Wills on its topics."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also applies
+    to subscribers' positions and Last Wills for this log's topics."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
-    """Amount of unsynced data that triggers an early sync. If logs have different settings, they all use the
-    smallest."""
+    """Amount of unsynced data that triggers an early sync. The smallest `sync_bytes` of any log applies to all logs."""
     compression: Literal["zstd", "none"] = _LOG.compression
     """Compression of segment files."""
     compression_level: int = Field(_LOG.compression_level, ge=1, le=22)
@@ -468,14 +465,14 @@ class LogKeys(Section):
     restore or repair it."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
     """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic. A
-    compacted log obeys retention limits only if they are set in its own `topics` entry. Compaction deletes an empty
-    message (a tombstone) after one day."""
+    compacted log ignores the retention limits in `defaults`, but obeys those in its topic entry. Compaction deletes an
+    empty message (a tombstone) after one day."""
     per_topic: bool = _LOG.per_topic
-    """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit. The
-    broker removes a topic's log once retention has emptied it."""
+    """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit.
+    These logs are removed once retention has deleted all their messages."""
     max_logs: int = Field(_LOG.max_logs, ge=1, le=100_000)
-    """Maximum number of logs for a `per_topic` entry. At the limit, new topics use the next matching entry. To choose a
-    log for those topics, add a second entry with the same filter."""
+    """Maximum number of logs for a `per_topic` entry. At the limit, new topics overflow to the next matching entry. To
+    choose the overflow log, add a second entry with the same filter."""
 
 
 def _check_logged(text: str) -> str:
@@ -534,9 +531,8 @@ class StorageSection(Section):
     journal_file_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.journal_file_bytes
     """Size of each file of the journal (write-ahead log)."""
     checkpoint_interval: Annotated[int, duration("100ms", "1h")] = _STORAGE.checkpoint_interval_ms
-    """Time between checkpoints, the saved states from which crash recovery starts. If the interval is `5s` or more, the
-    broker postpones a checkpoint for up to a minute while there is less than 1 MiB of new data. Recovery may replay
-    more than one interval's worth of data."""
+    """Time between checkpoints, the saved states from which crash recovery starts. A quiet broker extends the interval
+    to as much as a minute. Intervals below `5s` are never extended."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
     """Amount of new data in the write-ahead log that triggers a checkpoint."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
@@ -544,9 +540,9 @@ class StorageSection(Section):
     max_backlog_bytes: Annotated[int, size("64KiB", "1GiB")] = _STORAGE.max_backlog_bytes
     """Maximum size of the queue for the write-ahead log. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
-    """Maximum disk space (disk quota) for all logs. Above this limit, the broker finds the entry in `topics` whose logs
-    are largest, and deletes their oldest segments. Compacted logs are exempt from deletion. `history` readings are
-    deleted only if they occupy over 75% of the quota."""
+    """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
+    topic entry that uses the most space. Compacted logs are exempt. Readings kept by `history` are deleted only while
+    they occupy over 75% of the quota."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate
@@ -576,7 +572,7 @@ class ConfigFile(Section):
     )
     """Named listeners for MQTT clients."""
     insecure: bool = False
-    """Allow `anonymous: true` on listeners that other machines can reach without a client certificate."""
+    """Allow `anonymous: true` on listeners that are open to other machines and require no client certificate."""
     http: HttpSection | None = None
     """Serve the dashboard and the HTTP API over TCP. Without this key, the broker opens no HTTP port."""
     logging: LoggingSection = Field(default_factory=LoggingSection)

@@ -177,8 +177,8 @@ class SinkSection(Section):
     """Whether to write the whole payload. Default: true unless the sink defines columns."""
     start: Literal["earliest", "latest"] = "earliest"
     """Whether a new sink starts with the oldest stored message or with new messages. `notify` and `unpack` sinks
-    default to `latest`. If you add a topic filter later, this key applies only to logs that the sink doesn't read yet.
-    In other logs, the sink keeps its position."""
+    default to `latest`. If you add a topic filter later, the sink keeps its position in logs that it already reads, and
+    applies `start` to the rest."""
     backoff: Backoff = (1000, 60_000)
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000

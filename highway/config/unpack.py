@@ -58,15 +58,15 @@ class UnpackSection(Section):
     """Topic template, such as `radio/{model}/{id}`. Each placeholder must be a whole topic level. `{$topic.0}` is the
     first level of the source topic."""
     format: Literal["json", "sparkplug", "influx"] = "json"
-    """Payload format, which determines the placeholders available in `to`. JSON provides a placeholder for each field.
+    """Payload format, which determines the placeholders available in `to`. With JSON, any field can be a placeholder.
     Sparkplug B provides `{group}`, `{node}` and `{device}`. InfluxDB line protocol provides `{measurement}` and the tag
     names."""
     each: PayloadField | None = None
     """Path of the JSON list or object to split into readings. The placeholder `{$key}` is an item's index or key. By
     default, each message is republished unchanged."""
     max_topics: int = Field(10_000, ge=1, le=MAX_TOPICS)
-    """Maximum number of output topics. Any topic listed by `highway devices` counts towards the limit if it matches the
-    `to` template. At the limit, the sink skips readings from new sensors."""
+    """Maximum number of output topics. The sink counts all topics in `highway devices` that match `to`, whoever
+    published them. At the limit, the sink skips readings from new sensors."""
 
     @property
     def placeholders(self) -> list[str]:
