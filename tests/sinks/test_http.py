@@ -1,6 +1,7 @@
 """Sinks to a web server."""
 
 import json
+import threading
 import time
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from highway.sinks.posting import MAX_RETRY_AFTER_S, retry_after_s
 from tests.harness.broker_process import wait_until
 from tests.harness.certificates import Authority
+from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import secret_file
 from tests.sinks.servers import WebServer
 
@@ -33,6 +35,13 @@ def test_rows_have_their_place_columns_and_payload(new_sink, web, tmp_path):
 
 
 def test_messages_wait_through_errors_redirects_and_a_kill(new_sink, web):
+    is_asked, is_killed = threading.Event(), threading.Event()
+
+    def fail_after_the_kill(_):
+        is_asked.set()
+        is_killed.wait(PATIENCE_S)
+        return 500, {}
+
     web.answer = lambda _: (307, {"Location": "/login"})
     sink = new_sink(http={"url": f"{web.url}/in"}, columns=COLUMNS)
     sink.publish("plant/a", *({"n": n} for n in range(50)))
@@ -40,7 +49,10 @@ def test_messages_wait_through_errors_redirects_and_a_kill(new_sink, web):
     for code in (401, 404, 500):
         web.answer = lambda _, code=code: (code, {})
         sink.wait_for(lambda status, code=code: f"answers {code}" in (status["error"] or ""))
+    web.answer = fail_after_the_kill  # otherwise, a last request of the killed broker could get the 202
+    assert is_asked.wait(PATIENCE_S)
     sink.process.restart()
+    is_killed.set()
     web.answer = lambda _: (202, {})
     assert sink.wait_until_sent()["skipped"] == 0
     assert [row["n"] for row in rows_of(web)] == list(range(50))

@@ -171,11 +171,12 @@ def test_old_points_are_set_aside_together_and_written_by_a_retry(new_sink, data
     status = sink.wait_until_sent()
     assert (status["acknowledged"], status["set_aside"]) == (4, 196)
     assert [row[1] for row in database.query('SELECT gear FROM "plant"')] == [0, 50, 100, 150]
-    assert sum("set aside" in line for line in sink.process.stderr) == 1
     database.query("ALTER RETENTION POLICY week ON plant DURATION 30d")
     sink.command("retry", "up")
     assert sink.wait_until_sent()["set_aside"] == 0
     assert len(database.query('SELECT gear FROM "plant"')) == 200
+    sink.process.stop()  # so that all of its lines have been read
+    assert len(sink.process.lines("set aside")) == 1
 
 
 def test_points_have_fields_and_tags(new_sink: Callable[..., Sinking], database: Influxdb, target: dict[str, Any]):

@@ -5,6 +5,9 @@ import threading
 
 import pytest
 
+from highway.storage.checking.directory_view import look_at
+from highway.stored_keys import FORWARDING_REFUSALS
+from tests.harness import http
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.timing import PATIENCE_S
@@ -31,9 +34,19 @@ def texts_of(web):
 
 
 def wait_for_attempts(web):
-    """Wait until the sink has tried a dead URL three more times. By then, it knows the result of an earlier mail."""
+    """Wait until the sink has tried a dead URL three more times."""
     before = len(web.requests)
     wait_until(lambda: len(web.requests) >= before + 3)
+
+
+def wait_for_mark(sink):
+    """Wait until the sink would know, even after a kill, that one URL has got all messages."""
+    end = http.request(sink.process.data / "admin.sock", "/api/v1/logs/plant").json()["high_watermark"]
+
+    def marks():
+        return json.loads(look_at(sink.process.data).recovered.meta.get(FORWARDING_REFUSALS + b"up") or "{}")
+
+    wait_until(lambda: {"plant": end} in marks().values(), every=0.05)
 
 
 def test_500_silent_sensors_are_one_or_two_mails(new_sink, mail, notify):
@@ -84,10 +97,12 @@ def test_a_dead_url_misses_nothing_and_the_others_get_nothing_twice(new_sink, we
     assert (status["lag_records"], status["acknowledged"]) == (2, 0)
     assert status["error"].startswith("line 2 (json): ")
     assert "wrong-secret" not in json.dumps(status) + "".join(sink.process.stderr)
+    wait_for_mark(sink)
     sink.process.restart()
     sink.publish("plant/a", b"3")
     wait_until(lambda: len(mail.mails) == 3)
     wait_for_attempts(web)
+    wait_for_mark(sink)
 
     notify(f"json://{web.address}/right", mail.url)
     status = sink.wait_until_sent()
@@ -113,6 +128,7 @@ def test_a_message_that_comes_during_an_attempt_is_sent_next_also_after_a_kill(n
     wait_until(lambda: len(mail.mails) == 2)  # a URL that hangs holds up no other
     gates[0].set()
     wait_until(lambda: len(web.requests) == 2)
+    sink.publish("other", b"")  # the journal has the position of the sink before this is acknowledged
     sink.process.restart()
     gates[1].set()
     sink.wait_until_sent()

@@ -307,7 +307,7 @@ def test_a_table_that_is_slower_than_its_time_limits_gets_smaller_batches_and_mo
     sink.publish("plant/a", *({"speed": number} for number in range(100)))
     assert sink.wait_until_sent()["skipped"] == 0
     assert speeds(database) == list(range(100))
-    assert sink.process.lines("no progress for 0.1 s")
+    sink.process.wait_for_line("no progress for 0.1 s")
 
 
 def test_the_readings_of_a_message_are_written_or_set_aside_together(

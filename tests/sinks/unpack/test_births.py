@@ -1,5 +1,6 @@
 """Sparkplug's data is decoded with the birth before it, whatever has happened to the sink and to the log."""
 
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 from highway.sinks.unpack.births import Births, encode_declarations
@@ -61,25 +62,32 @@ def test_births_are_found_at_the_first_start_after_seeks_and_after_a_move(new_br
 
 
 def test_a_birth_outlives_its_message_but_not_the_loss_of_unread_ones(new_broker):
-    broker = new_broker(topics=[ENTRIES[0] | {"retention": "1s"}, ENTRIES[1]], sinks=SINKS)
+    broker = new_broker(sinks=SINKS)
 
-    def wait_for_retention():
+    @contextmanager
+    def all_expired():
+        """Shorten the retention only for a while, so that no later message expires before the sink reads it."""
         end = ask(broker, "logs/in")["high_watermark"]
+        broker.edit(topics=[ENTRIES[0] | {"retention": "1s"}, ENTRIES[1]])
+        assert broker.run("reload", "--allow-trim").code == 0
         wait_until(lambda: ask(broker, "logs/in")["log_start_offset"] >= end, every=0.1)
+        yield
+        broker.reload(topics=ENTRIES)
+        assert ask(broker, "logs/in")["records"] == 0
 
     birth(broker, "first")
     unpacked(broker)
     broker.stop()
     broker.start().restart()  # a kill leaves unused offsets, which are no loss
-    wait_for_retention()
-    broker.restart()
+    with all_expired():
+        broker.restart()
     data(broker, 1)
     assert decoded(broker) == [("first", 1)]
 
     command(broker, "pause")
     birth(broker, "unread")
-    wait_for_retention()
-    command(broker, "resume")
+    with all_expired():
+        command(broker, "resume")
     data(broker, 2)
     assert decoded(broker) == [("first", 1)]
     assert unpacked(broker)["skipped"] == 1
