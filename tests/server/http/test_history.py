@@ -22,7 +22,7 @@ from highway.readings.runs import Parsed, Run
 from highway.readings.series import Series
 from highway.server.http import history as handlers
 from highway.storage import RecordBatch
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
@@ -208,6 +208,7 @@ def test_a_reading_dated_in_the_future_is_not_current_and_does_not_stretch_a_cha
     assert (forecast["points"][-1]["value"], forecast["last"]) == (99, "2")
     last = [(one["field"], one["value"], one["time"]) for one in ask("values", topic="clock")["values"]]
     assert last == [("v", 2, now_ms), ("mode", "eco", now_ms - 9000)]
+    wait_until(lambda: ask("tree")["complete"], what="the whole tree")
     latest = ask("tree", search="clock")["rows"][0]["latest"]
     assert (latest["number"], latest["future"]) == (None, True)
 

@@ -106,6 +106,7 @@ def test_the_tree_has_old_and_new_messages_of_all_logs(tmp_path: Path) -> None:
         publish_all(broker.port, "plant/pump-07/speed", ['{"rpm": 3, "unit": "\u00fc"}'.encode()])
         publish_all(broker.port, "new", [b"\xff" * 600])
         wait_until(lambda: tree()["topics"] == 32, what="the new topic")
+        wait_until(lambda: tree(search="PUMP-07")["rows"][0]["latest"]["payload"] != "2", what="the new message")
         (row,) = tree(search="PUMP-07")["rows"]
         assert row["path"] == "plant/pump-07/speed"
         assert row["latest"]["log"] == "plant"
