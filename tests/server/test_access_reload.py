@@ -33,7 +33,7 @@ class Guarded(BrokerProcess):
     def __init__(self, directory: Path) -> None:
         self.passwords = directory / "passwd"
         change_password_file(self.passwords, "alice", hash_password(ALICE["password"]))  # type: ignore[arg-type]
-        self.auth: dict[str, Any] = {"password_file": str(self.passwords), "acl": RULES, "plugin_timeout": "1s"}
+        self.auth: dict[str, Any] = {"password_file": str(self.passwords), "acl": RULES, "plugin_timeout": "1m"}
         super().__init__(directory, auth=self.auth)
 
     def edit(self, **changes: Any) -> None:

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -251,26 +252,30 @@ def test_failing_events_are_logged_and_refuse_no_login(
 ) -> None:
     monkeypatch.setattr("highway.server.access.plugins.MAX_UNANSWERED", 1)
     plugin = PluginSettings("tests.harness.plugins.FailingEvents", {"word": "sesame"}, "here")
+    settings = AuthSettings(plugins=(plugin,), plugin_timeout_ms=60_000)
+
+    async def logged(text: str, count: int) -> None:
+        await asyncio.to_thread(wait_until, lambda: caplog.text.count(text) == count, what=text)
 
     async def log_in() -> bool | None:
         loop = asyncio.get_running_loop()
-        host = PluginHost(
-            AuthSettings(plugins=(plugin,), plugin_timeout_ms=100), loop, Tasks(SystemClock()), Histogram()
-        )
+        host = PluginHost(settings, loop, Tasks(SystemClock()), Histogram())
         await asyncio.to_thread(host.start)
         login = Login("c", "u", b"sesame")
         client = host.new_client(login, "u")
-        client.disconnected()
-        for _ in range(3):
-            client.connected()
-        await asyncio.sleep(0.3)
         try:
+            client.disconnected()
+            await logged("on_broker_client_disconnected failed with TypeError", 1)
+            with monkeypatch.context() as patch:  # only the events that hang may time out
+                patch.setattr(host, "_settings", replace(settings, plugin_timeout_ms=100))
+                for _ in range(3):
+                    client.connected()
+                await logged("no answer to on_broker_client_connected", 3)
             return await asyncio.wait_for(host.check_login(client, login), PATIENCE_S)
         finally:
             await asyncio.to_thread(host.close)
 
     assert asyncio.run(log_in()) is True
-    assert "on_broker_client_disconnected failed with TypeError" in caplog.text
 
 
 @pytest.mark.parametrize(
