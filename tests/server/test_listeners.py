@@ -381,8 +381,7 @@ def test_a_delayed_client_connects_and_resumes_its_tls_session(
     context = ssl.create_default_context(cafile=str(authority.cafile))
     context.maximum_version = version
 
-    def wake(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
-        client = RawClient(port)
+    def wake(client: RawClient, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
         client.socket = secured = context.wrap_socket(client.socket, server_hostname="localhost", session=session)
         client.login("wakes")
         found = secured.session, secured.session_reused
@@ -396,11 +395,11 @@ def test_a_delayed_client_connects_and_resumes_its_tls_session(
             shared,
             _,
         ):
-            session, is_resumed = await in_thread(wake, opened.port, None)
+            session, is_resumed = await in_thread(wake, RawClient(opened.port), None)
             assert not is_resumed
             for _ in range(2):
-                RawClient(opened.port)  # these use up the rate
-            _, is_resumed = await in_thread(wake, opened.port, session)
+                RawClient(opened.port)  # these use up the rate, and are accepted together with the next one
+            _, is_resumed = await in_thread(wake, RawClient(opened.port), session)
             assert is_resumed
             assert shared.core.counters.limited["connect_rate_per_address"]
 
