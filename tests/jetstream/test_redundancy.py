@@ -71,9 +71,10 @@ def test_only_a_killed_node_that_stays_away_is_lost_and_for_a_day_at_most(site, 
         expire_lease(site, first_run)
         wait_for_roster(site, 2)
         assert not site.found(Kind.LOST_NODE)
+        (second_run,) = site.core.storage.cluster.others()  # once it is killed, it may be expelled at any time
     finally:
         second.kill()
-    expire_lease(site, *site.core.storage.cluster.others())
+    expire_lease(site, second_run)
     wait_for_roster(site, 1)
     (finding,) = site.found(Kind.LOST_NODE)
     assert str(second.data) in finding.text
