@@ -31,12 +31,13 @@ FILES = ROOT / "examples" / "cluster" / "hosts"
 SENSORS = 8  # of each version of MQTT
 
 
-def on_loopback(name, replacements=()):
+def on_loopback(name, replacements=None):
     """Return a file of the guide in which every machine is this one."""
     text = (FILES / name).read_text()
-    for old, new in dict(replacements).items():
-        assert old in text
-        text = text.replace(old, str(new))
+    if replacements:
+        assert [old for old in replacements if old not in text] == []
+        # In one pass, because a new port may contain an old one.
+        text = re.sub("|".join(map(re.escape, replacements)), lambda found: str(replacements[found[0]]), text)
     return re.sub(r"\b(?:10\.0\.0\.\d+|0\.0\.0\.0)\b", "127.0.0.1", text)
 
 

@@ -38,9 +38,7 @@ def test_the_walk_through_works_as_written(tmp_path: Path) -> None:
     ports = {port: str(free_port()) for port in PORTS}
     for file in FOLDER.iterdir():
         if file.is_file():
-            text = file.read_text()
-            for port, other in ports.items():
-                text = text.replace(port, other)
+            text = re.sub("|".join(ports), lambda found: ports[found[0]], file.read_text())
             (tmp_path / file.name).write_text(text)
     environment = environment_with_highway(tmp_path)
     central, link, gateway, *others = commands((tmp_path / "README.md").read_text())
