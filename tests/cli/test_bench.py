@@ -111,18 +111,20 @@ def test_wrong_usage_is_reported(highway):
 @pytest.fixture
 def bad_server(monkeypatch):
     """Return a function that starts a server with a fixed answer to the first bytes."""
-    monkeypatch.setattr(load, "TIMEOUT_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as listening:
 
         def serve(answer, *, close):
+            if not close:
+                monkeypatch.setattr(load, "TIMEOUT_S", 0.5)
+
             def run():
                 opened, _ = listening.accept()
                 with opened:
                     opened.recv(1000)
                     opened.sendall(answer)
                     if not close:
-                        opened.recv(1000)
                         with contextlib.suppress(OSError):
+                            opened.recv(1000)
                             opened.recv(1000)
 
             thread = threading.Thread(target=run)

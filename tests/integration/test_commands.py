@@ -13,6 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from highway.cli.exits import Exit
+from highway.cli.mqtt_client import Client
 from tests.harness import commands
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.timing import PATIENCE_S
@@ -53,6 +54,14 @@ def subscriber(broker, tmp_path):
     for process in running:
         process.kill()
         process.wait()
+
+
+@pytest.fixture
+def _patient_login(monkeypatch):
+    """Keep a short `sub -W` from ending the wait for CONNACK and SUBACK. It still ends the wait for messages."""
+    monkeypatch.setattr(
+        "highway.cli.sub.Client", lambda where, **options: Client(where, **options | {"timeout_s": PATIENCE_S})
+    )
 
 
 def test_a_message_is_published_stored_and_fetched_unchanged(broker, tmp_path):
@@ -110,6 +119,7 @@ def test_an_interrupt_ends_a_subscription(broker, subscriber):
     assert printed() == b"seen\n"
 
 
+@pytest.mark.usefixtures("_patient_login")
 def test_a_persistent_session_gets_missed_messages(broker):
     words = ["sub", "-t", "safe/session", "-q", "1", "-c", "-i", "keeper"]
     assert highway(broker, *words, "-W", "1").code == Exit.TIME_OUT
@@ -117,6 +127,7 @@ def test_a_persistent_session_gets_missed_messages(broker):
     assert highway(broker, *words, "-C", "2") == (0, b"one\ntwo\n", "")
 
 
+@pytest.mark.usefixtures("_patient_login")
 def test_a_retained_message_can_be_set_and_cleared(broker):
     highway(broker, "pub", "-t", "fast/retained", "-r", "-m", "kept")
     assert json.loads(highway(broker, "sub", "-t", "fast/retained", "-C", "1", "--json").out) == {
