@@ -26,6 +26,7 @@ from paho.mqtt import client as paho, enums as paho_enums
 from tests.clients.conftest import CLIENTS
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.commands import highway
+from tests.harness.http import request
 from tests.harness.timing import PATIENCE_S
 
 EXAMPLES = ROOT / "examples"
@@ -266,6 +267,12 @@ def discovered(home: Client) -> dict[str, dict[str, Any]]:
     return found
 
 
+def subscriptions_of_clients(broker: BrokerProcess) -> list[int]:
+    """Return how many subscriptions each connected client has, in ascending order."""
+    sessions = request(broker.data / "admin.sock", "/api/v1/sessions").json()
+    return sorted(session["subscriptions"] for session in sessions if session["online"])
+
+
 def test_home_assistant_finds_its_devices_again_after_the_broker_was_killed(broker: BrokerProcess) -> None:
     commands: queue.Queue[bytes] = queue.Queue()
     with device(broker.port, commands) as (sensor, switch):
@@ -276,8 +283,8 @@ def test_home_assistant_finds_its_devices_again_after_the_broker_was_killed(brok
         watch.take_until(sensor.availability_topic, b"online")
         watch.leave()
         broker.restart()
-        for entity in (sensor, switch):
-            wait_until(entity.mqtt_client.is_connected, what="the device's reconnection")
+        # Only the broker knows: the library may not have noticed the kill yet, and subscribes after it has connected.
+        wait_until(lambda: subscriptions_of_clients(broker) == [0, 1], what="the device's reconnection")
 
         home = home_assistant(broker.port)
         found = discovered(home)
