@@ -398,7 +398,8 @@ def test_unacknowledged_messages_do_not_hold_up_retention(tmp_path_factory: pyte
 
         def publish_more() -> int:
             nonlocal number
-            batch = [(b"%d " % n) + os.urandom(1000) for n in range(number, number + 200)]
+            # So small that over 1,000 wait whenever retention runs. Flood protection would copy fewer.
+            batch = [(b"%d " % n) + os.urandom(100) for n in range(number, number + 200)]
             number += 200
             publish_all(broker.port, "trimmed/x", batch)
             return int(log_range(broker.port, "trimmed/x")["log_start_offset"])

@@ -129,7 +129,7 @@ def test_after_50_reconnects_no_message_is_missing_and_unacknowledged_ones_were_
 
 @pytest.fixture
 def shrinking(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
-    """A broker whose log keeps only a few hundred messages."""
+    """A broker whose log keeps about 2,000 messages. With up to 1,000, flood protection would copy the deleted ones."""
     topics = [{"topic": "short/#", "log": "short", "retention_bytes": "256KiB", "segment_bytes": "64KiB"}]
     storage = {"checkpoint_interval": "500ms", "reaper_interval": "500ms"}
     with BrokerProcess(tmp_path_factory.mktemp("shrinking"), topics=topics, storage=storage) as broker:
@@ -143,7 +143,7 @@ def publish_until_deleted(broker: BrokerProcess, held: int) -> int:
     def more() -> bool:
         nonlocal published
         numbers = range(published, published + 200)
-        publish_all(broker.port, "short/x", [(b"%d " % number) + os.urandom(1000) for number in numbers])
+        publish_all(broker.port, "short/x", [(b"%d " % number) + os.urandom(100) for number in numbers])
         published += 200
         return int(log_range(broker.port, "short/x")["log_start_offset"]) > held
 
