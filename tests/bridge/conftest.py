@@ -97,6 +97,16 @@ class Pair(Bridged):
         self.gateway = self.process
 
 
+def wait_until_subscribed(central: BrokerProcess) -> None:
+    """Wait until a Highway has the incoming filter of a bridge. The bridge's first subscription is to gap notices."""
+
+    def has_filter() -> bool:
+        sessions = http.request(central.data / "admin.sock", "/api/v1/sessions").json()
+        return any(session["subscriptions"] > 1 for session in sessions)
+
+    wait_until(has_filter, what="the subscription of the bridge")
+
+
 def save(process: BrokerProcess) -> Path:
     """Copy the data directory while the broker is stopped, and return the copy."""
     process.stop()

@@ -27,7 +27,7 @@ from pathlib import Path
 import duckdb
 
 from highway.forwarding.positions import MIN_BACKLOG
-from tests.bridge.conftest import QUICK, Forwarding, restore_in_place, save
+from tests.bridge.conftest import QUICK, Forwarding, restore_in_place, save, wait_until_subscribed
 from tests.harness import http
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.databases import Postgresql
@@ -113,7 +113,7 @@ class Ledger:
             self.proxy = stack.enter_context(FaultProxy(self.central.process.port))
             self.gateway = self.new_gateway()
             stack.enter_context(self.gateway.process)
-            wait_until(self.is_subscribed, every=0.1)
+            wait_until_subscribed(self.central.process)
             self.command_all()
             self.wait_for_commands(self.gateway)  # so it has a bookmark
             faults = [
@@ -159,10 +159,6 @@ class Ledger:
         gateway = Forwarding(self.directory / "gateway", **self.gateway_settings)
         gateway.process.program = [*self.gateway_python, "-m", "highway"]
         return gateway
-
-    def is_subscribed(self):
-        sessions = http.request(self.central.process.data / "admin.sock", "/api/v1/sessions").json()
-        return any(session["subscriptions"] > 1 for session in sessions)
 
     def stored_commands(self, gateway):
         return [(record.topic, int(record.payload)) for record in read_log(gateway.process.port, "commands/#")]

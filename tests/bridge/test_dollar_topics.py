@@ -4,7 +4,8 @@ import struct
 
 from highway.clock import SystemClock
 from highway.storage import FLAG_RETAIN, Durability
-from tests.bridge.test_gateway import numbers, publish, stored, stored_sessions
+from tests.bridge.conftest import wait_until_subscribed
+from tests.bridge.test_gateway import numbers, publish, stored
 from tests.bridge.test_state import retained, subscriber
 from tests.cli.data_directory import open_storage
 from tests.harness.broker_process import wait_until
@@ -26,7 +27,7 @@ def test_more_messages_wait_than_memory_should_hold_and_a_wildcard_forwards_none
 
 def test_messages_of_the_centre_wait_for_the_gateway_and_keep_their_properties(new_pair):
     pair = new_pair(topics=["$aws/# in 1"])
-    wait_until(lambda: [session["subscriptions"] for session in stored_sessions(pair.central)] == [2])
+    wait_until_subscribed(pair.central)
     machine = subscriber(pair.gateway, "$aws/#")
     pair.proxy.refuse()
     publish(pair.central, "$aws/a", b"same", b"same")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import subprocess
@@ -10,12 +9,11 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 
-from tests.bridge.conftest import TOPICS, Bridged, Pair
+from tests.bridge.conftest import TOPICS, Bridged, Pair, wait_until_subscribed
 from tests.harness import packets
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.certificates import Authority
@@ -261,8 +259,7 @@ def test_denied_messages_wait_and_the_others_arrive_in_order(new_pair: Callable[
 
 def test_messages_of_the_centre_are_stored_once_though_the_link_breaks(new_pair: Callable[..., Pair]):
     pair = new_pair(topics=['commands/# in 1 "" site7/'])
-    pair.wait_until_connected()
-    wait_until(lambda: stored_sessions(pair.central))
+    wait_until_subscribed(pair.central)
     with pair.central.client("device") as device:
         for number in range(500):  # one by one, so that some are on their way at each cut
             device.publish("site7/commands/a", b"%d" % number)
@@ -271,12 +268,6 @@ def test_messages_of_the_centre_are_stored_once_though_the_link_breaks(new_pair:
     publish(pair.central, "site7/commands/a", b"last")
     wait_until(lambda: stored(pair.gateway, "commands/a")[-1:] == [b"last"])
     assert stored(pair.gateway, "commands/a") == [*numbers(500), b"last"]
-
-
-def stored_sessions(process: BrokerProcess) -> list[dict[str, Any]]:
-    """Return the sessions with a subscription."""
-    lines = highway("sessions", "--json", "--data-dir", process.data).out.splitlines()
-    return [session for session in map(json.loads, lines) if session["subscriptions"]]
 
 
 def test_messages_do_not_go_round_between_two_brokers(

@@ -54,13 +54,14 @@ def test_resubscribing_fetches_a_value_that_the_other_broker_did_not_queue(new_g
 def test_the_local_state_is_a_stored_message_that_the_bridge_does_not_carry(new_pair):
     state = {"state_topic": "plant/link", "local_state_topic": "plant/link"}
     pair = new_pair(topics=["plant/# both 1"], clean_session=True, **state)
+    wait_until(lambda: retained(pair.central, "plant/link") == [b"1"])
     pair.wait_until_sent()
     pair.proxy.refuse()
     wait_until(lambda: retained(pair.central, "plant/link") == [b"0"] == retained(pair.gateway, "plant/link"))
     with pair.central.client("operator") as operator:
         operator.publish("plant/z", b"behind the state", retain=True)
     pair.proxy.flow()
-    wait_until(lambda: stored(pair.gateway, "plant/z"))
+    wait_until(lambda: stored(pair.gateway, "plant/z") and retained(pair.central, "plant/link") == [b"1"])
     pair.wait_until_sent()
     assert stored(pair.gateway, "plant/link") == [b"0", b"1", b"0", b"1"]
     assert stored(pair.central, "plant/link") == [b"1", b"0", b"1"]

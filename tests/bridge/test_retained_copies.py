@@ -20,7 +20,17 @@ SEED = int(os.environ.get("SEED", "0"))
 BACKLOG = int(os.environ.get("BACKLOG", "70"))  # more than the window of mosquitto
 
 
-class WithoutBridgeBit(FaultProxy):
+class CountingProxy(FaultProxy):
+    """Counts the SUBSCRIBE packets for `plant/#` that it has delivered."""
+
+    subscriptions = 0
+
+    async def _deliver(self, writer, data):
+        await super()._deliver(writer, data)
+        self.subscriptions += b"\0\7plant/#" in data
+
+
+class WithoutBridgeBit(CountingProxy):
     """Makes mosquitto refuse the bridge bit. To a plain client, it sends new messages without their RETAIN flag."""
 
     async def _deliver(self, writer, data):
@@ -70,9 +80,10 @@ class Site:
         wait_until(lambda: stored(self.gateway.process, topic))
 
     def reconnect(self):
-        """End an outage. No broker queues the mark for the bridge at QoS 0 but Highway, so it shows the SUBSCRIBE."""
-        mark = self.mark(qos=0)
+        """End an outage. The bridge subscribes only after the backlog, in which Highway also has the mark."""
+        mark, before = self.mark(qos=0), self.proxy.subscriptions
         self.proxy.flow()
+        wait_until(lambda: self.proxy.subscriptions > before)
         self.wait_for(mark)
         self.check()
 
@@ -86,7 +97,7 @@ class Site:
 def new_site(tmp_path, new_gateway):
     with ExitStack() as stack:
 
-        def new_site(make, proxy=FaultProxy, **settings):
+        def new_site(make, proxy=CountingProxy, **settings):
             if make == "highway":
                 port = stack.enter_context(BrokerProcess(tmp_path)).port
             else:
@@ -131,7 +142,7 @@ def test_each_reading_is_stored_once_over_outages_and_a_restart(new_site, make, 
 @pytest.mark.parametrize("protocol", ["3.1.1", 5])
 def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_again(tmp_path, new_gateway, protocol):
     port = free_port()
-    with FaultProxy(port) as proxy:
+    with CountingProxy(port) as proxy:
         overlapping = ["plant/# in 1", "+/dead in 1"]
         site = Site(port, proxy, new_gateway, protocol=protocol, resubscribe=False, client_id="gw", topics=overlapping)
         with running("mosquitto", tmp_path, port):

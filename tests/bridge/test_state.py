@@ -2,8 +2,8 @@
 
 import shutil
 
-from tests.bridge.conftest import Forwarding, restore_in_place, save
-from tests.bridge.test_gateway import numbers, publish, stored, stored_sessions
+from tests.bridge.conftest import Forwarding, restore_in_place, save, wait_until_subscribed
+from tests.bridge.test_gateway import numbers, publish, stored
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.log_reader import log_range
@@ -31,7 +31,7 @@ def set_rules(pair, *rules):
 
 def test_the_properties_of_publishers_cross_unchanged_in_both_directions(new_pair):
     pair = new_pair(topics=BOTH_WAYS)
-    wait_until(lambda: stored_sessions(pair.central))
+    wait_until_subscribed(pair.central)
     office, machine = subscriber(pair.central, "site7/plant/#"), subscriber(pair.gateway, "commands/#")
     for sender, topic, receiver in ((machine, "plant/a", office), (office, "site7/commands/a", machine)):
         for payload in (b"in a bundle", bytes(10_000), bytes(10_001)):
@@ -43,7 +43,7 @@ def test_the_properties_of_publishers_cross_unchanged_in_both_directions(new_pai
 
 def test_an_answer_with_the_copied_properties_of_a_message_crosses_the_bridge(new_pair):
     pair = new_pair(topics=BOTH_WAYS)
-    wait_until(lambda: stored_sessions(pair.central))
+    wait_until_subscribed(pair.central)
     office, machine = subscriber(pair.central, "site7/plant/#"), subscriber(pair.gateway, "commands/#")
     copied = []
     for payload in numbers(3):
@@ -77,7 +77,7 @@ def test_a_refused_subscription_stops_no_reading_and_needs_only_the_right_to_sub
 
 def test_no_command_is_taken_for_a_repetition_after_a_restore_of_the_centre(new_pair):
     pair = new_pair(topics=BOTH_WAYS)
-    wait_until(lambda: stored_sessions(pair.central))
+    wait_until_subscribed(pair.central)
     machine = subscriber(pair.gateway, "commands/#")
     pair.proxy.refuse()
     publish(pair.central, "site7/commands/a", b"in the copy")
@@ -92,7 +92,7 @@ def test_no_command_is_taken_for_a_repetition_after_a_restore_of_the_centre(new_
 
 def test_a_topic_that_goes_both_ways_has_no_echo_and_ends_with_one_retained_value(new_pair):
     pair = new_pair(topics=["plant/# both 1"], max_hops=5)
-    wait_until(lambda: stored_sessions(pair.central))
+    wait_until_subscribed(pair.central)
     pair.proxy.refuse()
     sides = (pair.central, pair.gateway)
     for side, payload in zip(sides, (b"centre", b"gateway"), strict=True):
@@ -122,7 +122,7 @@ def test_messages_on_dollar_topics_go_both_ways_and_outlast_an_outage_and_a_kill
 
 def test_commands_that_the_centre_deletes_during_an_outage_are_counted_as_lost(new_pair):
     pair = new_pair(topics=BOTH_WAYS, notifications="local")
-    wait_until(lambda: [session["subscriptions"] for session in stored_sessions(pair.central)] == [2])
+    wait_until_subscribed(pair.central)
     pair.proxy.refuse()
     pair.central.write_config({"topics": [{"topic": "site7/#", "log": "site7", "retention": "1s"}]})
     assert highway("reload", "--data-dir", pair.central.data).code == 0
@@ -148,7 +148,8 @@ def test_a_message_expires_while_it_waits_for_the_link(new_pair):
 def test_commands_pass_three_tiers_if_the_middle_one_allows_two_hops(new_pair, new_gateway):
     regional = new_pair(topics=["site7/plant/# out 1", "site7/commands/# in 1"], max_hops=2)
     gateway = new_gateway(regional.process.port, topics=BOTH_WAYS)
-    wait_until(lambda: stored_sessions(regional.central) and stored_sessions(regional.process))
+    wait_until_subscribed(regional.central)
+    wait_until_subscribed(regional.process)
     office, machine = subscriber(regional.central, "site7/plant/#"), subscriber(gateway.process, "commands/#")
     office.publish("site7/commands/a", b"close")
     machine.publish("plant/a", b"closed")
