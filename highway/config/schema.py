@@ -532,7 +532,7 @@ class StorageSection(Section):
     """Size of each file of the journal (write-ahead log)."""
     checkpoint_interval: Annotated[int, duration("100ms", "1h")] = _STORAGE.checkpoint_interval_ms
     """Time between checkpoints, the saved states from which crash recovery starts. A quiet broker extends the interval
-    to as much as a minute. Intervals below `5s` are never extended."""
+    to as much as a minute, so recovery can replay a minute of data. Intervals below `5s` are never extended."""
     checkpoint_bytes: Annotated[int, size("1MiB", "1GiB")] = _STORAGE.checkpoint_bytes
     """Amount of new data in the write-ahead log that triggers a checkpoint."""
     cache_bytes: Annotated[int, size("1MiB", "1TiB")] = _STORAGE.cache_bytes
