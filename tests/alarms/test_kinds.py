@@ -2,6 +2,7 @@
 
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from typing import NamedTuple
 
@@ -136,5 +137,10 @@ def test_every_kind_is_mailed_muted_reminded_of_and_listed_at_a_gateway_and_its_
         for office in gateway, centre:
             office.check_open()
         publish("ok", lambda _: 0)
-        for office in gateway, centre:
-            office.check_cleared()
+        pool = stack.enter_context(ThreadPoolExecutor())
+        checks = [pool.submit(office.check_cleared) for office in (gateway, centre)]
+        # The sensor keeps sending, because a new silence would replace an all-clear that isn't mailed yet.
+        while wait(checks, timeout=0.2).not_done:
+            sensor.publish("urgent/silent", b'{"v": 0}')
+        for check in checks:
+            check.result()
