@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import signal
 import ssl
 import subprocess
 import time
@@ -196,8 +197,11 @@ def test_connect_timeout_applies_while_a_login_waits(tmp_path: Path) -> None:
     change_password_file(tmp_path / "passwd", "alice", generate_secret()[1])
     limits = {"connect_timeout": "900ms"}
     with BrokerProcess(tmp_path, auth={"password_file": str(tmp_path / "passwd")}, limits=limits) as broker:
+        assert broker.process is not None
+        broker.process.send_signal(signal.SIGSTOP)  # so that the CONNECT is there when the time begins
         with RawClient(broker.port) as client:
             client.send(packets.connect("late", username="alice", password=b"x"))
+            broker.process.send_signal(signal.SIGCONT)
             assert client.read_packet() is None
         broker.wait_for_line("not logged in in time")
 
