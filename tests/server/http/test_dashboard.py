@@ -26,6 +26,8 @@ READINGS = [json.dumps({"speed": 80 + number % 7, "gps": {"lat": 52.5}}).encode(
 # What would run if any of it ever became markup.
 HOSTILE = b"<script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
 HOSTILE_TOPIC = "<b>/<img src=x onerror=window.hacked=1>"
+# A page gets new messages only once the broker has answered this request.
+LIVE_TAIL = re.compile(r"/api/v1/events\?log=")
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +91,8 @@ def test_an_offline_session_has_a_bar_with_its_position(broker: BrokerProcess, s
 
 def test_page_of_a_log_follows_replays_and_fetches(broker: BrokerProcess, show: Callable[..., Page]) -> None:
     page = show()
-    page.locator("tr[data-log=plant] a").click()
+    with page.expect_response(LIVE_TAIL):
+        page.locator("tr[data-log=plant] a").click()
     expect(page.locator("#state")).to_have_text("waiting for the next message; Replay shows stored ones")
     publish_all(broker.port, "plant/truck", [b'{"speed": 99.5}'])
     expect(page.locator(".messages tbody tr").first).to_contain_text('{"speed": 99.5}')
@@ -333,7 +336,8 @@ def test_logs_of_one_topic_each_have_pages(tmp_path: Path, show: Callable[..., P
     with BrokerProcess(tmp_path, topics=topics, http={"port": port}) as process:
         publish_all(process.port, "car/A 1/gps", [b"52.5"])
         page = show(port=port)
-        page.locator("tr.log a", has_text="car/A 1/gps").click()
+        with page.expect_response(LIVE_TAIL):
+            page.locator("tr.log a", has_text="car/A 1/gps").click()
         expect(page.locator("#state")).to_have_text("waiting for the next message; Replay shows stored ones")
         publish_all(process.port, "car/A 1/gps", [b"52.6"])
         expect(page.locator(".messages tbody tr").first).to_contain_text("52.6")
