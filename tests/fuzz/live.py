@@ -283,8 +283,11 @@ class _Run:
             end = b"%b end %d" % (self.secret, time.monotonic_ns())  # an earlier end is stored, and comes again
             keeper.publish("secret/end", end, qos=1)
             found = []
-            while (message := keeper.message()).payload != end:
+            while (message := keeper.message()).payload != end or not message.topic.startswith("$replay/"):
                 found.append(message)
+            with contextlib.suppress(AssertionError):  # no further message, which is reported below
+                while not any(message.retain for message in found):  # the end may overtake retained messages
+                    found.append(keeper.message())
             foreign = [message for message in found if self.secret not in message.payload]
             if foreign:
                 self.out.faults.append(f"stored without a right: {foreign[:3]}")
