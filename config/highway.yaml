@@ -111,8 +111,8 @@ limits:
   max_connect_packet: 64KiB
   # Rate limit for CONNECTs from one IP address. Excess CONNECTs wait for up to `connect_timeout`.
   connect_rate_per_address: 60000/m
-  # Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows the
-  # reconnect loop caused by a duplicate client id.
+  # Rate limit for CONNECT packets, per client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows
+  # the reconnect loop caused by a duplicate client id.
   reconnect_rate: 300/m
   # Maximum packet size, including the headers. Use this key to limit the message size (payload size), as with
   # mosquitto's `message_size_limit`. A client that sends a larger packet is disconnected.

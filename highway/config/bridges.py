@@ -220,7 +220,7 @@ class BridgeSection(Section):
     the bridge skips its backlog whenever it connects."""
     clean_session: bool = False
     """If true, the remote broker queues nothing for the bridge during an outage. After reconnecting, the bridge
-    receives only retained and new messages. Messages missed during the outage aren't counted."""
+    receives only retained and new messages. The `lost` counter omits the missed messages."""
     resubscribe: bool = False
     """Fetch the remote broker's retained messages again after every reconnection. Enable this key to recover retained
     QoS 0 messages, which mosquitto doesn't queue during an outage."""

@@ -344,7 +344,7 @@ class LimitsSection(Section):
     connect_rate_per_address: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.connect_rate_per_address
     """Rate limit for CONNECTs from one IP address. Excess CONNECTs wait for up to `connect_timeout`."""
     reconnect_rate: Annotated[Rate | None, message_rate("1000000/s")] = _BROKER.reconnect_rate
-    """Rate limit for CONNECTs with one client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows
+    """Rate limit for CONNECT packets, per client id. Excess CONNECTs wait for up to `connect_timeout`. This limit slows
     the reconnect loop caused by a duplicate client id."""
     max_packet: Annotated[int, size("128B", "256MiB")] = _BROKER.max_packet_bytes
     """Maximum packet size, including the headers. Use this key to limit the message size (payload size), as with
