@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+from collections import defaultdict
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -12,21 +13,33 @@ from highway.bridge.retained_copies import FOR_BACKLOG, MAX_ROUNDS, ROOMY_ROUNDS
 from highway.mqtt import PublishPacket, publish_first_byte
 from tests.bridge.peers import running
 from tests.bridge.test_gateway import stored
+from tests.bridge.test_state import retained
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.fault_proxy import FaultProxy
-from tests.harness.raw_client import RawClient
+from tests.harness.packets import PacketSplitter
+from tests.harness.raw_client import PUBACK, RawClient
 
 SEED = int(os.environ.get("SEED", "0"))
 BACKLOG = int(os.environ.get("BACKLOG", "70"))  # more than the window of mosquitto
+CONNECT, PINGREQ, PINGRESP = 0x10, 0xC0, 0xD0
+DUP_AND_RETAIN = 0b1001
 
 
 class CountingProxy(FaultProxy):
-    """Counts the SUBSCRIBE packets for `plant/#` that it has delivered."""
+    """Counts the SUBSCRIBE packets for `plant/#` that it has delivered, and the packets that lack their answer."""
 
-    subscriptions = 0
+    def __init__(self, target):
+        super().__init__(target)
+        self.subscriptions = self.unanswered = 0
+        self._splitters = defaultdict(PacketSplitter)
 
     async def _deliver(self, writer, data):
+        first_bytes = [first_byte for first_byte, _ in self._splitters[writer].feed(data)]
+        if CONNECT in first_bytes:
+            self.unanswered = 0
+        self.unanswered += sum(one & ~DUP_AND_RETAIN in (publish_first_byte(1), PINGREQ) for one in first_bytes)
         await super()._deliver(writer, data)
+        self.unanswered -= sum(one in (PUBACK, PINGRESP) for one in first_bytes)
         self.subscriptions += b"\0\7plant/#" in data
 
 
@@ -67,7 +80,13 @@ class Site:
             sensor.ping()
 
     def cut(self):
+        """Begin an outage, after which the source repeats no message.
+
+        For that it must read each PUBACK. It stops reading once a write fails: of a PINGRESP, or of a new message.
+        """
+        wait_until(lambda: not self.proxy.unanswered, what="a quiet link")
         self.proxy.refuse()
+        wait_until(lambda: retained(self, "$SYS/broker/connection/+/state") == [b"0"], what="the will of the bridge")
         self.gateway.wait_for(lambda status: status["state"] != "connected")
 
     def mark(self, *, qos):
