@@ -31,6 +31,7 @@ class CountingProxy(FaultProxy):
     def __init__(self, target):
         super().__init__(target)
         self.subscriptions = self.unanswered = 0
+        self.round_trips = 0  # pings that were answered
         self._splitters = defaultdict(PacketSplitter)
 
     async def _deliver(self, writer, data):
@@ -40,6 +41,7 @@ class CountingProxy(FaultProxy):
         self.unanswered += sum(one & ~DUP_AND_RETAIN in (publish_first_byte(1), PINGREQ) for one in first_bytes)
         await super()._deliver(writer, data)
         self.unanswered -= sum(one in (PUBACK, PINGRESP) for one in first_bytes)
+        self.round_trips += first_bytes.count(PINGRESP)
         self.subscriptions += b"\0\7plant/#" in data
 
 
@@ -174,7 +176,11 @@ def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_agai
             site.reconnect()
             site.cut()
         with running("mosquitto", tmp_path, port):  # it has lost its retained messages too
-            site.reconnect()
+            # The bridge expects the copies of each filter until a round trip has brought no message.
+            round_trips = proxy.round_trips + len(overlapping)
+            proxy.flow()
+            wait_until(lambda: proxy.round_trips >= round_trips, what="the end of the copies")
+            site.check()
             site.read("plant/changed", b"2")
             site.check()
 
