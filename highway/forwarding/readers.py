@@ -359,12 +359,12 @@ class RetryReader(Reader):
             self._unprobed.clear()
         self._probed = []
         self.next_offset = 0
-        # After a crash, messages may wait that a range reads again. Here, they would overtake its older ones.
-        for reader in self.track.ranges:
-            refusals.waiting.remove_range(reader.next_offset, reader.end)
         # After a restart, a log with a delay needs a moment to find its visible end again.
         self.end = max([self.track.source.end, *(reader.next_offset for reader in self.track.ranges)])
         if refusals.released or self._wants_everything or (has_probed and refusals.has_overflowed):
+            # After a crash or seek, a range has yet to read some waiting messages. They must not overtake older ones.
+            for reader in self.track.ranges:
+                refusals.waiting.remove_range(reader.next_offset, reader.end)
             refusals.unblock(everything=self._wants_everything)
             self._wants_everything = False
             self._pass = _Pass.UNBLOCKED
