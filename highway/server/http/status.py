@@ -159,6 +159,7 @@ async def seek_bridge(api: Api, request: web.Request) -> web.Response:
 async def pause_bridge(api: Api, request: web.Request) -> web.Response:
     """Disconnect a bridge until it is resumed."""
     _named(api, request).pause(is_paused=True)
+    await api.synced()
     return web.Response(status=204)
 
 
@@ -166,4 +167,5 @@ async def pause_bridge(api: Api, request: web.Request) -> web.Response:
 async def resume_bridge(api: Api, request: web.Request) -> web.Response:
     """Connect a bridge again, also after it has stopped."""
     _named(api, request).pause(is_paused=False)
+    await api.synced()
     return web.Response(status=204)
