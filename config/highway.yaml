@@ -135,17 +135,15 @@ limits:
   max_keep_alive: unlimited
   # Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog.
   max_inflight: 1000
-  # How many seconds of work each member of a `$share` group may prefetch. Set this key to spread a backlog evenly
-  # over the group. With `2s`, a member that acknowledges 50 messages per second may have 120 in flight: 2 seconds'
-  # worth, plus a fixed 20. Members that set a Receive Maximum are exempt. Don't set this limit if a member
+  # How many seconds of work each member of a `$share` group may prefetch. Set `2s`, for example, to spread a backlog
+  # evenly over the group. Members that set a Receive Maximum are exempt. Don't set this limit if a member
   # acknowledges in batches of more than 20, because delivery would stall.
   share_ahead: unlimited
   # Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
   # subscriptions. Over HTTP, the limit is per IP address. Live messages are exempt.
   catchup_bytes: unlimited
   # Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
-  # delivery is complete. All other messages are read from the logs on demand. Total buffer memory for a slow client
-  # is at most four times this size, plus one large message.
+  # delivery is complete.
   write_buffer: 256KiB
   # How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching.
   max_read_delay: 2ms
@@ -165,15 +163,14 @@ limits:
   # After a broker restart, a client's Last Will is published unless the client reconnects within this time. A
   # client's Will Delay Interval overrides this setting.
   will_grace: 30s
-  # Maximum number of retained messages. At the limit, a retained message on a new topic is treated as an ordinary
-  # message.
+  # Maximum number of retained messages. At the limit, a message on a new topic is delivered, but not retained.
   max_retained: 250000
-  # Maximum total size of retained messages, including topics and properties. Each retained message is kept twice in
-  # memory and once on disk, in checkpoints. A retained message that doesn't fit is treated as an ordinary message,
-  # and the topic's previous retained message is deleted.
+  # Maximum total size of retained messages, including topics and properties. The messages take twice their size in
+  # memory. A message that doesn't fit is delivered, but not retained. The topic's previous retained message is then
+  # deleted, because it is out of date.
   max_retained_bytes: 128MiB
   # Broker-wide memory quota for unusually large session state, such as hundreds of subscriptions or a large Last
-  # Will. One user may use at most half of the quota. Partially received packets have a separate quota of this size.
+  # Will. Partially received packets have a separate quota of this size.
   max_held_bytes: 128MiB
 
 # Memory for the newest messages of all logs together, until they are in segment files. Publishers wait while it

@@ -215,12 +215,12 @@ class BridgeSection(Section):
     keepalive: Annotated[int, duration("1s", "12h")] = 60_000
     """Ping interval on an idle connection."""
     start: Literal["stored", "earliest", "latest"] = "stored"
-    """Where outgoing forwarding starts. When you add a bridge or a filter, `stored` skips the existing messages and
-    `earliest` forwards them. In both cases, forwarding resumes from the stored position after an outage. With `latest`,
-    the bridge skips its backlog whenever it connects."""
+    """Which local messages the bridge forwards. `stored` forwards everything published since you added the bridge or
+    topic filter, including during outages. With `earliest`, a new bridge also forwards the messages that are already in
+    the logs. With `latest`, the bridge skips the messages published while it was disconnected."""
     clean_session: bool = False
     """If true, the remote broker queues nothing for the bridge during an outage. After reconnecting, the bridge
-    receives only retained and new messages. The `lost` counter omits the missed messages."""
+    receives only retained and new messages. The bridge can't count the missed messages as `lost`."""
     resubscribe: bool = False
     """Fetch the remote broker's retained messages again after every reconnection. Enable this key to recover retained
     QoS 0 messages, which mosquitto doesn't queue during an outage."""
@@ -238,11 +238,11 @@ class BridgeSection(Section):
     backoff: Backoff = (1000, 300_000)
     """Initial and maximum delay before the bridge reconnects or resends a rejected message."""
     connect_timeout: Annotated[int, duration("100ms", "1h")] = 10_000
-    """Timeout for each connection step: TCP, TLS and login. The timeout doubles whenever it expires, up to the longest
-    `backoff` or eight times this setting, whichever is greater."""
+    """Timeout for each connection step: TCP, TLS and login. After a timeout, the bridge allows more time for the next
+    attempt."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """How long the bridge waits for a response on a silent connection. If the timeout expires, the bridge
-    reconnects and doubles the timeout."""
+    """How long the bridge waits for a response on a silent connection. If no response arrives, the bridge reconnects,
+    and waits twice as long the next time."""
     on_refused: Literal["skip", "stop"] = "skip"
     """What happens to a permanently rejected message. `skip` keeps the message as a dead letter, which `highway bridge
     retry` can resend. `stop` stops the bridge."""
@@ -257,7 +257,8 @@ class BridgeSection(Section):
     """Remote topic that receives the connection state. Set this key if the remote broker refuses `$SYS` topics."""
     local_state_topic: _StateTopic | None = None
     """Local topic that receives the connection state, instead of the default `$SYS` topic. The bridge never forwards
-    this topic. Setting this key also makes both brokers queue the state for offline subscribers (QoS 1)."""
+    this topic. With this key, the state is published with QoS 1 on both brokers, so offline subscribers receive it
+    later."""
 
     def rules(self) -> list[TopicRule]:
         """Return the rules of all topics. The first one that matches a topic decides."""

@@ -106,8 +106,8 @@ class ListenerAuthSection(Section):
     anonymous: bool = False
     """Whether clients may connect without a user name. This section doesn't inherit `auth.anonymous`."""
     password_file: str | None = Field(None, min_length=1)
-    """Password file for this listener. Default: `auth.password_file`. The same name in two password files is the same
-    user. Users created through the HTTP API can log in only on listeners that use `auth.password_file`."""
+    """Password file for this listener. Default: `auth.password_file`. A name that appears in two password files counts
+    as one user. Users created through the HTTP API can log in only on listeners that use `auth.password_file`."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
@@ -163,15 +163,16 @@ class ListenerSection(Section):
     """URL path for MQTT over WebSocket. The value `any` accepts every path. A WebSocket listener doesn't accept plain
     MQTT."""
     origins: list[Annotated[str, matching(ORIGIN_PATTERN, _NO_ORIGIN)]] = Field([])
-    """Origins of the web pages that may connect over WebSocket. Default: same-origin pages if the listener accepts
-    anonymous clients or client certificates, otherwise all pages."""
+    """Web sites whose pages may connect over WebSocket, such as `https://app.example`. By default, any site may connect
+    if the listener requires a password. If the listener accepts anonymous clients or client certificates, you must list
+    your sites. Pages from the listener's own host and port need no entry."""
     use_username_as_clientid: bool = False
     """Use the user name as the client id, so that users can't take over each other's sessions. Clients without a user
     name are refused."""
     max_inflight: int | None = Field(None, ge=1, le=65_535)
-    """Overrides `limits.max_inflight` on this listener. Clients that set a Receive Maximum are exempt, as are Highway
-    bridges. Use 20 for microcontrollers. Clients that acknowledge in batches larger than this limit would stall, so
-    give them a separate listener."""
+    """Overrides `limits.max_inflight` on this listener. Use 20 for microcontrollers. Programs that acknowledge in
+    batches can stall, so give them a separate listener. This key doesn't apply to Highway bridges, or to MQTT 5 clients
+    that set their own limit (Receive Maximum)."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 
@@ -278,7 +279,8 @@ class AclRuleSection(Section):
     """Topic filter, in which `%c` stands for the client id and `%u` for the user name. `$#` matches all topics that
     begin with `$`."""
     user: UserOrList = None
-    """Restricts the rule to a user or a list of users. To match a name prefix, you must use a list: `[probe-*]`."""
+    """Restricts the rule to a user or a list of users. `user: [probe-*]` matches all names that start with `probe-`.
+    Without the list brackets, `*` is not a wildcard."""
     client: str | None = Field(None, min_length=1)
     """Restricts the rule to this client id."""
     listener: str | None = Field(None, min_length=1)
@@ -302,8 +304,9 @@ class AuthSection(Section):
     password_file: str | None = Field(None, min_length=1)
     """Password file in the format of mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth (`PBKDF2$sha512$`,
     `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty user name must send the matching password. If
-    any listener uses passwords, client certificates or authentication plugins, clients with unverified names count as
-    anonymous. Otherwise, access rules trust the name that a client sends."""
+    no listener authenticates clients (by password, certificate or plugin), a client can claim any user name and get
+    that user's permissions. Once any listener authenticates clients, a client whose name was not checked counts as
+    anonymous."""
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Fully qualified class names of amqtt plugins, with their options. Plugins are called in the listed order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000
@@ -369,17 +372,15 @@ class LimitsSection(Section):
     max_inflight: int = Field(_BROKER.max_inflight, ge=1, le=65_535)
     """Maximum unacknowledged QoS 1 and 2 messages to one client. Lower values slow the delivery of a backlog."""
     share_ahead: Annotated[int | None, duration("1s", "1h", unlimited=True)] = _BROKER.share_ahead_ms
-    """How many seconds of work each member of a `$share` group may prefetch. Set this key to spread a backlog evenly
-    over the group. With `2s`, a member that acknowledges 50 messages per second may have 120 in flight: 2 seconds'
-    worth, plus a fixed 20. Members that set a Receive Maximum are exempt. Don't set this limit if a member acknowledges
+    """How many seconds of work each member of a `$share` group may prefetch. Set `2s`, for example, to spread a backlog
+    evenly over the group. Members that set a Receive Maximum are exempt. Don't set this limit if a member acknowledges
     in batches of more than 20, because delivery would stall."""
     catchup_bytes: Annotated[Rate | None, byte_rate("1TiB/s")] = _BROKER.catchup_bytes
     """Rate limit for sending a backlog or replay to one client, for example `10MiB/s`. The limit also applies to shared
     subscriptions. Over HTTP, the limit is per IP address. Live messages are exempt."""
     write_buffer: Annotated[int, size("4KiB", "1GiB")] = _BROKER.write_buffer_bytes
     """Size of each subscriber's buffer, which holds retained messages, `$fetch` replies and `$SYS` messages until
-    delivery is complete. All other messages are read from the logs on demand. Total buffer memory for a slow client is
-    at most four times this size, plus one large message."""
+    delivery is complete."""
     max_read_delay: Annotated[int, duration("0s", "2ms")] = _BROKER.max_read_delay_ms
     """How long a busy broker may delay reading packets, to batch them and save CPU time. `0s` disables batching."""
     max_subscriptions: int = Field(_BROKER.max_subscriptions, ge=1, le=1_000_000)
@@ -399,15 +400,14 @@ class LimitsSection(Section):
     """After a broker restart, a client's Last Will is published unless the client reconnects within this time. A
     client's Will Delay Interval overrides this setting."""
     max_retained: int = Field(_BROKER.max_retained, ge=0, le=100_000_000)
-    """Maximum number of retained messages. At the limit, a retained message on a new topic is treated as an ordinary
-    message."""
+    """Maximum number of retained messages. At the limit, a message on a new topic is delivered, but not retained."""
     max_retained_bytes: Annotated[int, size("0B", "64GiB")] = _BROKER.max_retained_bytes
-    """Maximum total size of retained messages, including topics and properties. Each retained message is kept twice in
-    memory and once on disk, in checkpoints. A retained message that doesn't fit is treated as an ordinary message, and
-    the topic's previous retained message is deleted."""
+    """Maximum total size of retained messages, including topics and properties. The messages take twice their size in
+    memory. A message that doesn't fit is delivered, but not retained. The topic's previous retained message is then
+    deleted, because it is out of date."""
     max_held_bytes: Annotated[int, size("1MiB", "1TiB")] = _BROKER.max_held_bytes
     """Broker-wide memory quota for unusually large session state, such as hundreds of subscriptions or a large Last
-    Will. One user may use at most half of the quota. Partially received packets have a separate quota of this size."""
+    Will. Partially received packets have a separate quota of this size."""
 
 
 class LoggingSection(Section):
@@ -448,8 +448,9 @@ class LogKeys(Section):
     flush_bytes: Annotated[int, size("4KiB", "256MiB")] = _LOG.flush_bytes
     """Buffered messages are written to a segment when their total size reaches this value."""
     sync_interval: Annotated[int, duration("1ms", "1h")] = _LOG.sync_interval_ms
-    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). An interval above `1s` also applies
-    to subscribers' positions and Last Wills for this log's topics."""
+    """Maximum time before a `FAST` or `BALANCED` message is synced to disk (fsync). A power cut can lose unsynced
+    messages. If you raise the interval above `1s`, subscribers' acknowledgements and Last Wills on this log's topics
+    also stay unsynced for that long. A lost acknowledgement causes a duplicate delivery."""
     sync_bytes: Annotated[int, size("4KiB", "1GiB")] = _LOG.sync_bytes
     """Amount of unsynced data that triggers an early sync. The smallest `sync_bytes` of any log applies to all logs."""
     compression: Literal["zstd", "none"] = _LOG.compression
@@ -464,9 +465,9 @@ class LogKeys(Section):
     """`gap` skips damaged messages and reports their offsets. `refuse` makes a damaged log unavailable until you
     restore or repair it."""
     cleanup: Literal["delete", "compact"] = _LOG.cleanup
-    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic. A
-    compacted log ignores the retention limits in `defaults`, but obeys those in its topic entry. Compaction deletes an
-    empty message (a tombstone) after one day."""
+    """`delete` removes messages by age and size. `compact` (log compaction) keeps the newest message of each topic. To
+    limit a compacted log's age or size, set the limits in its topic entry, because those in `defaults` don't apply.
+    Compaction deletes an empty message (a tombstone) after one day."""
     per_topic: bool = _LOG.per_topic
     """Give each matching topic a separate log, named `LOG/TOPIC`, with its own offsets and `retention_bytes` limit.
     These logs are removed once retention has deleted all their messages."""
@@ -541,8 +542,8 @@ class StorageSection(Section):
     """Maximum size of the queue for the write-ahead log. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
     """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
-    topic entry that uses the most space. Compacted logs are exempt. Readings kept by `history` are deleted only while
-    they occupy over 75% of the quota."""
+    topic entry that uses the most space. Compacted logs are exempt. If `history` data fills over 75% of the quota, the
+    broker also deletes old readings."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate

@@ -143,9 +143,9 @@ class NotifySection(Section):
     """Initial and maximum pause between notifications. The pause doubles while messages keep arriving. Messages that
     arrive during a pause are grouped into one summary."""
     remind: Annotated[int | None, duration("1s", "30d", unlimited=True)] = None
-    """Interval between reminders about open alarms. By default, no reminders are sent. Reminders stop when an alarm
-    clears or is acknowledged. The interval also applies to broker health alerts. Non-urgent health alerts are repeated
-    at most once a day."""
+    """Interval between reminders about open alarms. The default, `unlimited`, is an infinite interval, so no reminders
+    are sent. Reminders stop when an alarm clears or is acknowledged. The interval also applies to broker health alerts.
+    Non-urgent health alerts are repeated at most once a day."""
     only: Literal["urgent"] | None = None
     """With `only: urgent`, the sink sends only urgent alarms and urgent health alerts."""
 
@@ -177,8 +177,8 @@ class SinkSection(Section):
     """Whether to write the whole payload. Default: true unless the sink defines columns."""
     start: Literal["earliest", "latest"] = "earliest"
     """Whether a new sink starts with the oldest stored message or with new messages. `notify` and `unpack` sinks
-    default to `latest`. If you add a topic filter later, the sink keeps its position in logs that it already reads, and
-    applies `start` to the rest."""
+    default to `latest`. If a topic filter that you add later matches another log, `start` decides where the sink begins
+    in that log. Adding a filter never rewinds a log that the sink already reads."""
     backoff: Backoff = (1000, 60_000)
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000

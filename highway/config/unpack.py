@@ -65,8 +65,7 @@ class UnpackSection(Section):
     """Path of the JSON list or object to split into readings. The placeholder `{$key}` is an item's index or key.
     Without `each`, messages are republished unchanged."""
     max_topics: int = Field(10_000, ge=1, le=MAX_TOPICS)
-    """Maximum number of output topics. The sink counts all topics in `highway devices` that match `to`, whoever
-    published them. At the limit, the sink skips readings from new sensors."""
+    """Maximum number of output topics. At the limit, the sink skips readings from new sensors."""
 
     @property
     def placeholders(self) -> list[str]:
