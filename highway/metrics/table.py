@@ -40,17 +40,16 @@ publish_repeated_total: counter, messages
 publish_sent_total: counter, messages
     PUBLISH packets that the broker sent to clients, including retransmissions and retained messages.
 publish_dropped_total{reason}: counter, messages
-    Dropped messages, by reason. `slow`: the subscriber was too slow for a live-only message, such as a `$SYS` update.
-    Stored messages are delivered later. `too_large`: the message exceeded the subscriber's packet size limit.
-    `expired`: the message expired before delivery. `member_left`: a `$share` member's session ended with a QoS 2
-    message unacknowledged. `unmatched`: the topic is reserved, or was refused by `unmatched: reject`. `denied`: the
-    publisher lacked permission.
+    Dropped messages, by reason. `slow`: a slow subscriber missed a message that is never stored, such as a `$SYS`
+    update. `too_large`: the message exceeded the subscriber's packet size limit. `expired`: the message expired before
+    delivery. `member_left`: a `$share` member's session ended with a QoS 2 message unacknowledged. `unmatched`: the
+    topic is reserved, or was refused by `unmatched: reject`. `denied`: the publisher lacked permission.
 limited_total{limit}: counter, times
     Refusals and throttling events caused by a limit. `limit` is the configuration key. The metric excludes
     `max_keep_alive`, `max_read_delay`, `session_expiry`, `will_grace` and `write_buffer`.
 append_to_ack_seconds{durability}: histogram, seconds
-    Latency from appending a message to acknowledging it. Each journal write or sync records one sample: its oldest
-    message's latency. `FAST` messages are acknowledged immediately, and are not measured.
+    Latency from appending a message to acknowledging it. Of the messages written or synced together, only the oldest is
+    measured. `FAST` messages are acknowledged immediately, and are not measured.
 sync_seconds: histogram, seconds
     Duration of each journal sync (fdatasync), including read-back verification. In a cluster, the metric measures
     writes to NATS.
@@ -59,7 +58,7 @@ commit_records: histogram, records
 log_start_offset{log}: gauge, offset
     The log's first offset, which increases when old segments are deleted.
 high_watermark{log}: gauge, offset
-    Offset after the last message that subscribers can read. Delayed messages become readable when they are due.
+    Offset after the last message that subscribers can read. Messages still held back by `delay` are excluded.
 log_bytes{log}: gauge, bytes
     Disk usage of the log's segment files, excluding the journal (write-ahead log).
 log_raw_bytes{log}: gauge, bytes
@@ -74,26 +73,24 @@ subscribers{state}: gauge, positions
     Subscribers that are up to date (`live`), reading a backlog (`catchup`) or disconnected (`offline`). A connected
     session or `$share` group is counted once for each log that it reads.
 catchup_lag_records{log}: gauge, records
-    Consumer lag (queue depth) of the log's slowest connected subscriber. The lag can include messages that don't match
-    the subscription.
+    Consumer lag (queue depth) of the log's slowest connected subscriber. All messages after the subscriber's position
+    count, whatever their topic.
 replayed_records_total{log}: counter, records
     Records sent to subscribers during catch-up or replay. Deliveries through shared subscriptions, HTTP and `$fetch`
     are not counted.
 offset_not_found_total: counter, requests
     HTTP and `$fetch` requests for an offset that does not exist. Replays are not counted.
 corrupt_records_total{log}: counter, offsets
-    Damaged messages found since startup, excluding previously known damage.
+    Damaged messages newly discovered since the broker started.
 gap_records{log, reason}: gauge, offsets
-    Missing offsets (gaps) in the log. The `unclean-stop` and `skipped` counts can overstate data loss, because they
-    include offsets that never held a message.
+    Missing offsets (gaps) in the log. Not every missing offset is a lost message. Gaps with the reason `unclean-stop`
+    or `skipped` can include offsets that were never used.
 state_damaged: gauge, 0 or 1
     1 if corruption prevented the broker from fully restoring sessions or retained messages at startup.
 gap_notices_dropped_total: counter, gaps
-    Dropped `$gap` (missing messages) and `$end` (end of replay) notices. The broker drops a notice if 100 notices are
-    already queued, or if the notice is too large for the client.
+    Undeliverable `$gap` (missing messages) and `$end` (end of replay) notices.
 passed_over_total: counter, messages
-    Stored messages permanently skipped because the subscriber lacks permission for their topics. If a subscriber loses
-    permission for its entire topic filter, delivery pauses instead.
+    Stored messages permanently skipped because the subscriber lacks permission for their topics.
 recovery_seconds: gauge, seconds
     Time taken to open the data directory at startup.
 recovered_records: gauge, records
@@ -140,8 +137,8 @@ value_alarms{log, field}: gauge, alarms
 history_lag_records{log}: gauge, records
     Messages not yet copied to the time series history. Charts already include these messages.
 history_lag_seconds{log}: gauge, seconds
-    Age of the oldest message not yet copied to the history. Up to one day is normal (half the log's retention period,
-    if that is shorter).
+    Age of the oldest message not yet copied to the history. Up to one day is normal, because the broker copies messages
+    in batches.
 history_lost_messages_total{log}: counter, messages
     Messages that were deleted or damaged before being copied to the history. The counter survives restarts.
 history_bytes{log}: gauge, bytes
