@@ -241,7 +241,8 @@ class BridgeSection(Section):
     """Timeout for each connection step: TCP, TLS and login. After a timeout, the bridge allows more time for the next
     attempt."""
     ack_timeout: Annotated[int, duration("100ms", "1h")] = 30_000
-    """How long the bridge waits for a response on a silent connection. If no response arrives, the bridge reconnects,
+    """How long the bridge waits for an acknowledgement while no data is being transferred. After a timeout, the bridge
+    reconnects,
     and waits twice as long the next time."""
     on_refused: Literal["skip", "stop"] = "skip"
     """What happens to a permanently rejected message. `skip` keeps the message as a dead letter, which `highway bridge

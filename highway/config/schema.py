@@ -125,8 +125,8 @@ class ProxySection(Section):
 
     header: Literal["proxy-protocol", "x-forwarded-for"] = "proxy-protocol"
     """How the proxy passes the client's IP address, which the broker uses for limits and bans. PROXY protocol versions
-    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener. The broker uses that header's last address
-    that isn't in `trusted`."""
+    1 and 2 are supported. `x-forwarded-for` requires a WebSocket listener. The broker uses the header's last untrusted
+    address."""
     trusted: list[Annotated[str, AfterValidator(_check_network)]] = Field(min_length=1)
     """IP addresses or networks of the proxies, or `unix` for a Unix socket. Connections from other addresses are
     refused."""
@@ -542,8 +542,8 @@ class StorageSection(Section):
     """Maximum size of the queue for the write-ahead log. At the limit, publishers are throttled (backpressure)."""
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
     """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
-    topic entry that uses the most space. Compacted logs are exempt. If `history` data fills over 75% of the quota, the
-    broker also deletes old readings."""
+    topic entry that uses the most space. Compacted logs are exempt. The quota includes `history` data. If the quota is
+    exceeded, and that data takes over 75% of it, the broker also deletes old readings."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate
