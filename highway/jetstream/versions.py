@@ -12,7 +12,7 @@ from typing import Any
 
 from highway.errors import StorageError
 
-FORMAT = 6  # raise it when the nodes of the last release can't work beside new ones
+FORMAT = 7  # raise it when the nodes of the last release can't work beside new ones
 MARKED_STREAM = "HW_keys"
 _PREFIX = "hw.format."
 MARK: Mapping[str, Any] = {"subjects": ["hw.keys", f"{_PREFIX}{FORMAT}"], "deny_delete": True}

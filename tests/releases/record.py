@@ -1,7 +1,10 @@
 """Record what a release offers and stores: `python -m tests.releases.record TAG`.
 
 It installs a tag or commit of this repository in a temporary folder, and writes `tests/releases/TAG/`. Commit that
-folder, and never change it. The release must be 0.5.0 or later. PostgreSQL must be installed.
+folder, and never change it. The release must be 0.6.0 or later. PostgreSQL must be installed.
+
+Wait 20 minutes before you test the new folder. The tests continue pending alarms with readings that are dated up to nine
+minutes later, and only after a longer outage do these count as buffered readings.
 """
 
 import subprocess
@@ -27,7 +30,7 @@ def install(release, folder):
     source, python = folder / "source.tar", folder / "env" / "bin" / "python"
     output("git", "archive", "--prefix", "source/", "--output", source, release)
     output(sys.executable, "-m", "venv", folder / "env")
-    output(python, "-m", "pip", "install", "--quiet", f"{source}[jetstream,notify,postgresql]")
+    output(python, "-m", "pip", "install", "--quiet", f"{source}[jetstream,notify,postgresql,sparkplug]")
     return [str(python), "-I"]
 
 
