@@ -26,7 +26,7 @@ test: $(VENV)/.installed-test speedups ## Install and run all tests; ARGS="..." 
 # The other folders would take several minutes more, or most of their tests need a process.
 QUICK := $(addprefix tests/,broker conformance forwarding metrics mqtt test_tidy.py)
 quick: $(VENV)/.installed-test speedups ## Run the tests of the core that need no other process, in about a minute; ARGS="..." goes to pytest
-	HIGHWAY_MODEL_RUNS=3 $(BIN)/python -m pytest -n 2 -p tests.quick $(QUICK) $(ARGS)
+	HIGHWAY_TEST_DEPTH=0.1 $(BIN)/python -m pytest -n 2 -p tests.quick $(QUICK) $(ARGS)
 
 # The module is optional, so the broker starts even if this step fails.
 speedups: | $(BIN)/pip ## Compile the C module if it is missing or outdated, and if there is a compiler
@@ -84,9 +84,10 @@ fuzz: $(VENV)/.installed-test speedups ## Send hostile packets to a running brok
 fuzz-speedups: $(VENV)/.installed-test ## Compare the C module with Python under sanitizers for DURATION seconds; SEED=... repeats a run
 	$(BIN)/python -m tests.speedups.fuzzing $(DURATION) $(SEED)
 
+# At depth 1, the model makes 50 runs.
 RUNS ?= 2000
 model: $(VENV)/.installed-test speedups ## Check delivery against a model in RUNS random runs; SEED=... RUNS=1 repeats one
-	HIGHWAY_MODEL_RUNS=$(RUNS) HIGHWAY_MODEL_SEED=$(or $(SEED),$$(date +%s)0000) \
+	HIGHWAY_TEST_DEPTH=$(RUNS)/50 HIGHWAY_TEST_SEED=$(or $(SEED),$$(date +%s)0000) \
 		$(BIN)/python -m pytest --exitfirst --show-capture=no tests/broker/model $(ARGS)
 
 mutations: $(VENV)/.installed-test speedups ## Remove one safeguard of the storage engine at a time; a test must fail

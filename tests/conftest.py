@@ -2,7 +2,9 @@ from __future__ import annotations
 
 import gc
 import os
+import shlex
 import shutil
+import sys
 import traceback
 from collections.abc import Generator, Iterator
 
@@ -15,11 +17,8 @@ from xdist.scheduler import LoadFileScheduling
 from highway import installed
 from highway.tasks import Tasks
 from tests.harness.broker_process import BrokerProcess
+from tests.harness.depth import DEPTH, FIRST_SEED, scaled
 from tests.harness.fork_server import ForkServer
-
-# By default, hypothesis tries the same examples in every run, so that a change never fails by chance.
-# More, random examples: HIGHWAY_EXAMPLES=5000 make test ARGS=tests/mqtt
-EXAMPLES = os.environ.get("HIGHWAY_EXAMPLES")
 
 # Where CI is set, pytest shows all differences of two values. For long lists of payloads, that takes minutes.
 os.environ.pop("CI", None)
@@ -32,14 +31,19 @@ settings.register_profile(
     "highway",
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    derandomize=EXAMPLES is None,
-    max_examples=int(EXAMPLES or 100),
+    derandomize=FIRST_SEED == 0,  # the same examples in every run, so that a change never fails by chance
+    max_examples=scaled(100),
 )
 settings.load_profile("highway")
-if EXAMPLES is None:
-    # Hypothesis also draws from the constants of all imported modules, and has no setting for that. The examples would
-    # depend on which tests this process has run before.
-    providers._get_local_constants = lambda: providers._local_constants
+# Hypothesis also draws from the constants of all imported modules, and has no setting for that. The examples would
+# depend on which tests this process has run before.
+providers._get_local_constants = lambda: providers._local_constants
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    if FIRST_SEED:
+        config.option.hypothesis_seed = FIRST_SEED
 
 
 class FileScheduling(LoadFileScheduling):
@@ -88,7 +92,11 @@ def pytest_runtest_makereport(
         return pytest.TestReport(item.nodeid, item.location, {}, "failed", text, call.when)
 
 
-def pytest_terminal_summary(config: pytest.Config) -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if failed := terminalreporter.getreports("failed"):
+        variables = f"HIGHWAY_TEST_DEPTH={DEPTH} HIGHWAY_TEST_SEED={FIRST_SEED}"
+        command = shlex.join([sys.executable, "-m", "pytest", failed[0].nodeid])
+        terminalreporter.write_line(f"To repeat the first failure: {variables} {command}")
     config.get_terminal_writer().fullwidth = 200  # for the causes in the list of failed tests
 
 

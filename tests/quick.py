@@ -1,18 +1,12 @@
-"""The plugin of `make quick`. It skips a test that is about to start a process, and tries fewer random examples."""
+"""The plugin of `make quick`. It skips a test that is about to start a process."""
 
 import sys
 
 import pytest
-from hypothesis import settings
 
 from tests.harness.broker_process import BrokerProcess
 
 STARTS = {"subprocess.Popen", "os.fork", "os.posix_spawn", "os.system"}
-
-
-def pytest_configure():
-    settings.register_profile("quick", settings.get_profile("highway"), max_examples=10)
-    settings.load_profile("quick")
 
 
 def skip_at_start(event, _):

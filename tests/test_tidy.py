@@ -188,6 +188,18 @@ def test_no_modules_import_each_other():
     TopologicalSorter(import_graph(MODULES)).prepare()  # raises CycleError with the modules of the cycle
 
 
+def test_nothing_imports_from_a_test_file():
+    test_files = {name_of(path.with_suffix("")).replace("/", ".") for path in TESTS if path.name.startswith("test_")}
+    faults = [f"{name_of(path)} imports {name}" for path in TESTS for name in imported_modules(path) & test_files]
+    assert not faults, "move what they share into a helper module"
+
+
+def test_no_test_has_its_own_variable_for_its_depth():
+    reads_number = re.compile(r"\b(int|float)\(os\.(environ|getenv)")
+    readers = [name_of(path) for path in TESTS if reads_number.search(path.read_text("utf-8"))]
+    assert readers == ["tests/harness/depth.py"], "use its functions `seeds` and `scaled`"
+
+
 def test_relative_imports_are_resolved():
     serve = PACKAGE / "cli" / "serve.py"
     assert "highway.server.daemon" in imported_modules(serve)

@@ -1,58 +1,15 @@
 """The open and the past alarms of a broker and of its gateways, with acknowledgements and mutes."""
 
 import asyncio
-import json
-import os
 import random
 
 import pytest
 
 from highway.alarms import gateways, mutes, past
-from highway.alarms.board import Board
 from highway.alarms.mutes import MutedSensors, TooManyMutesError
-from highway.alarms.past import Question, past_alarms
-from highway.broker.extensions.bridge_properties import Trail
-from tests.alarms.test_values import MINUTE_MS, Site, cold
-
-RUNS = int(os.environ.get("HIGHWAY_BOARD_RUNS", "1"))
-EVERYTHING = Question(b"#", 0, 1 << 62, 1000)
-
-
-class Centre(Site):
-    """A site that also gets the alarms of gateways."""
-
-    def kill(self, *entries):
-        super().kill(*entries)
-        self.board = Board(self.harness.broker, self.values.open, lambda _: False)
-
-    def forward(self, sensor, state, since_ms=1, *, field="temp", time_ms=1, origin_ms=None):
-        """Publish the alarm of a sensor such as site7/cold/1, as the bridge of its gateway does."""
-        topic = sensor.replace("/", "/$highway/alarms/", 1)
-        members = {"state": state, "time_ms": time_ms, "last_ms": since_ms}
-        if field:
-            members |= {"field": field, "since_ms": since_ms, "value": 9, "limit": 5}
-        trail = Trail(1, origin_ms).encode() if origin_ms else b""
-        log = self.harness.storage.logs["sites"]
-        log.append([topic.encode()], [0], [trail], [json.dumps(members).encode()])
-        self.harness.settle()
-        self.board.gateways.expect(topic.encode())
-
-    def open(self, topic_filter=b"#"):
-        """Return the open alarms, and whether each is acknowledged."""
-
-        async def listed():
-            while await self.values.check():
-                pass
-            assert await self.board.gateways.follow()
-            return [one async for one in self.board.open(topic_filter)]
-
-        time_of = self.board.acknowledgements.time_of
-        return {(one.sensor.decode(), one.field, one.state): bool(time_of(one)) for one in self.run(listed())}
-
-    def past(self, **question):
-        filters = self.board.gateways.topic_filters
-        found, is_complete = self.run(past_alarms(self.harness.broker, filters, EVERYTHING._replace(**question)))
-        return [(one.sensor.decode(), one.state, one.since_ms, until_ms) for one, until_ms in found], is_complete
+from tests.alarms.centre import Centre
+from tests.alarms.cold_store import MINUTE_MS, cold
+from tests.harness.depth import seeds
 
 
 @pytest.fixture
@@ -146,7 +103,7 @@ def test_ended_alarms_of_gateways_make_room_for_open_ones(centre, monkeypatch):
     assert [sensor for sensor, _, _ in found] == ["site7/b", "site7/c"]
 
 
-@pytest.mark.parametrize("seed", range(RUNS))
+@pytest.mark.parametrize("seed", seeds(1))
 def test_the_alarms_of_gateways_equal_a_model_over_kills(centre, seed, monkeypatch):
     monkeypatch.setattr(past, "_FIRST_BLOCK_OFFSETS", 2)
     chance = random.Random(seed)

@@ -1,11 +1,7 @@
-"""Whatever the sensors, a gateway and the operator do, alarms and pages are those that the manual predicts.
-
-`ALARM_RUNS=300` tries more seeds.
-"""
+"""Whatever the sensors, a gateway and the operator do, alarms and pages are those that the manual predicts."""
 
 import asyncio
 import json
-import os
 import random
 from collections import defaultdict
 
@@ -18,13 +14,11 @@ from highway.broker.extensions.bridge_properties import IS_WILL
 from highway.broker.operations import broker_uptime
 from highway.callbacks import result_of
 from highway.history.last_value_cache import LastValueCache
+from tests.alarms.cold_store import Site, cold, shown
 from tests.alarms.fleet import FIELDS, Fleet, as_in_the_model
 from tests.alarms.model import MINUTE, NEVER, SECOND, YEAR
-from tests.alarms.test_nights import SETTLE_S, Gateway, after, doors
-from tests.alarms.test_state import shown
-from tests.alarms.test_values import Site, cold
-
-RUNS = int(os.environ.get("ALARM_RUNS", "12"))
+from tests.alarms.nights import SETTLE_S, Gateway, after, doors
+from tests.harness.depth import seeds
 
 
 class WatchedSite(Site):
@@ -313,7 +307,7 @@ def site(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("campaign", "seed"), [*((Nights, seed) for seed in range(RUNS)), *((Backlogs, seed) for seed in range(RUNS // 4))]
+    ("campaign", "seed"), [*((Nights, seed) for seed in seeds(12)), *((Backlogs, seed) for seed in seeds(3))]
 )
 def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed):
     run = campaign(site, random.Random(seed))

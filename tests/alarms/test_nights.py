@@ -5,43 +5,21 @@ import json
 
 import pytest
 
-from highway.alarms.values import gateway_progress
 from highway.alarms.values.epochs import EPOCHS
 from highway.alarms.values.open_alarms import OPEN
 from highway.alarms.values.sensors import SENSORS
 from highway.bridge.local_client import client_prefix
-from highway.broker.extensions.bridge_properties import IS_WILL, Trail
-from highway.mqtt import V5, PublishPacket, encode_publish
-from tests.alarms.test_values import MINUTE_MS, Site, cold
+from highway.broker.extensions.bridge_properties import IS_WILL
+from highway.mqtt import PublishPacket
+from tests.alarms.cold_store import MINUTE_MS, Site, cold
+from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
 from tests.harness import packets
-
-SETTLE_S = 2 * gateway_progress.SETTLE_MS // 1000
-DOOR = {"type": "text", "alarm": {"equals": "open", "for": "5m"}}
-
-
-def doors(alarm=(), **keys):
-    field = DOOR | {"alarm": DOOR["alarm"] | dict(alarm)}
-    return {"topic": "door/+", "log": "doors", "only_changes": True, "fields": {"value": field}, **keys}
 
 
 @pytest.fixture
 def site(tmp_path):
     with asyncio.Runner() as runner:
         yield Site(tmp_path, runner)
-
-
-def minutes_of(site):
-    """Return the state of each new alarm about yesterday's readings, with its minute and that of its `since_ms`."""
-    alarms = site.alarms()
-    return [
-        (one["state"], *((one[key] - site.yesterday_ms) // MINUTE_MS for key in ("time_ms", "since_ms")))
-        for one in alarms
-    ]
-
-
-def after(site, seconds):
-    site.harness.advance(seconds)
-    return site.changes()
 
 
 @pytest.mark.parametrize(
@@ -206,18 +184,6 @@ def test_the_clock_runs_after_a_power_cut(site, keys):
     site.harness.reboot()
     site.kill()
     assert after(site, 201) == [("equals", "open")]
-
-
-class Gateway:
-    """The bridge of another Highway, as the centre sees it."""
-
-    def __init__(self, site, client_id="site7"):
-        self.site = site
-        self.client = site.harness.connect5(client_id, user_property=("bridge", "2"))
-
-    def forward(self, topic, payload, age_s=0, mark=b""):
-        properties = mark + Trail(1, self.site.now_ms() - age_s * 1000).encode()
-        self.client.send(encode_publish(V5, topic.encode(), payload, qos=0, properties=properties))
 
 
 @pytest.mark.parametrize("client_ids", [("site7", "site7"), (client_prefix("up") + "1", client_prefix("up") + "2")])

@@ -21,6 +21,7 @@ from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
 from tests.harness.commands import highway
+from tests.harness.depth import seeds
 from tests.harness.raw_client import RawClient
 
 ALARMS = "$highway/alarms/#"
@@ -118,7 +119,7 @@ def test_the_alarms_of_a_gateway_do_not_go_silent(site):
     assert site.watch.silent == {"road": 1}
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_each_change_is_sent_once_whatever_stops_the_broker(site, seed):
     chance, names = random.Random(seed), [f"road/{number}" for number in range(5)]
     expected, last_s, silent = defaultdict(list), {}, set()

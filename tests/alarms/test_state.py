@@ -19,9 +19,10 @@ from highway.history import backwards, last_value_cache
 from highway.history.last_value_cache import LastValueCache
 from highway.readings.quality import BAD
 from highway.readings.state import DATED, WILL
-from tests.alarms.test_nights import SETTLE_S, Gateway, after, doors, minutes_of
-from tests.alarms.test_values import MINUTE_MS, Site, cold
+from tests.alarms.cold_store import MINUTE_MS, Site, cold, shown
+from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
 from tests.harness import packets
+from tests.harness.depth import seeds
 
 MANUAL = (Path(__file__).parents[2] / "docs" / "alarms.md").read_text("utf-8")
 FREEZER, DOOR, PUMP, GATEWAY = (
@@ -37,16 +38,6 @@ def site(tmp_path):
 
 def tanks(**level):
     return {"topic": "tank/+", "log": "tanks", "only_changes": True, "fields": {"level": level, "flow": {}}}
-
-
-def shown(site, cache, *topics):
-    """Return the last good value and the quality of each field of some topics."""
-    found = site.run(cache.find([topic.encode() for topic in topics], lambda: False))
-    return {
-        (topic.decode(), name): (state.good and state.good.value, state.is_good)
-        for topic, search in found.items()
-        for name, state in search.last.fields.items()
-    }
 
 
 def test_the_freezer_follows_the_timeline_of_the_manual(site):
@@ -233,7 +224,7 @@ def test_a_stored_sensor_goes_on_like_one_in_memory(only_changes):
     assert {change.fires for change in changes} == {"above", "missing", None}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_polled_and_fresh_pages_show_the_samples_that_the_rules_hold(site, seed):
     rule = {"alarm": {"above": 1000, "missing_after": "1h"}}
     site.reload(tanks() | {"time_field": "at", "fields": {"level": rule, "flow": rule, "never": {}}})

@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.alarms.test_values import Site
+from tests.alarms.cold_store import Site
 from tests.benchmarks.bytecode_counter import Counter
 from tests.benchmarks.replay import say
 

@@ -1,17 +1,17 @@
 """A filter that is added to a bridge forwards no older messages, and no topic that was matched before skips any."""
 
 import json
-import os
 import random
 
 import pytest
 
 from highway.forwarding import positions
 from highway.mqtt import matches
+from tests.bridge.commands import in_loop
 from tests.bridge.in_process import Centre, delete_everything, forward, new_bridge, publish, settled
-from tests.bridge.test_commands import in_loop
-from tests.bridge.test_order import LOGS, move
+from tests.bridge.moved_topics import LOGS, move
 from tests.broker.harness import BrokerHarness
+from tests.harness.depth import seeds
 
 TOPICS = ("p/a", "p/b", "q/a", "q/b")
 FILTERS = (*TOPICS, "p/#", "q/#", "+/a", "#", {"from": "#", "exclude": ["p/a"]})
@@ -154,7 +154,7 @@ def is_selected(filters, topic):
     return any(map(selects, filters))
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("FILTER_RUNS", "8"))))
+@pytest.mark.parametrize("seed", seeds(8))
 @in_loop
 async def test_random_edits_outages_and_moves_lose_no_message_and_send_no_older_one(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(positions, "MIN_BACKLOG", 2)

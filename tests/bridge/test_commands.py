@@ -1,7 +1,5 @@
 """Commands have the policy of readings: the gateway owns its position, and what it doesn't store is counted."""
 
-import asyncio
-import functools
 import math
 import shutil
 from dataclasses import replace
@@ -15,34 +13,11 @@ from highway.broker.logs import removed_logs
 from highway.config import Source
 from highway.mqtt import V5
 from highway.mqtt.client import ClientProtocol
+from tests.bridge.commands import ALL, FRESH, PRESS, command, end_session, in_loop, losses, stored
 from tests.bridge.conftest import LAYOUTS
-from tests.bridge.in_process import Fetching, fetch, new_bridge, publish, remove_topic_logs, settled
-from tests.bridge.test_records import delete_everything
+from tests.bridge.in_process import Fetching, delete_everything, fetch, new_bridge, publish, remove_topic_logs, settled
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
-
-ALL, PRESS = "commands/# in 1", "commands/press/# in 1"
-FRESH = {"direction": "in", "from": "commands/#", "max_age": "10s"}
-
-
-def in_loop(test):
-    return functools.wraps(test)(lambda *args, **kwargs: asyncio.run(test(*args, **kwargs)))
-
-
-def command(centre, topic, *payloads, **settings):
-    for payload in payloads:
-        publish(centre, f"commands/{topic}", payload, qos=1, packet_id=1, **settings)
-        centre.advance(0.01)
-
-
-def stored(harness):
-    reader = harness.connect5("reader")
-    reader.subscribe(("$replay/earliest/#", 0))
-    return reader.payloads()
-
-
-def end_session(centre):
-    centre.connect5("up-data").drop()
 
 
 def copy_of(harness, directory):
@@ -50,11 +25,6 @@ def copy_of(harness, directory):
     clock = type(harness.clock)()
     clock.advance(harness.clock.monotonic() - clock.monotonic() + 1)
     return BrokerHarness(shutil.copytree(harness.directory, directory / "copy"), clock=clock)
-
-
-def losses(bridge):
-    status = bridge.status()
-    return {key: status[key] for key in ("lost", "skipped", "set_aside", "expired", "sessions_lost") if status[key]}
 
 
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)

@@ -5,8 +5,7 @@ import struct
 from highway.clock import SystemClock
 from highway.storage import FLAG_RETAIN, Durability
 from tests.bridge.conftest import wait_until_subscribed
-from tests.bridge.test_gateway import numbers, publish, stored
-from tests.bridge.test_state import retained, subscriber
+from tests.bridge.messages import numbers, publish, retained, stored, subscriber
 from tests.cli.data_directory import open_storage
 from tests.harness.broker_process import wait_until
 

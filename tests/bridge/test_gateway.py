@@ -14,30 +14,16 @@ import pytest
 import yaml
 
 from tests.bridge.conftest import TOPICS, Bridged, Pair, wait_until_subscribed
+from tests.bridge.messages import numbers, publish, stored
 from tests.harness import packets
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
-from tests.harness.log_reader import read_log
 from tests.harness.packets5 import option
-from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
 from tests.harness.timing import PATIENCE_S
 
 WEEK_MS = 7 * 86_400_000
-
-
-def numbers(count: int, *, first: int = 0) -> list[bytes]:
-    return [b"%d" % number for number in range(first, first + count)]
-
-
-def publish(process: BrokerProcess, topic: str, *payloads: bytes) -> None:
-    publish_all(process.port, topic, [*payloads])
-
-
-def stored(process: BrokerProcess, topic: str = "site7/plant/a") -> list[bytes]:
-    found = read_log(process.port, topic.partition("/")[0] + "/#")
-    return [record.payload for record in found if record.topic == topic]
 
 
 def replay(

@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.bridge.test_gateway import publish, stored
-from tests.bridge.test_state import retained, subscriber
+from tests.bridge.messages import publish, retained, stored, subscriber
 from tests.harness.broker_process import wait_until
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.mosquitto import Mosquitto, mosquitto_pub

@@ -7,23 +7,16 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
-from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.bridge.in_process import Centre, forward, new_bridge, publish
+from tests.bridge.moved_topics import LOGS, move
 from tests.broker.harness import BrokerHarness
-
-LOGS = ((b"unused/a", "a", Durability.FAST), (b"unused/b", "b", Durability.FAST), (b"#", "other", Durability.FAST))
+from tests.harness.depth import seeds
 
 
 @pytest.fixture
 def centre(tmp_path_factory):
     return Centre(tmp_path_factory.mktemp("centre"))
-
-
-def move(gateway, topic_filter, log):
-    entries = gateway.settings.entries
-    gateway.settings = replace(gateway.settings, entries=(TopicEntry(topic_filter, log), *entries[-len(LOGS) :]))
-    gateway.broker.reconfigure(gateway.settings)
 
 
 def deny(centre, *topic_names):
@@ -112,7 +105,7 @@ def test_with_live_first_new_messages_overtake_the_backlog_of_both_logs(tmp_path
     assert (b"".join(centre.office.payloads()), centre.broker.core.retained[b"p"].payload) == (b"51234", b"5")
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_topics_that_move_back_and_forth_arrive_in_order(tmp_path, centre, seed):
     gateway, chance = BrokerHarness(tmp_path, LOGS), random.Random(seed)
     topics, published = ("p/a", "p/b", "q"), []

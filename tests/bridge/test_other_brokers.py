@@ -12,6 +12,8 @@ import pytest
 
 from highway.bridge.suspect_messages import MAX_STRIKES
 from tests.bridge.conftest import TOPICS, Bridged
+from tests.bridge.device import publish
+from tests.bridge.messages import numbers
 from tests.harness import packets5
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
@@ -19,16 +21,6 @@ from tests.harness.fake_broker import FakeBroker
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.raw_client import RawClient
 from tests.harness.raw_client5 import RawClient5
-
-
-def numbers(count: int, *, first: int = 0) -> list[bytes]:
-    return [b"%d" % number for number in range(first, first + count)]
-
-
-def publish(gateway: Bridged, *payloads: bytes) -> None:
-    with gateway.process.client("device") as device:
-        for payload in payloads:
-            device.publish("plant/a", payload)
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,9 @@ import pytest
 
 from highway.bridge.connection import Connection
 from highway.mqtt import PINGREQ, V5, encode_publish
+from tests.bridge.device import publish
+from tests.bridge.messages import numbers
 from tests.bridge.peers import running
-from tests.bridge.test_other_brokers import numbers, publish
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.fake_broker import FakeBroker

@@ -1,7 +1,6 @@
 """The retained message that a SUBSCRIBE brings again is no new reading, and no new reading is taken for one."""
 
 import asyncio
-import os
 import random
 from collections import defaultdict
 from contextlib import ExitStack
@@ -11,16 +10,15 @@ import pytest
 
 from highway.bridge.retained_copies import FOR_BACKLOG, MAX_ROUNDS, ROOMY_ROUNDS, RemoteQueue
 from highway.mqtt import PublishPacket, publish_first_byte
+from tests.bridge.messages import retained, stored
 from tests.bridge.peers import running
-from tests.bridge.test_gateway import stored
-from tests.bridge.test_state import retained
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.depth import FIRST_SEED, scaled
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.packets import PacketSplitter
 from tests.harness.raw_client import PUBACK, RawClient
 
-SEED = int(os.environ.get("SEED", "0"))
-BACKLOG = int(os.environ.get("BACKLOG", "70"))  # more than the window of mosquitto
+BACKLOG = max(70, scaled(70))  # more than the window of mosquitto
 CONNECT, PINGREQ, PINGRESP = 0x10, 0xC0, 0xD0
 DUP_AND_RETAIN = 0b1001
 
@@ -143,7 +141,7 @@ def test_each_reading_is_stored_once_over_outages_and_a_restart(new_site, make, 
     site.expected["plant/removed here"].append(b"")
 
     site.cut()
-    site.read("plant/busy", *random.Random(SEED).choices([b"1", b"2"], k=BACKLOG))
+    site.read("plant/busy", *random.Random(FIRST_SEED).choices([b"1", b"2"], k=BACKLOG))
     site.read("plant/steady", b"1", b"1", b"2")
     site.read("plant/changed", b"2", qos=0)
     site.read("plant/cleared", b"")

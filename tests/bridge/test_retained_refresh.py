@@ -6,9 +6,10 @@ from functools import partial
 
 import pytest
 
+from tests.bridge.commands import ALL, FRESH, PRESS, command, end_session, in_loop, losses, stored
 from tests.bridge.conftest import LAYOUTS
 from tests.bridge.in_process import CENTRE, Centre, Fetching, delete_everything, fetch, forward, new_bridge, publish
-from tests.bridge.test_commands import ALL, FRESH, PRESS, command, end_session, in_loop, losses, stored
+from tests.harness.depth import seeds
 
 
 def retained(harness):
@@ -112,7 +113,7 @@ async def test_a_gateway_that_retains_nothing_gets_no_command_again(gateway, cen
 
 
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2))
 @in_loop
 async def test_after_random_faults_each_command_has_come_once_or_is_counted(gateway, centre, seed):
     rng, sent = random.Random(seed), []

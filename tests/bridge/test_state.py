@@ -3,7 +3,7 @@
 import shutil
 
 from tests.bridge.conftest import Forwarding, restore_in_place, save, wait_until_subscribed
-from tests.bridge.test_gateway import numbers, publish, stored
+from tests.bridge.messages import numbers, publish, retained, stored, subscriber
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.log_reader import log_range
@@ -11,17 +11,6 @@ from tests.harness.raw_client5 import RawClient5
 
 BOTH_WAYS = ['plant/# out 1 "" site7/', 'commands/# in 1 "" site7/']
 OWN = [(name, "7") for name in ("sequence", "hops", "offset", "timestamp", "gap", "gap-reason")]
-
-
-def subscriber(process, topic_filter):
-    client = RawClient5.connected(process.port, "subscriber")
-    client.subscribe((topic_filter, 0))
-    return client
-
-
-def retained(process, topic_filter):
-    with subscriber(process, topic_filter) as client:
-        return [message.payload for message in client.waiting_messages()]
 
 
 def set_rules(pair, *rules):

@@ -6,9 +6,9 @@ import pytest
 
 from highway.alarms.silence.raised import SilenceAlarms, silence_alarm
 from highway.broker.access.authorisation import Question, Right, Rights
+from tests.broker.access_rules import NOT_AUTHORIZED, rule
+from tests.broker.bundles import acknowledgement, bundled
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_authorisation import NOT_AUTHORIZED, rule
-from tests.broker.test_bundles import acknowledgement, bundled
 from tests.harness import packets, packets5
 
 ALARMS, ALARM = "$highway/alarms/#", "$highway/alarms/road/1"

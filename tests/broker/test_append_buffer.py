@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,31 +10,13 @@ from highway.broker.publishing.append_buffer import MAX_BATCH_BYTES
 from highway.errors import DiskFullError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
+from tests.broker.turns import BALANCED, FAST, SAFE, primed, turn
 from tests.harness import packets, packets5
-
-FAST, BALANCED, SAFE = Durability
-
-
-def primed(directory: Path, *entries: tuple[bytes, str, Durability]) -> BrokerHarness:
-    """A broker whose logs have reserved offsets and one message each. Before that, messages are not batched."""
-    harness = BrokerHarness(directory, entries or ((b"#", "other", FAST),))
-    peer = harness.connect("first")
-    for entry in harness.settings.entries:
-        peer.send(packets.publish(entry.topic_filter.decode().replace("#", "first"), b"first", qos=1, packet_id=1))
-    return harness
 
 
 @pytest.fixture
 def harness(tmp_path: Path) -> BrokerHarness:
     return primed(tmp_path)
-
-
-@contextlib.contextmanager
-def turn(harness: BrokerHarness) -> Iterator[None]:
-    """Return a context in which all received data belongs to one turn of the event loop."""
-    harness.broker.dispatcher.buffer.begin()
-    yield
-    harness.broker.dispatcher.buffer.end()
 
 
 def peers(harness: BrokerHarness, count: int) -> list[FakeClient]:

@@ -13,23 +13,12 @@ from hypothesis import given, strategies as st
 from highway.broker.access.authentication import Identity, Login
 from highway.broker.access.authorisation import AclRule, Right, RuleIndex, RuleSet
 from highway.mqtt.topics import matches
+from tests.broker.access_rules import ALL_OF_OPS, NOT_AUTHORIZED, ops, publish, rule
 from tests.broker.harness import BrokerHarness, FakeClient, FakeClient5
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
 
-NOT_AUTHORIZED = 0x87
-EVERYTHING = frozenset(Right)
-
 Make: TypeAlias = "Callable[..., BrokerHarness]"
-
-
-def rule(what: str, topic_filter: str, *words: str, user: str | None = None, client: str | None = None) -> AclRule:
-    """Return a rule; `what` is "allow" or "deny". Without `words` it applies to all rights."""
-    rights = frozenset(Right[word.upper()] for word in words) or EVERYTHING
-    return AclRule(what == "allow", rights, topic_filter.encode(), user, client)
-
-
-ALL_OF_OPS = rule("allow", "#", client="ops")
 
 
 @pytest.fixture
@@ -38,15 +27,6 @@ def make(tmp_path: Path) -> Make:
         return BrokerHarness(tmp_path, acl=(ALL_OF_OPS, *rules), **settings)
 
     return make
-
-
-def ops(harness: BrokerHarness, data: bytes = b"") -> FakeClient:
-    """Let the client that may do everything send data."""
-    return harness.connect("ops").send(data)
-
-
-def publish(harness: BrokerHarness, topic: str, payload: bytes = b"x", *, retain: bool = False, qos: int = 1) -> None:
-    ops(harness, packets.publish(topic, payload, qos=qos, packet_id=1, retain=retain))
 
 
 def codes(peer: FakeClient, *filters: str) -> list[int]:

@@ -6,7 +6,7 @@ from highway.broker.arrival_order import COUNTER_BITS
 from highway.broker.logs import backlog, backlog_refills, feed, next_messages, router
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_resuming import EARLIEST, numbers, publish, subscribe_and_sleep, wake, with_each_stop
+from tests.broker.resuming import EARLIEST, numbers, publish, subscribe_and_sleep, wake, with_each_stop
 from tests.harness import packets
 
 DELAY_S = 10

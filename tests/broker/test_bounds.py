@@ -16,11 +16,12 @@ from highway.broker.access.authorisation import AclRule, Right, Rights
 from highway.broker.message import Message
 from highway.broker.operations import administration
 from highway.storage import Durability
+from tests.broker.bundles import bundle_of
 from tests.broker.harness import BrokerHarness, FakeClient5
-from tests.broker.test_paused_subscriptions import TopicAuthoriser
-from tests.broker.test_rates import bundle_of
+from tests.broker.permissions import TopicAuthoriser
 from tests.harness import packets5
 from tests.harness.authenticator import EveryoneAuthenticator
+from tests.harness.depth import seeds
 
 LIMIT = 1024 * 1024
 USUAL = 64 * 1024
@@ -103,7 +104,7 @@ def test_one_user_gets_a_share_and_others_still_find_room(tmp_path: Path, way: C
     assert way(harness, "small", "rude", 1200) > 0 or way is waiting_will  # the usual size needs no room
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_all_ways_together_stay_within_the_bound_and_leave_nothing(tmp_path: Path, seed: int) -> None:
     rng, harness = random.Random(seed), broker(tmp_path)
     excess = 0
@@ -193,7 +194,7 @@ def cached_names(client: FakeClient5) -> int:
     return sum(map(len, caches))
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_the_caches_of_all_clients_have_one_bound(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(client_caches, "MAX_CACHED_BYTES", 100_000)
     rule = AclRule(allow=True, rights=frozenset({Right.PUBLISH, Right.SUBSCRIBE}), topic_filter=b"d/%c/#")

@@ -11,12 +11,11 @@ from highway.broker.publishing.requests import block_producer
 from highway.config import Source
 from highway.mqtt import V311, ConnectPacket
 from highway.storage import Durability
+from tests.broker.bridged_messages import TRAIL, message, pairs_of
+from tests.broker.bundles import bundled, encode, stored
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_bundles import bundled, encode, stored
 from tests.harness import packets, packets5
 from tests.harness.broker_process import ROOT
-
-TRAIL = [("hops", "1"), ("original-time", "1790000000000")]
 
 
 @pytest.fixture
@@ -34,15 +33,6 @@ def marked_bridge(harness):
     harness.settle()
     client.take()
     return client
-
-
-def message(payload, sequence, *, producer="gateway", own=(), topic="a/1", **more):
-    pairs = [*own, *TRAIL, ("producer", producer), ("sequence", str(sequence))]
-    return packets5.publish(topic, payload, qos=1, packet_id=1, user_property=pairs, **more)
-
-
-def pairs_of(received):
-    return [value for name, value in received.properties if name == "user_property"]
 
 
 @pytest.mark.parametrize("durability", [Durability.FAST, Durability.BALANCED])

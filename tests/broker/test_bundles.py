@@ -4,55 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
 
 import pytest
 import zstandard
 from hypothesis import given, strategies as st
 
 from highway.broker.access.authorisation import AclRule, Question, Right, Rights
-from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES, Bundle, decode_bundle, encode_bundle
+from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES, decode_bundle
 from highway.broker.publishing.requests import StoredSequences
 from highway.errors import ProtocolError, StorageError
 from highway.storage import FLAG_RETAIN, Durability
+from tests.broker.bundles import ENTRIES, acknowledgement, bundled, encode, send, stored
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets5
-
-ENTRIES = ((b"a/#", "a", Durability.BALANCED), (b"b/#", "b", Durability.SAFE))
-
-
-# Sequence, flags, topic name, properties, payload.
-Bundled: TypeAlias = tuple[int, int, bytes, bytes, bytes]
-
-
-def bundled(*sequences: int, topic: bytes = b"a/1", flags: int = 1) -> list[Bundled]:
-    return [(sequence, flags, topic, b"", b"%d" % sequence) for sequence in sequences]
-
-
-def encode(messages: list[Bundled]) -> bytes:
-    return encode_bundle(Bundle(*zip(*messages, strict=True)))
-
-
-def acknowledgement(harness: BrokerHarness, bundle: list[Bundled]) -> packets5.Ack:
-    """Publish a bundle, and return its acknowledgement."""
-    identity = [("producer", "gateway"), ("sequence", str(bundle[0][0]))]
-    client = harness.connect5("up")
-    client.send(packets5.publish("$bridge", encode(bundle), qos=1, packet_id=1, user_property=identity))
-    (ack,) = client.acks()
-    return ack
-
-
-def send(harness: BrokerHarness, bundle: list[Bundled]) -> int:
-    """Publish a bundle, and return the reason code of the acknowledgement."""
-    return acknowledgement(harness, bundle).reason_code
-
-
-def stored(harness: BrokerHarness, log: str = "a") -> list[bytes]:
-    found, offset = [], 0
-    while (batch := harness.storage.logs[log].read(offset)) is not None:
-        found += [record[5] for record in batch.records() if record[0] >= offset]
-        offset = batch.end_offset
-    return found
 
 
 def test_properties_count_for_each_message_that_has_them(tmp_path: Path) -> None:

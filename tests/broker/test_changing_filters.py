@@ -9,11 +9,11 @@ from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.operations.lag import session_lag
 from highway.broker.sessions import positions
 from highway.storage import Durability
-from tests.broker import test_awaited_messages as keeping
+from tests.broker import awaited_messages as keeping
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_hostile import lines_run
-from tests.broker.test_paused_subscriptions import PUBLISHER, RIGHT, change, publish, received
+from tests.broker.permissions import PUBLISHER, RIGHT, change, publish, received
 from tests.harness import packets, packets5
+from tests.harness.line_counter import lines_run
 
 COMMAND, READING = "plant/7/cmd", "plant/1/temp"
 NARROW = (PUBLISHER, AclRule(allow=True, rights=frozenset(Right), topic_filter=b"plant/7/#"))

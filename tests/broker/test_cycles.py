@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from highway.storage import Durability
+from tests.broker.awaited_messages import command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_awaited_messages import command, flood, sleep, start, wait, wake
 
 
 @pytest.fixture

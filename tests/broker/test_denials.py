@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
+from tests.broker.bundles import ENTRIES, bundled, send, stored
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_bundles import ENTRIES, bundled, send, stored
 
 ACL = tuple(AclRule(True, frozenset({Right.PUBLISH}), topic) for topic in (b"a/allowed/#", b"nowhere"))
 

@@ -6,7 +6,7 @@ from highway.broker.delivery import redelivery
 from highway.broker.sessions.inflight import MAX_PACKET_ID
 from highway.storage import RETENTION, Gap
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_resuming import allow_all_but, configure, wake, with_each_stop
+from tests.broker.resuming import allow_all_but, configure, wake, with_each_stop
 from tests.harness import packets
 
 IMAGE = b"x" * 300_000

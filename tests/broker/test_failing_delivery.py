@@ -12,7 +12,7 @@ from highway.broker.access.authorisation import Rights
 from highway.errors import DiskFullError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
-from tests.broker.test_append_buffer import primed, turn
+from tests.broker.turns import primed, turn
 from tests.harness import packets, packets5
 
 FAST, BALANCED, SAFE = Durability

@@ -12,9 +12,10 @@ from highway.broker.operations import administration
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_hostile import lines_run
-from tests.broker.test_resuming import configure, wake
+from tests.broker.resuming import configure, wake
 from tests.harness import packets
+from tests.harness.depth import scaled
+from tests.harness.line_counter import lines_run
 
 SHARE = "$share/g/t/#"
 ENTRIES = ((b"t/#", "t", Durability.BALANCED),)
@@ -248,7 +249,7 @@ READINGS = st.builds(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(300), deadline=None)
 @given(st.lists(RULES, max_size=6), st.lists(READINGS, max_size=5), st.integers(0, 5))
 def test_the_index_answers_as_if_each_member_was_asked(rules, readings, returning):
     broker_settings, absent = replace(BrokerSettings(), acl=tuple(rules)), OfflineMembers(ClientCaches())

@@ -5,8 +5,6 @@ from __future__ import annotations
 import gc
 import itertools
 import json
-import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -20,6 +18,7 @@ from highway.storage import Durability
 from highway.stored_keys import TIME_KEYS
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
+from tests.harness.line_counter import lines_run
 
 FAST = Durability.FAST
 HUGE = {"user_property": [("n" * 1000, "v" * 1000)] * 40}
@@ -188,23 +187,6 @@ def test_a_delayed_log_needs_few_timers_however_many_messages_it_gets(tmp_path: 
 
 
 # Processor time, measured in executed lines of Python, which is the same on a busy machine.
-
-
-def lines_run(work: Callable[[], object]) -> int:
-    count = 0
-
-    def trace(_frame: object, event: str, _arg: object) -> Callable[..., object]:
-        nonlocal count
-        count += event == "line"
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        work()
-    finally:
-        sys.settrace(before)
-    return count
 
 
 def test_an_unsubscribe_costs_the_same_with_many_other_subscriptions(tmp_path: Path) -> None:

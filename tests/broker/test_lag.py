@@ -7,8 +7,8 @@ import pytest
 from highway.broker.logs import backlog
 from highway.broker.operations.lag import session_lag
 from highway.storage import Durability
+from tests.broker.access_rules import ALL_OF_OPS, publish, rule
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_authorisation import ALL_OF_OPS, publish, rule
 from tests.harness import packets, packets5
 
 

@@ -7,9 +7,9 @@ import pytest
 from highway.broker.access.authorisation import AclRule, Right
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
-from tests.broker.harness import BrokerHarness
-from tests.broker.test_awaited_messages import command, flood, sleep, wait, wake
-from tests.broker.test_paused_subscriptions import change
+from tests.broker.awaited_messages import command, flood, sleep, wait, wake
+from tests.broker.door_log import start
+from tests.broker.permissions import change
 from tests.harness import packets
 
 pytestmark = [
@@ -21,18 +21,6 @@ NO_COMMANDS = (
     AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"door/lock"),
     AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#"),
 )
-
-
-def start(directory, **settings):
-    entries = (b"door/#", "door", Durability.SAFE), (b"#", "other", Durability.SAFE)
-    harness = BrokerHarness(directory, entries, **settings)
-    door, other = harness.logs
-    harness.logs = [
-        replace(door, retention_ms=3_600_000),
-        replace(other, segment_bytes=4096, flush_bytes=2048, retention_bytes=16_384, retention_ms=None),
-    ]
-    harness.restart()
-    return harness
 
 
 @pytest.mark.parametrize("qos", [0, 1])

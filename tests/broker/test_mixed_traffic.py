@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, given, settings, strategies as st
 from highway.storage import Durability
 from tests.broker.harness import HARNESSES, BrokerHarness, FakeClient
 from tests.harness import packets, packets5
+from tests.harness.depth import scaled
 
 FAST, BALANCED, SAFE = Durability
 ENTRIES = ((b"+/fast/#", "fast", FAST), (b"+/safe/#", "safe", SAFE), (b"#", "other", BALANCED))
@@ -66,7 +67,7 @@ class Publisher:
         assert got == self.answers
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(requests, min_size=CLIENTS, max_size=CLIENTS), st.data())
 def test_every_message_is_stored_delivered_and_answered_once_and_in_order(scripts, data) -> None:
     with tempfile.TemporaryDirectory() as directory:
@@ -147,7 +148,7 @@ class Gateway:
 steps = st.lists(st.sampled_from(["publish"] * 4 + ["retain", "read", "settle", "lose", "crash"]), max_size=40)
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(steps)
 def test_qos_2_messages_are_stored_once_whatever_is_lost(steps) -> None:
     with tempfile.TemporaryDirectory() as directory:

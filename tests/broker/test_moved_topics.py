@@ -10,11 +10,11 @@ from highway.broker.broker import EXPIRY_INTERVAL_S
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
 from highway.storage import Durability
+from tests.broker.awaited_messages import command, flood, wait
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_awaited_messages import command, flood, wait
-from tests.broker.test_hostile import lines_run
-from tests.broker.test_paused_subscriptions import RIGHT, change, publish, received
+from tests.broker.permissions import RIGHT, change, publish, received
 from tests.harness import packets
+from tests.harness.line_counter import lines_run
 
 HOUR_S = 3600
 ENTRIES = (b"public/#", "public", Durability.SAFE), (b"#", "other", Durability.SAFE)

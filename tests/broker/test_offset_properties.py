@@ -6,7 +6,7 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Right
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_resuming import ENTRIES, WITH_OFFSET, configure, wake, with_each_stop
+from tests.broker.resuming import ENTRIES, WITH_OFFSET, configure, wake, with_each_stop
 from tests.harness import packets
 
 

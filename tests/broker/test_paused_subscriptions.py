@@ -16,14 +16,21 @@ from highway.broker.operations.administration import reset_session, session_deta
 from highway.broker.turns import MAX_READS
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient
+from tests.broker.permissions import (
+    EVERYTHING,
+    PUBACK,
+    PUBLISHER,
+    PUBREC,
+    RIGHT,
+    TopicAuthoriser,
+    change,
+    publish,
+    received,
+)
 from tests.harness import packets, packets5
 
 SAFE = Durability.SAFE
-EVERYTHING = frozenset(Right)
-PUBACK, PUBREC, PUBREL, PUBCOMP = 0x40, 0x50, 0x62, 0x70
 
-PUBLISHER = AclRule(allow=True, rights=EVERYTHING, topic_filter=b"#", client="p")
-RIGHT = (PUBLISHER, AclRule(allow=True, rights=EVERYTHING, topic_filter=b"#"))
 # These rules lack the right to `plant/#`, as if an operator had forgotten it.
 WRONG = (PUBLISHER, AclRule(allow=True, rights=EVERYTHING, topic_filter=b"other/#"))
 
@@ -33,38 +40,10 @@ def harness(tmp_path: Path) -> BrokerHarness:
     return BrokerHarness(tmp_path, ((b"#", "all", SAFE),), acl=RIGHT)
 
 
-def change(harness: BrokerHarness, rules: tuple[AclRule, ...] | None) -> None:
-    harness.settings = replace(harness.settings, acl=rules)
-    harness.broker.reconfigure(harness.settings)
-    harness.settle()
-
-
-def publish(harness: BrokerHarness, *payloads: int, topic: str = "plant/1", qos: int = 2) -> None:
-    publisher = harness.connect("p")
-    for payload in payloads:
-        publisher.send(packets.publish(topic, b"%d" % payload, qos=qos, packet_id=1))
-        publisher.send(packets.ack(PUBREL, 1))
-
-
 def subscriber(harness: BrokerHarness, *filters: str, qos: int = 1, clean: bool = False) -> FakeClient:
     peer = harness.connect("s", clean=clean).send(packets.subscribe(1, *((name, qos) for name in filters)))
     assert [body[2:] for first, body in peer.take() if first == 0x90] == [bytes([qos]) * len(filters)]
     return peer
-
-
-def received(peer: FakeClient) -> list[int]:
-    """Receive and acknowledge messages until no more come; return their payloads in order."""
-    found: list[int] = []
-    while batch := peer.take():
-        for first, body in batch:
-            if first >> 4 == 3:
-                message = packets.parse_publish(first, body)
-                found.append(int(message.payload))
-                if message.qos:
-                    peer.send(packets.ack(PUBACK if message.qos == 1 else PUBREC, message.packet_id))
-            elif first == PUBREL:
-                peer.send(packets.packet(PUBCOMP, body))
-    return found
 
 
 def stay(_: BrokerHarness, peer: FakeClient) -> FakeClient:
@@ -476,23 +455,6 @@ def test_a_paused_subscription_continues_where_an_operator_moved_it(harness: Bro
 
 
 # An authoriser that decides later.
-
-
-class TopicAuthoriser:
-    """Decides when the test calls `answer`, by the topics that are allowed then."""
-
-    def __init__(self) -> None:
-        self.allows: bool | None = True
-        self.waiting: list[Callable[[bool | None], None]] = []
-
-    def decide(self, _: object, done: Callable[[bool | None], None]) -> None:
-        self.waiting.append(done)
-
-    def answer(self, harness: BrokerHarness) -> None:
-        while self.waiting:
-            for done in [self.waiting.pop() for _ in self.waiting[:]]:
-                done(self.allows)
-            harness.settle()
 
 
 @pytest.fixture

@@ -6,18 +6,10 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.token_bucket import Rate
-from highway.broker.extensions.bundle import Bundle, encode_bundle
+from tests.broker.bundles import bundle_of, stored
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_bundles import stored
 from tests.harness import packets, packets5
-
-
-def bundle_of(payloads, first=0, topic=b"t", block=b"", topics=None) -> bytes:
-    """Return the PUBLISH of a bundle, whose sequences begin at `first`."""
-    count = len(payloads)
-    bundle = Bundle(range(first, first + count), [1] * count, topics or [topic] * count, [block] * count, payloads)
-    identity = [("producer", "gateway"), ("sequence", str(first))]
-    return packets5.publish("$bridge", encode_bundle(bundle), qos=1, packet_id=1, user_property=identity)
+from tests.harness.depth import seeds
 
 
 def mixed_messages(rng: random.Random, count: int) -> tuple[bytes, list[bytes], int]:
@@ -38,7 +30,7 @@ def mixed_messages(rng: random.Random, count: int) -> tuple[bytes, list[bytes], 
     return data, payloads, answers
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6))
 def test_the_messages_of_one_read_follow_the_rate_and_none_is_lost(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     rate = rng.choice([8, 16, 64])

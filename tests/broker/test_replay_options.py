@@ -25,6 +25,7 @@ from highway.mqtt.properties import decode_properties
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
+from tests.harness.depth import scaled
 
 T = b"t"
 
@@ -351,7 +352,7 @@ def test_gaps_stored_with_a_smaller_window_are_recognised() -> None:
 runs = st.tuples(st.integers(0, 3000), st.integers(1, 1200), st.integers(1, 3))
 
 
-@settings(deadline=None, max_examples=50)
+@settings(deadline=None, max_examples=scaled(50))
 @given(st.lists(runs, max_size=8))
 def test_known_sequences_agree_with_a_set(sequences: list[tuple[int, int, int]]) -> None:
     stored, model = StoredSequences(-1, 0), set[int]()

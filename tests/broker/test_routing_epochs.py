@@ -7,11 +7,11 @@ import pytest
 from highway.broker import TopicEntry
 from highway.broker.logs import routing_epochs
 from highway.storage import Durability
+from tests.broker.awaited_messages import command, flood, sleep, wait, wake
+from tests.broker.door_log import start
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_awaited_messages import command, flood, sleep, wait, wake
-from tests.broker.test_hostile import lines_run
-from tests.broker.test_logs_in_between import start
 from tests.harness import packets
+from tests.harness.line_counter import lines_run
 
 OTHER = TopicEntry(b"#", "other")
 with_each_reader = pytest.mark.parametrize("topic_filter", ["door/lock", "door/+", "$share/g/door/lock"])

@@ -5,8 +5,8 @@ import pytest
 from highway.broker.devices import UNPACKED_BIRTH
 from highway.broker.extensions.bridge_properties import IS_WILL, Trail
 from highway.storage import FLAG_RETAIN
+from tests.broker.bundles import encode
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_bundles import encode
 from tests.harness import packets5
 
 # The topic, whether the message has the mark of a will, RETAIN, and the payload.

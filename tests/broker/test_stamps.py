@@ -8,8 +8,8 @@ from highway.broker.extensions import stamps
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.extensions.stamps import Stamp, StampReader, StampWriter
 from highway.errors import ProtocolError
+from tests.broker.bridged_messages import TRAIL, message, pairs_of
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_bridge_properties import TRAIL, message, pairs_of
 from tests.harness import packets5
 
 FIRST = "0 7 1790000000000 1 gateway"

@@ -7,6 +7,7 @@ import pytest
 from highway.broker.access.stored_users import MAX_SECRETS, StoredUsers
 from highway.errors import DiskFullError
 from tests.broker.harness import BrokerHarness
+from tests.harness.depth import seeds
 
 
 def users_of(harness):
@@ -21,7 +22,7 @@ def log_in(harness, users, secret):
     return found is not False
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_a_secret_works_until_a_later_one_is_used_or_its_time_has_come(tmp_path, seed):
     chance, harness = random.Random(seed), BrokerHarness(tmp_path)
     users, given, valid = users_of(harness), ["0"], {"0": None}  # the valid secrets in their order, with their ends

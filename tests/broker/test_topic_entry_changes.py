@@ -13,6 +13,7 @@ from highway.mqtt.topics import matches
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
+from tests.harness.depth import seeds
 
 TOPICS = ["a", "a/1", "a/2", "b/1", "c"]
 FILTERS = ["a/#", "a/1", "a/+", "+/1", "b/#", "c", "#"]
@@ -119,7 +120,7 @@ class Subscriber:
         return self.got
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", seeds(16))
 def test_every_topic_stays_complete_and_in_order_after_any_changes(tmp_path: Path, seed: int) -> None:
     choice = random.Random(seed)
     durabilities = {log: choice.choice([*Durability]) for log in [*LOGS, "own", "other"]}

@@ -6,8 +6,8 @@ import pytest
 
 from highway.broker.operations import administration
 from highway.storage import Durability
+from tests.broker.access_rules import ALL_OF_OPS, publish, rule
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_authorisation import ALL_OF_OPS, publish, rule
 from tests.harness import packets5
 
 LASTING = {"clean_start": False, "session_expiry_interval": 100_000}

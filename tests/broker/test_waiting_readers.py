@@ -9,7 +9,7 @@ from highway.broker.sessions.session import Session
 from highway.errors import StorageError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_resuming import (
+from tests.broker.resuming import (
     EARLIEST,
     ENTRIES,
     RETENTION_S,

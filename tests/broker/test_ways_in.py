@@ -15,8 +15,8 @@ from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.settings import KEYS_OF_LOGS
 from highway.mqtt import PublishPacket
 from highway.storage import Durability
+from tests.broker.bundles import encode
 from tests.broker.harness import BrokerHarness
-from tests.broker.test_bundles import encode
 from tests.harness import packets, packets5
 
 TOPIC = "a/1"

@@ -17,10 +17,10 @@ from highway.storage.backup.backup import measure_backup
 from highway.storage.checking import verification
 from highway.storage.disk.filesystem import DISK, FileSystem
 from tests.cli.data_directory import append, flip, killed, open_storage, stopped
+from tests.harness.depth import seeds
 
 TOTAL = 8_000_000
 MARGIN = TOTAL // 8
-RUNS = int(os.environ.get("HIGHWAY_BACKUP_RUNS", "1"))
 
 
 def bytes_in(folder):
@@ -234,7 +234,7 @@ def test_two_rotations_exclude_each_other(rotate, tmp_path):
     os.close(held)
 
 
-@pytest.mark.parametrize("seed", range(RUNS))
+@pytest.mark.parametrize("seed", seeds(1))
 def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, rotate, data, disk, tmp_path):
     choose = random.Random(seed)
     is_intact = {}

@@ -21,8 +21,8 @@ from highway.config import Source
 from highway.config.last_run import record_run
 from highway.storage import DISK, LogSettings
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
+from tests.cli.command_tree import COMMANDS, LEAVES
 from tests.cli.data_directory import LOGS, open_storage, stopped
-from tests.cli.test_main import COMMANDS, LEAVES
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.publisher import publish_all
 

@@ -23,7 +23,7 @@ from tests.cli.data_directory import (
     payload,
     stopped,
 )
-from tests.cli.test_progress import open_terminal
+from tests.cli.fake_terminal import open_terminal
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,6 @@ import click
 import pytest
 
 from highway import __version__, speedups
-from highway.cli import main
 from highway.cli.exits import CommandError, Exit, exit_code_of
 from highway.errors import (
     ConfigError,
@@ -22,19 +21,7 @@ from highway.errors import (
     OffsetNotFoundError,
     ProtocolError,
 )
-
-
-def commands(group, path=("highway",)):
-    """Yield (words, command) for every command below `group`."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        yield (*path, name), command
-        if isinstance(command, click.Group):
-            yield from commands(command, (*path, name))
-
-
-COMMANDS = dict(commands(main.highway))
+from tests.cli.command_tree import COMMANDS, LEAVES
 
 
 def test_every_command_has_help_for_itself_and_for_its_options(highway):
@@ -47,9 +34,6 @@ def test_every_command_has_help_for_itself_and_for_its_options(highway):
         for parameter in command.params:
             if isinstance(parameter, click.Option) and not obvious & set(parameter.opts):
                 assert parameter.help, f"{' '.join(words)} {parameter.opts}"
-
-
-LEAVES = [words for words, command in COMMANDS.items() if not isinstance(command, click.Group)]
 
 
 def test_every_help_ends_with_exit_codes_and_examples_that_parse(highway):

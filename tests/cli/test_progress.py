@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import io
 import os
 import pty
 import re
@@ -9,19 +8,7 @@ import sys
 
 from highway.cli.output import progress
 from tests.cli.data_directory import stopped
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
-
-
-def open_terminal(monkeypatch):
-    """Replace `sys.stderr`. This can't be a fixture, because pytest replaces it again before the test."""
-    opened = Terminal()
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(sys, "stderr", opened)
-    return opened
+from tests.cli.fake_terminal import open_terminal
 
 
 def test_a_progress_bar_is_shown_on_a_terminal(monkeypatch, capfd):

@@ -14,8 +14,8 @@ import pytest
 from tests.clients.conftest import CLIENTS
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
+from tests.harness.guides import ROOT, blocks
 from tests.harness.raw_client import RawClient
-from tests.integration.test_documentation import ROOT, blocks
 
 CERTIFICATES = "$sparkplug/certificates/spBv1.0/"
 

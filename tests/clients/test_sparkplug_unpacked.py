@@ -9,7 +9,7 @@ import yaml
 
 from tests.clients.conftest import CLIENTS
 from tests.harness.broker_process import wait_until
-from tests.integration.test_documentation import ROOT, blocks, section
+from tests.harness.guides import ROOT, blocks, section
 from tests.sinks.conftest import secret_file, web  # noqa: F401  a fixture
 from tests.sinks.unpack.conftest import ask, new_broker, stored, unpacked  # noqa: F401  a fixture
 

@@ -19,6 +19,7 @@ from highway.config.sources import Source, shipped_text
 from highway.config.yaml_output import to_yaml
 from highway.errors import CertificateError, ConfigError
 from tests.harness.certificates import Authority, tls_section
+from tests.harness.depth import scaled
 
 LINES = """listeners:
   secure:
@@ -255,7 +256,7 @@ def test_client_certificates_can_be_required_or_optional(authority, server, requ
     assert make_context(tls).verify_mode is mode
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(data=st.data())
 def test_a_damaged_file_never_causes_an_exception(data, server, tmp_path_factory):
     damaged = tmp_path_factory.getbasetemp() / "damaged.pem"

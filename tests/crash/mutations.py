@@ -534,6 +534,8 @@ _alone = threading.Lock()
 
 
 def run_tests(tree: Path, tests: tuple[str, ...]) -> subprocess.CompletedProcess[str]:
+    # Five crashes are enough for a campaign: without any sync, the first one loses messages.
+    depth = "5/12" if all("test_campaigns.py" in test for test in tests) else "1"
     with ExitStack() as stack:
         if any(test.startswith("tests/crash/") for test in tests):
             stack.enter_context(_alone)
@@ -544,7 +546,7 @@ def run_tests(tree: Path, tests: tuple[str, ...]) -> subprocess.CompletedProcess
             capture_output=True,
             text=True,
             timeout=SECONDS,
-            env={**os.environ, "HIGHWAY_CRASH_CYCLES": "5"},  # without any sync, the first crash loses messages
+            env={**os.environ, "HIGHWAY_TEST_DEPTH": depth},
         )
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.crash.campaign import run_campaign
+from tests.harness.depth import FIRST_SEED, scaled
 
-CYCLES = int(os.environ.get("HIGHWAY_CRASH_CYCLES", "12"))
-SEED = 1
+CYCLES = scaled(12)
+SEED = FIRST_SEED + 1
 
 
 @pytest.mark.slow

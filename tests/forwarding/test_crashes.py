@@ -12,6 +12,7 @@ from highway.forwarding.positions import Positions
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
+from tests.harness.depth import seeds
 
 
 class Link:
@@ -77,7 +78,7 @@ def test_waiting_messages_do_not_overtake_one_that_was_in_flight_at_the_crash(tm
     assert (list(link.arrived), link.track.lag) == ([0, 1, 2, 3], 0)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_each_topic_arrives_in_order_over_crashes_outages_and_changed_rules(tmp_path, seed):
     chance = random.Random(seed)
     topics = chance.choices("abcd", k=200)

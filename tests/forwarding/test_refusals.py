@@ -12,6 +12,7 @@ from highway.forwarding.policy import POLICY, Failure
 from highway.forwarding.readers import RangeReader, Track
 from highway.forwarding.sources import QueueSource
 from tests.harness.broker_process import ROOT
+from tests.harness.depth import seeds
 
 OFFSETS = st.builds(lambda page, near: max(0, page * PAGE + near), st.integers(0, 3), st.integers(-3, 3))
 
@@ -38,7 +39,7 @@ def new_track(ready):
     return track
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_each_topic_arrives_once_and_in_order_while_rules_change_and_the_link_fails(seed):
     chance, ready, arrived, denied = random.Random(seed), {}, [], set()
     track, topics = new_track(ready), [b"a", b"b", b"c", b"d"]

@@ -2,7 +2,6 @@
 
 import json
 import math
-import os
 import random
 
 import pytest
@@ -11,8 +10,8 @@ import zstandard
 from highway.readings.block_encoding import encode_block
 from highway.readings.blocks import BINARY_CONTENT, HEAD, MAX_READINGS, Block, UnreadableBlockError, head_of
 from highway.readings.decoding import BARE_OR_VALUE, parse_payload, path_of, value_at
+from tests.harness.depth import seeds
 
-RUNS = int(os.environ.get("HISTORY_RUNS", "1")) * 150
 KEYS = ["a", "b", "value", "a.b", "0", "", "n", "v"]
 PATHS = [BARE_OR_VALUE, *map(path_of, [".", "a", "a.b", "b.a", "0", "a.0", "0.a", "1", "value", "t", "a.b.a"])]
 
@@ -51,7 +50,7 @@ def comparable(value):
 
 
 def test_any_payloads_come_back_in_the_order_of_their_times():
-    for seed in range(RUNS):
+    for seed in seeds(150):
         rng = random.Random(seed)
         make, count = maker(rng), rng.choice([1, 2, 5, 40] * 10 + [700])
         contents = [BINARY_CONTENT if seed % 9 == 0 and rng.random() < 0.3 else make() for _ in range(count)]

@@ -5,7 +5,7 @@ import json
 from tests.harness.access import SiteBroker
 from tests.harness.publisher import publish_all
 from tests.history.answers import query
-from tests.history.test_readers import FIRST_S, get
+from tests.history.api import FIRST_S, get
 
 ENTRY = {"topic": "room/#", "log": "room", "history": "3650d"}
 

@@ -5,7 +5,6 @@ import json
 import re
 from pathlib import Path
 from secrets import token_hex
-from urllib.parse import urlencode
 
 import pytest
 
@@ -16,12 +15,11 @@ from highway.readings import block_encoding
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
-from tests.harness.http import request
 from tests.harness.publisher import publish_all
 from tests.history.answers import chart, copy_files, query
+from tests.history.api import FIRST_S, get
 from tests.history.simulated_site import DAY_S, HISTORY, LOG, Site
 
-FIRST_S = 1_735_689_600  # 2025-01-01
 ENTRY = {"topic": "meter/#", "log": "meter", "time_field": "ts"}
 KEPT = ENTRY | {"history": "3650d", "retention": "1s"}
 TOTAL = "select count(*), max(kwh) from readings"
@@ -29,10 +27,6 @@ TOTAL = "select count(*), max(kwh) from readings"
 
 def hourly(hours):
     return [json.dumps({"ts": FIRST_S + hour * 3600, "kwh": 100 + hour / 2, "volt": 230}).encode() for hour in hours]
-
-
-def get(broker, path, **query):
-    return request(broker.data / "admin.sock", f"/api/v1/{path}?{urlencode(query)}").json()
 
 
 def daily_use(broker):

@@ -1,11 +1,7 @@
-"""Charts and queries from a history, against those of a twin that has no history and keeps every message.
-
-HISTORY_RUNS=20 pytest tests/history/test_same_answers.py
-"""
+"""Charts and queries from a history, against those of a twin that has no history and keeps every message."""
 
 import asyncio
 import json
-import os
 import random
 import re
 from datetime import datetime
@@ -17,9 +13,10 @@ from highway.broker.extensions.bridge_properties import Trail
 from highway.descriptions import SENML, SENML_TIME, DescribedField, Description
 from highway.readings.reducers import AGGREGATES
 from tests.harness.clock import ManualClock
+from tests.harness.depth import seeds
 from tests.history.answers import chart, copy_files, query
 from tests.history.simulated_site import DAY_S, LOG, Site
-from tests.history.test_seeded import _small_spans  # noqa: F401  a fixture
+from tests.history.small_spans import _small_spans  # noqa: F401  a fixture
 
 BERLIN = ZoneInfo("Europe/Berlin")
 BEGIN_MS = 1_761_300_000_000  # two days before summer time ends
@@ -37,7 +34,7 @@ FIELDS = [
     (DescribedField("t", "t", "float", None, 0.1, (0, 2.5)), DescribedField("kwh", "kwh", "float", "Wh", 1000)),
     (DescribedField("t", ("absent", "t", "gps.lat"), "float"),),
 ]
-CASES = [(style, seed) for seed in range(int(os.environ.get("HISTORY_RUNS", "1"))) for style in TIME_KEYS]
+CASES = [(style, seed) for seed in seeds(1) for style in TIME_KEYS]
 ROWS = 'select topic, epoch_ms(time), t, kwh, "gps.lat", "on", log from readings order by all'
 TYPES = ["--field=t:float", "--field=kwh:integer", "--field=gps.lat:float", "--field=on:boolean"]
 

@@ -1,23 +1,20 @@
-"""Blocks against messages, with kills, power cuts, late readings, changed entries and retention.
-
-HISTORY_RUNS=100 pytest tests/history/test_seeded.py
-"""
+"""Blocks against messages, with kills, power cuts, late readings, changed entries and retention."""
 
 import asyncio
 import json
-import os
 import random
 from collections import Counter
 
 import pytest
 
 from highway.descriptions import DescribedField, Description
-from highway.history import pace, spans, topic_blocks, writer
 from highway.readings.decoding import as_columns
+from tests.harness.depth import seeds
 from tests.history.simulated_site import DAY_S, LOG, Site, readings_in
+from tests.history.small_spans import _small_spans  # noqa: F401  a fixture
 from tests.storage.simulated_filesystem import Crash
 
-SEEDS = range(6 * int(os.environ.get("HISTORY_RUNS", "1")))
+SEEDS = seeds(6)
 DESCRIPTIONS = [
     Description(),
     Description(time_field="ts"),
@@ -26,23 +23,6 @@ DESCRIPTIONS = [
     Description(time_field="at"),
     Description(time_field="ts", readings="list"),
 ]
-
-
-@pytest.fixture(autouse=True)
-def _small_spans(monkeypatch):
-    """Make spans and blocks small, and pause after each step, so that a crash can come anywhere."""
-    monkeypatch.setattr(spans, "_MAX_MESSAGES", 60)
-    monkeypatch.setattr(spans, "MAX_LOOSE_BYTES", 6000)
-    monkeypatch.setattr(spans, "MAX_BYTES", 60_000)
-    monkeypatch.setattr(spans, "_CHUNK_BYTES", 3000)
-    monkeypatch.setattr(spans, "_PARTITIONS", 2)
-    monkeypatch.setattr(topic_blocks, "MAX_READINGS", 16)
-    monkeypatch.setattr(topic_blocks, "STEP_READINGS", 8)
-    monkeypatch.setattr(writer, "_STEP_MESSAGES", 16)
-    monkeypatch.setattr(writer, "_LEAST_MESSAGES", 30)
-    monkeypatch.setattr(writer, "_WORTHY_OF_TOPIC", 10)
-    monkeypatch.setattr(pace.Pace, "is_turn_over", True)
-    monkeypatch.setattr("highway.config.history.FRAME_BYTES", 256)
 
 
 def serial_of(reading):

@@ -1,20 +1,18 @@
 """Random edits, by reload and by restart: no reading disappears or changes its time without a warning beforehand.
 
 The model is an operator who expects less of a history only after a warning.
-
-HISTORY_RUNS=20 pytest tests/history/test_seeded_edits.py
 """
 
-import os
 import random
 from dataclasses import dataclass
 
 import pytest
 
 from highway.errors import ReloadRefusedError
+from tests.harness.depth import seeds
 from tests.history.edited_site import site  # noqa: F401  a fixture
 
-SEEDS = range(4 * int(os.environ.get("HISTORY_RUNS", "1")))
+SEEDS = seeds(4)
 TOPICS = "room/lab", "room/hall"
 DAYS = {"10y": 3650, "1mo": 30, "120m": 0, None: 0}
 FIRST = {"topic": "room/+", "log": "rooms", "retention": "2d", "history": "10y", "time_field": "ts"}

@@ -12,12 +12,11 @@ from highway.clock import SystemClock
 from highway.errors import CorruptionError, HighwayError
 from highway.importing import mosquitto
 from highway.importing.binary_database import read_database
+from tests.harness.depth import seeds
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation, needs_broker
 
 pytestmark = needs_broker
-
-ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "1500"))
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +102,7 @@ def test_every_cut_is_noticed_except_that_which_leaves_an_empty_database(site, c
 def test_random_damage_gives_a_database_or_an_error_of_highway(site, content):
     outcomes = Counter()
     with site.database.open("wb", buffering=0) as file:
-        for seed in range(ROUNDS):
+        for seed in seeds(1500):
             chance, data = random.Random(seed), bytearray(content)
             for _ in range(chance.randint(1, 3)):
                 at = chance.randrange(len(data))

@@ -2,7 +2,6 @@
 
 import getpass
 import json
-import os
 import random
 from collections import Counter
 from itertools import product
@@ -16,6 +15,7 @@ from highway.importing.dynamic_security import read_dynamic_security
 from highway.importing.roles import RoleRules
 from tests.harness import packets
 from tests.harness.broker_process import free_port
+from tests.harness.depth import seeds
 from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation
@@ -32,7 +32,6 @@ from tests.importing.sites import (
 )
 from tests.importing.worlds import running
 
-ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "500"))
 LINES = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file roles.json"
 SEND, RECEIVE, LITERAL, PATTERN = "publishClientSend", "publishClientReceive", "subscribeLiteral", "subscribePattern"
 
@@ -161,7 +160,7 @@ def rights_in_mosquitto(port, name):
 
 
 @pytest.mark.skipif(ROLE_PLUGIN is None, reason="mosquitto's plugin for dynamic security is not installed")
-@pytest.mark.parametrize("seed", range(ROUNDS // 100))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_random_roles_give_the_topics_that_the_plugin_gives(seed, tmp_path):
     chance, port, notes = random.Random(seed), free_port(), []
     content = random_roles(chance)
@@ -225,7 +224,7 @@ def test_random_damage_gives_valid_rules_or_an_error(tmp_path, monkeypatch):
     ]
     values = [None, True, -1, 10**30, 1.5, float("nan"), [], {}, [[]], [{}], *texts, *texts]
     outcomes, site = Counter(), site_with(tmp_path)
-    for seed in range(ROUNDS):
+    for seed in seeds(500):
         chance = random.Random(seed)
         content = random_roles(chance)
         for parent, key in chance.sample(list(places_in(content)), chance.randint(1, 2)):

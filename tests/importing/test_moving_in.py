@@ -11,6 +11,7 @@ from highway.config.sources import find_data_dir
 from tests.harness import packets
 from tests.harness.broker_process import wait_until
 from tests.harness.certificates import Authority
+from tests.harness.depth import seeds
 from tests.harness.mosquitto import Mosquitto
 from tests.harness.raw_client import CONNACK, PUBCOMP, PUBREC, PUBREL, RawClient
 from tests.harness.raw_client5 import RawClient5
@@ -74,7 +75,7 @@ def test_a_site_with_users_rules_a_bridge_retained_messages_and_offline_sessions
     assert central.received == [("site7/plant/press", name.encode()) for name in (*sensors, "end")]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_each_session_gets_what_a_restarted_mosquitto_gives_it(seed, tmp_path):
     site = Installation(tmp_path, "allow_anonymous true\nmax_queued_messages 25")
     chance = random.Random(seed)

@@ -12,10 +12,10 @@ import pytest
 
 from highway.errors import CorruptionError, HighwayError
 from highway.importing.sqlite_database import read_sqlite_database
+from tests.harness.depth import seeds
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation
 
-ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "200"))
 PROPERTIES = [
     {"identifier": "payload-format-indicator", "value": 1},
     {"identifier": "correlation-data", "value": "00FF"},
@@ -153,7 +153,7 @@ def damage_values(chance, path):
 @pytest.mark.parametrize("damage", [damage_bytes, damage_values])
 def test_random_damage_gives_an_import_or_an_error_of_highway(site, damage):
     outcomes, whole = Counter(), site.database.read_bytes()
-    for seed in range(ROUNDS):
+    for seed in seeds(200):
         site.database.write_bytes(whole)
         damage(random.Random(seed), site.database)
         try:

@@ -1,6 +1,5 @@
 """mosquitto.conf becomes a configuration of Highway."""
 
-import os
 import random
 from contextlib import suppress
 from pathlib import Path
@@ -15,8 +14,9 @@ from highway.errors import ConfigError
 from highway.importing import keywords, listeners, mosquitto
 from highway.importing.lines import Report
 from tests.harness.certificates import Authority
+from tests.harness.depth import seeds
 
-ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "300"))
+SEEDS = seeds(300)
 PASSWORDS = "anna:$6$c2FsdA==$" + "A" * 86 + "==\n"
 SITE = """per_listener_settings true
 max_packet_size 4096
@@ -194,7 +194,7 @@ def test_random_lines_give_a_valid_configuration_or_an_error_and_no_files():
         "",
     ]
     written = 0
-    for seed in range(ROUNDS):
+    for seed in SEEDS:
         chance, lines = random.Random(seed), SITE.splitlines()
         for _ in range(chance.randint(1, 3)):
             at = chance.randrange(len(lines))
@@ -207,7 +207,7 @@ def test_random_lines_give_a_valid_configuration_or_an_error_and_no_files():
             written += 1
         except (ConfigError, OSError):  # the system refuses a name that is too long
             assert not Path(f"new-{seed}").exists()
-    assert 0 < written < ROUNDS
+    assert 0 < written < len(SEEDS)
 
 
 def test_the_plugins_for_files_are_those_files():

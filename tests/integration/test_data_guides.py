@@ -13,11 +13,11 @@ import yaml
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.databases import Influxdb, Postgresql
+from tests.harness.guides import ROOT, Terminal, blocks, commands_of, section
 from tests.harness.package_machine import PackageMachine
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
 from tests.importing.installation import Installation, needs_broker
-from tests.integration.test_documentation import ROOT, Terminal, blocks, commands_of, section
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
 from tests.sinks.servers import WebServer
 

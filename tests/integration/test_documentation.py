@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -16,10 +14,9 @@ from highway import __version__
 from highway.broker.sys_topics import Counters, sys_messages
 from highway.clock import SystemClock
 from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.guides import README, ROOT, blocks, commands_of, prose, section
 from tests.harness.timing import PATIENCE_S
 
-ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text("utf-8")
 FOLDERS = (".ci", ".github", "config", "docs", "examples", "highway", "packaging", "systemd", "tests")
 FILES = sorted(
     path
@@ -43,22 +40,6 @@ PACKAGED = (
     "tests/*/README.md",
     "tests/releases/*/withdrawn.txt",
 )
-CODE_BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
-
-
-def blocks(text: str, kind: str) -> list[str]:
-    """Return the code blocks of a language, also those in the items of a list."""
-    return [textwrap.dedent(code) for _, language, code in CODE_BLOCK.findall(text) if language == kind]
-
-
-def section(page: str, title: str) -> str:
-    """Return the section of a page with this heading."""
-    return page.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-
-
-def prose(page: Path) -> str:
-    """Return a page without its code blocks, whose comments look like headings."""
-    return CODE_BLOCK.sub("", page.read_text("utf-8"))
 
 
 def anchor_of(heading: str) -> str:
@@ -155,17 +136,6 @@ def test_the_reference_lists_exactly_the_sys_topics_of_the_broker() -> None:
     assert listed == {topic.decode() for topic, _ in sys_messages(Counters(), SystemClock(), 0)}
 
 
-def commands_of(console: str) -> list[tuple[str, list[str]]]:
-    """Return each command in a console block, and its output."""
-    found: list[tuple[str, list[str]]] = []
-    for line in console.splitlines():
-        if line.startswith("$ "):
-            found.append((line.removeprefix("$ "), []))
-        elif line != "^C":
-            found[-1][1].append(line)
-    return found
-
-
 def run_command(command: str, expected: list[str], environment: dict[str, str], folder: Path) -> None:
     """Run `command` in a folder and compare its output. mosquitto_sub ends after the last line that is expected."""
     ending = f" -C {len(expected)} -W 20" if expected and command.startswith("mosquitto_sub") else ""
@@ -174,25 +144,6 @@ def run_command(command: str, expected: list[str], environment: dict[str, str], 
         words, cwd=folder, env=environment, check=False, capture_output=True, text=True, timeout=PATIENCE_S
     )
     assert shown.stdout.splitlines() == expected, f"{command}: {shown.stderr}"
-
-
-class Terminal:
-    """Runs the commands of a guide in a folder. Their clients connect to `port` instead of 1883."""
-
-    def __init__(self, folder: Path, port: int) -> None:
-        self._folder = folder
-        self._port = port
-
-    def run(self, command: str) -> str:
-        """Run a command that has to succeed, and return its output."""
-        command = re.sub(r"^(highway |mosquitto_)[ps]ub", rf"\g<0> -h 127.0.0.1 -p {self._port}", command)
-        environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-        words = ["bash", "-c", command]
-        ran = subprocess.run(
-            words, cwd=self._folder, env=environment, check=False, capture_output=True, text=True, timeout=PATIENCE_S
-        )
-        assert ran.returncode == 0, f"{command}: {ran.stderr}"
-        return ran.stdout
 
 
 @pytest.mark.usefixtures("mosquitto_clients")

@@ -15,12 +15,13 @@ import pytest
 
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.depth import DEPTH
 from tests.harness.log_reader import log_range, read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import PUBLISH, SUBACK, RawClient
 from tests.harness.timing import PATIENCE_S
 
-THOROUGH = os.environ.get("HIGHWAY_TEST_THOROUGH") == "1"
+THOROUGH = DEPTH > 1
 
 
 def test_an_empty_client_id_with_a_persistent_session_is_refused(broker: BrokerProcess) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.depth import DEPTH
 from tests.harness.log_reader import log_range, read_log
 from tests.harness.packets5 import option
 from tests.harness.publisher import publish_all
@@ -18,7 +19,7 @@ from tests.harness.raw_client import PUBLISH, RawClient
 from tests.harness.raw_client5 import RawClient5
 from tests.harness.timing import PATIENCE_S
 
-THOROUGH = os.environ.get("HIGHWAY_TEST_THOROUGH") == "1"
+THOROUGH = DEPTH > 1
 EXPIRY = {"session_expiry_interval": 300}
 
 

@@ -9,9 +9,9 @@ import pytest
 import yaml
 
 from tests.harness.broker_process import wait_until
+from tests.harness.guides import ROOT, blocks, commands_of, section
 from tests.harness.package_machine import package_machine
 from tests.harness.raw_client import RawClient
-from tests.integration.test_documentation import ROOT, blocks, commands_of, section
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
 from tests.sinks.servers import WebServer
 

@@ -1,7 +1,6 @@
-"""Random ACL files give the same deliveries on mosquitto and, imported, on Highway. ACL_SEEDS sets their number."""
+"""Random ACL files give the same deliveries on mosquitto and, imported, on Highway."""
 
 import getpass
-import os
 import random
 import shutil
 
@@ -11,11 +10,12 @@ import yaml
 from tests.harness.access import SiteBroker, add_users, serving
 from tests.harness.broker_process import free_port
 from tests.harness.commands import highway
+from tests.harness.depth import seeds
 from tests.harness.raw_client import RawClient
 
 pytestmark = pytest.mark.skipif(shutil.which("mosquitto") is None, reason="mosquitto is not installed")
 
-SEEDS = range(int(os.environ.get("ACL_SEEDS", "8")))
+SEEDS = seeds(8)
 USERS = ["anna", "b b", "c+d"]
 CLIENTS = {"one": "anna", "two": "anna", "anna": "b b", "four": "c+d", "five": None}  # the user of each client id
 LEVELS = ["a", "anna", "b b", "one", "five", "x-anna"]

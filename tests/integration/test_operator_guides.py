@@ -13,8 +13,8 @@ import pytest
 
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
+from tests.harness.guides import ROOT, blocks, commands_of
 from tests.harness.timing import PATIENCE_S
-from tests.integration.test_documentation import ROOT, blocks, commands_of
 
 
 class Terminal:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.access import SiteBroker
 from tests.jetstream.harness import JetStreamHarness
+from tests.jetstream.nodes import Node
+from tests.jetstream.processes import ENTRY, storage_of
 from tests.jetstream.server import NatsServer
-from tests.jetstream.test_broker import Node
 
 
 @pytest.fixture
@@ -44,3 +46,19 @@ def pair(server):
     yield nodes
     for node in nodes:
         node.engine.end()
+
+
+@pytest.fixture
+def new_node(server, tmp_path):
+    made = []
+
+    def new_node(**settings):
+        directory = tmp_path / f"node-{len(made)}"
+        directory.mkdir()
+        made.append(SiteBroker(directory, **{"storage": storage_of(server), "topics": [ENTRY], **settings}))
+        return made[-1]
+
+    yield new_node
+    for node in made:
+        if node.process is not None:
+            node.kill()

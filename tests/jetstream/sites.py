@@ -5,8 +5,8 @@ from itertools import count
 
 from tests.harness.access import SiteBroker
 from tests.harness.commands import highway
+from tests.jetstream.processes import storage_of
 from tests.jetstream.server import NatsServer
-from tests.jetstream.test_nodes import storage_of
 
 QUICK_RETENTION = {"reaper_interval": "1s", "checkpoint_interval": "200ms"}
 

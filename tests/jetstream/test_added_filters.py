@@ -2,11 +2,10 @@
 
 from tests.harness.broker_process import wait_until
 from tests.harness.publisher import publish_all
-from tests.jetstream.test_one_broker import new_node  # noqa: F401  a fixture
 from tests.sinks.unpack.conftest import ENTRIES, sinks, tags, unpacked, values
 
 
-def test_added_filters_start_at_the_reload_or_the_start_of_a_node_even_if_it_takes_over_later(new_node):  # noqa: F811
+def test_added_filters_start_at_the_reload_or_the_start_of_a_node_even_if_it_takes_over_later(new_node):
     def publish(node, value):
         for name in "abc":
             publish_all(node.port, f"in/{name}", [tags(**{name: value})])

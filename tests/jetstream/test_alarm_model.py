@@ -1,15 +1,13 @@
 """Two nodes give the alarms and pages that the manual predicts for one broker."""
 
-import os
-
 import pytest
 
 from tests.alarms.live import LiveRun
-from tests.jetstream.test_one_broker import new_node  # noqa: F401  a fixture
+from tests.harness.depth import seeds
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ALARM_RUNS", "1"))))
-def test_two_nodes_follow_the_model_over_edits_a_stop_and_a_kill(new_node, seed):  # noqa: F811
+@pytest.mark.parametrize("seed", seeds(1))
+def test_two_nodes_follow_the_model_over_edits_a_stop_and_a_kill(new_node, seed):
     run = LiveRun(seed)
     first, second = nodes = [new_node(topics=run.fleet.entries()).start() for _ in range(2)]
     run.subscribe(first)

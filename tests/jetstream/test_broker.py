@@ -11,49 +11,9 @@ import pytest
 from highway.broker import Broker
 from highway.errors import NodeExpelledError, StorageError
 from highway.mqtt import PublishPacket, publish_first_byte
-from highway.storage import Durability
-from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
-from tests.jetstream.harness import JetStreamHarness
-
-
-class Node(BrokerHarness):
-    """One broker. Its event loop runs only in `settle`, and other nodes' messages arrive only in `follow`."""
-
-    def __init__(self, server, **settings):
-        self.engine = JetStreamHarness(server)
-        super().__init__(None, ((b"#", "all", Durability.SAFE),), clock=self.engine.clock, **settings)
-
-    def start(self):
-        self.storage = self.engine.open(self.logs)
-        self.broker = Broker(self.settings, self.storage, self.scheduler, self.clock, EveryoneAuthenticator())
-        self.settle()
-
-    def settle(self):
-        self.engine.settle()
-        while self.scheduler.run():
-            self.engine.settle()
-
-    def connect(self, client_id, **options):
-        self.follow()  # the node already knows that another one had the client before
-        return super().connect(client_id, **options)
-
-    def run_timers(self):
-        """Run all timers that are set now, without waiting for them."""
-        for timer in self.scheduler.timers:
-            timer.due = 0
-        self.settle()
-
-    def follow(self):
-        self.engine.follow()
-        self.settle()
-
-    def kill(self):
-        self.engine.kill()
-        self.scheduler.soon.clear()
-        self.scheduler.timers.clear()
-        self.start()
+from tests.jetstream.nodes import Node, join, publish, publish_numbers, take_over, work
 
 
 @pytest.fixture
@@ -68,15 +28,6 @@ def other(server):
     node = Node(server)
     yield node
     node.engine.end()
-
-
-def publish(client, *payloads, **options):
-    """Publish messages with QoS 1, and return the packet ids of the acknowledgements."""
-    numbered = enumerate(payloads, 1)
-    client.send(
-        b"".join(packets.publish("plant/1", one, qos=1, packet_id=number, **options) for number, one in numbered)
-    )
-    return [int.from_bytes(body, "big") for first, body in client.take() if first == 0x40]
 
 
 def test_a_subscriber_gets_messages_live_and_their_publisher_an_acknowledgement(node):
@@ -287,43 +238,6 @@ def test_the_will_of_a_client_that_connects_again_is_published_like_at_one_node(
         client.send(packets5.publish("gone", b"back"))
         node.follow()
         assert subscriber.payloads() == [*published, b"back"]
-
-
-def join(node, client_id, window=10, **options):
-    """Return a new member of a shared subscription."""
-    member = node.connect5(client_id, receive_maximum=window, **options)
-    assert member.subscribe(("$share/workers/plant/#", 1)) == [1]
-    return member
-
-
-def work(nodes, *members):
-    """Let each member receive and acknowledge all that it can get; return the numbers that each has received."""
-    found = [[] for _ in members]
-    for _ in range(4):
-        for node in nodes:
-            node.follow()
-        for numbers, member in zip(found, members, strict=True):
-            numbers += [int(message.payload) for message in member.drain()]
-    return found
-
-
-def publish_numbers(node, count):
-    publish(node.connect("p"), *[b"%d" % number for number in range(count)])
-
-
-def take_over(node, gone):
-    """Let a node notice that the lease of another one has expired."""
-    nodes = node.storage._nodes
-    node.follow()
-    node.engine.complete(nodes._leases.delete(gone.storage.node))
-
-    async def check():
-        nodes._steady_since = -math.inf  # in the same step, because each renewal sets it
-        await nodes.check()
-
-    node.engine.complete(check())
-    node.settle()
-    assert node.storage.is_gone(gone.storage.node)
 
 
 def test_each_message_of_a_shared_subscription_goes_to_one_member_in_the_cluster(node, other):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import random
 import time
 from contextlib import suppress
@@ -21,8 +20,8 @@ from highway.jetstream.link import Link
 from highway.jetstream.stream import EntryStream
 from highway.storage.interface import Wish
 from tests.harness import packets
-from tests.jetstream.test_broker import Node, take_over
-from tests.jetstream.test_owners import SESSION, run_until
+from tests.harness.depth import seeds
+from tests.jetstream.nodes import SESSION, Node, run_until, take_over
 
 
 def keys_at(node, client_id):
@@ -280,7 +279,7 @@ def test_the_steps_that_version_0_2_0_exported_move_a_client(pair):
     assert other.storage.meta.get(b"s/c")
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HIGHWAY_MODEL_RUNS", "2"))))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_sessions_and_a_group_get_each_message_once_while_clients_move_and_nodes_die(server, seed):
     Roaming(server, seed).run(40)
 

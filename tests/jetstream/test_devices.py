@@ -10,7 +10,7 @@ from highway.stored_keys import DEVICE_LIST
 from tests.harness.broker_process import wait_until
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
-from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+from tests.jetstream.processes import ask
 
 
 def list_of(*names):
@@ -58,7 +58,7 @@ def test_long_client_ids_do_not_exceed_the_size_of_a_nats_message(node, tmp_path
     assert len(merged(DeviceStore(node.storage, lambda: tmp_path))) == count
 
 
-def test_the_file_of_an_earlier_release_is_shared_once_and_brings_no_forgotten_sensor_back(new_node):  # noqa: F811
+def test_the_file_of_an_earlier_release_is_shared_once_and_brings_no_forgotten_sensor_back(new_node):
     one, late = new_node(), new_node()
     for node in one, late:
         node.data.mkdir(exist_ok=True)

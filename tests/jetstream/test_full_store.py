@@ -7,8 +7,7 @@ import pytest
 from highway.jetstream.errors import error_of
 from highway.jetstream.link import Link
 from tests.harness import packets
-from tests.jetstream.test_broker import Node, publish
-from tests.jetstream.test_owners import run_until
+from tests.jetstream.nodes import Node, publish, run_until
 
 UNAVAILABLE = [(0x20, b"\x00\x03")]
 

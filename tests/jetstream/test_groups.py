@@ -6,9 +6,7 @@ import pytest
 
 from highway.broker.cluster.claims import log_of, node_of
 from tests.harness import packets
-from tests.jetstream.test_broker import Node, join, publish_numbers, work
-from tests.jetstream.test_new_topics import add_log, post
-from tests.jetstream.test_owners import claims_at
+from tests.jetstream.nodes import Node, add_log, claims_at, join, post, publish_numbers, work
 
 
 @pytest.mark.parametrize("is_same_node", [True, False])

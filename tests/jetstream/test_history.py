@@ -8,12 +8,12 @@ from tests.harness.commands import highway
 from tests.harness.publisher import publish_all
 from tests.history.stored_readings import stored_contents
 from tests.jetstream.harness import JetStreamHarness
-from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+from tests.jetstream.processes import ask
 
 ENTRY = {"topic": "plant/#", "log": "plant", "retention": "7d", "history": "3650d"}
 
 
-def test_one_node_writes_the_history_another_one_goes_on_and_a_migration_keeps_it(new_node, tmp_path):  # noqa: F811
+def test_one_node_writes_the_history_another_one_goes_on_and_a_migration_keeps_it(new_node, tmp_path):
     def publish(node, numbers):
         publish_all(node.port, "plant/1", [b"%d" % number for number in numbers], window=1000)
 
@@ -51,7 +51,7 @@ def chart(node):
     return [point["value"] for point in ask(node, "history?topic=plant/1&points=all")]
 
 
-def test_a_trim_says_that_it_takes_the_newest_history_and_retention_goes_on_afterwards(new_node):  # noqa: F811
+def test_a_trim_says_that_it_takes_the_newest_history_and_retention_goes_on_afterwards(new_node):
     one = new_node(topics=[ENTRY]).start()
     publish_all(one.port, "plant/1", [b"1", b"2"], window=1)
     assert one.run("retention", "trim", "plant", "--before", "1", "--apply").code == 0
@@ -66,7 +66,7 @@ def test_a_trim_says_that_it_takes_the_newest_history_and_retention_goes_on_afte
     assert chart(two) == [2]
 
 
-def test_a_size_limit_does_not_wait_for_the_history_and_the_loss_is_reported(new_node, server):  # noqa: F811
+def test_a_size_limit_does_not_wait_for_the_history_and_the_loss_is_reported(new_node, server):
     entry = ENTRY | {"retention_bytes": "1MiB"}
     one = new_node(topics=[entry]).start()
     publish_all(one.port, "plant/1", [b"1"])

@@ -7,7 +7,7 @@ from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.publisher import publish_all
 from tests.history.edited_site import site  # noqa: F401  a fixture
-from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+from tests.jetstream.processes import ask
 
 ENTRY = {"topic": "plant/#", "log": "plant", "retention": "2s", "history": "10y"}
 TYPO = ENTRY | {"history": "1s"}
@@ -21,7 +21,7 @@ def values(node):
     return [point["value"] for point in ask(node, "history?topic=plant/1")]
 
 
-def test_all_nodes_hold_after_a_rolling_restart_until_one_gets_consent(new_node):  # noqa: F811
+def test_all_nodes_hold_after_a_rolling_restart_until_one_gets_consent(new_node):
     old = new_node(topics=[ENTRY]).start()
     publish_all(old.port, "plant/1", [b"1", b"2"])
     wait_until(lambda: ask(old, "logs/plant")["records"] == 0, every=0.1)

@@ -15,8 +15,8 @@ from highway.jetstream.index import PARTS, TopicIndex
 from highway.jetstream.link import Link
 from highway.storage import RecordBatch
 from tests.harness import packets
+from tests.jetstream.nodes import Node
 from tests.jetstream.server import NatsServer
-from tests.jetstream.test_broker import Node
 
 LOG, INDEX = "HW_log-a", "HW_index-log-a"
 APPEND = 20  # messages

@@ -16,18 +16,8 @@ from highway.errors import NodeExpelledError, StorageError
 from highway.server.lifecycle import serving
 from highway.storage import LogSettings
 from tests.harness import packets
-from tests.jetstream.test_broker import take_over, work
-from tests.jetstream.test_nodes import storage_of
-from tests.jetstream.test_owners import run_until
-
-
-def add_log(node):
-    """Do what the reloader does for a new topic entry, which may be that of another node."""
-    assert node.engine.complete(node.storage.cluster.change_settings(None, b"with the new log"))
-    node.storage.change_logs([LogSettings("new")])
-    entries = TopicEntry(b"new/#", "new"), *node.settings.entries
-    node.broker.reconfigure(replace(node.settings, entries=entries))
-    node.settle()
+from tests.jetstream.nodes import add_log, post, run_until, take_over, work
+from tests.jetstream.processes import storage_of
 
 
 def remove_log(node):
@@ -171,10 +161,6 @@ def test_a_subscriber_gets_what_another_node_still_stores_in_the_former_log(pair
     if not is_online:
         client = node.connect("s", clean=False)
     assert client.payloads() == [b"0"]
-
-
-def post(publisher, payload):
-    publisher.send(packets.publish("new/1", payload, qos=1, packet_id=1))
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,7 @@ from tests.harness.publisher import publish_all
 from tests.harness.raw_client import RawClient, close_all
 from tests.harness.timing import PATIENCE_S
 from tests.jetstream.load import Load
-
-
-def storage_of(server):
-    return {"engine": "jetstream", "servers": [server.url], "monitors": [server.monitor], "replicas": 1}
+from tests.jetstream.processes import storage_of
 
 
 def test_publishers_wait_while_the_server_restarts_and_nothing_is_lost_or_repeated(server, tmp_path):

@@ -4,7 +4,7 @@ import json
 
 from tests.harness.broker_process import wait_until
 from tests.harness.publisher import publish_all
-from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+from tests.jetstream.processes import ask
 from tests.sinks.conftest import secret_file, web  # noqa: F401  a fixture
 
 TOPICS = [{"topic": "cold/+", "log": "cold", "fields": {"value": {"alarm": {"above": 5}}}}]

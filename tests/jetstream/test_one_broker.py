@@ -4,39 +4,14 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
-from tests.harness.access import SiteBroker
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.fault_proxy import FaultProxy
-from tests.harness.http import Events, request
+from tests.harness.http import Events
 from tests.harness.publisher import publish_all
+from tests.jetstream.processes import ENTRY, ask, storage_of
 from tests.jetstream.server import NatsServer
-from tests.jetstream.test_nodes import storage_of
 from tests.releases.stored import Receivers
-
-ENTRY = {"topic": "plant/#", "log": "plant", "durability": "SAFE", "retention": "7d"}
-
-
-@pytest.fixture
-def new_node(server, tmp_path):
-    made = []
-
-    def new_node(**settings):
-        directory = tmp_path / f"node-{len(made)}"
-        directory.mkdir()
-        made.append(SiteBroker(directory, **{"storage": storage_of(server), "topics": [ENTRY], **settings}))
-        return made[-1]
-
-    yield new_node
-    for node in made:
-        if node.process is not None:
-            node.kill()
-
-
-def ask(node, path):
-    return request(node.data / "admin.sock", f"/api/v1/{path}").json()
 
 
 def test_only_a_reload_shortens_the_retention_and_it_does_so_at_all_nodes(new_node):

@@ -4,34 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from highway.broker.cluster.claims import GROUPS, Claims
+from highway.broker.cluster.claims import GROUPS
 from highway.broker.logs.message_copies import Copy
 from highway.errors import NodeExpelledError
 from highway.jetstream.errors import UnavailableError
 from highway.server.cluster.bridge_claims import ClaimedBridges
 from highway.storage.interface import Wish
-from tests.broker.test_resuming import allow_all_but
+from tests.broker.resuming import allow_all_but
 from tests.harness import packets, packets5
-from tests.harness.broker_process import wait_until
-from tests.jetstream.test_broker import join, publish, publish_numbers, take_over, work
-
-SESSION = {"session_expiry_interval": 3600, "clean_start": False}
-
-
-def run_until(nodes, condition):
-    """Run all nodes at the same time."""
-
-    def step():
-        for node in nodes:
-            node.engine.run(0.002)
-            node.scheduler.run()
-        return condition()
-
-    wait_until(step, every=0)
-
-
-def claims_at(node):
-    return [Claims.decode(value) for _, value in node.storage.cluster.claims.items(GROUPS)]
+from tests.jetstream.nodes import SESSION, claims_at, join, publish, publish_numbers, run_until, take_over, work
 
 
 @pytest.mark.parametrize("clean", [True, False])

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from tests.harness.broker_process import wait_until
 from tests.harness.publisher import publish_all
+from tests.jetstream.processes import ask
 from tests.jetstream.sites import Site, succeed
-from tests.jetstream.test_one_broker import ask
 
 LEVEL = {"time_field": "ts", "fields": {"level": {}}}
 YEARS = {"retention": "1s", "history": "3650d"}

@@ -11,7 +11,7 @@ from highway.jetstream.link import Link
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
 from tests.harness.publisher import publish_all
-from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+from tests.jetstream.processes import ask
 
 ENTRY = {"topic": "plant/#", "log": "plant", "history": "3650d", "time_field": "time"}
 OLD_S = 1_600_000_000
@@ -43,14 +43,14 @@ def numbers(broker, *words):
     ]
 
 
-def both(new_node, tmp_path):  # noqa: F811
+def both(new_node, tmp_path):
     yield new_node(topics=[ENTRY]).start()
     (tmp_path / "single").mkdir()
     with BrokerProcess(tmp_path / "single", topics=[ENTRY]) as single:
         yield single
 
 
-def test_a_range_finds_late_and_future_readings(new_node, tmp_path):  # noqa: F811
+def test_a_range_finds_late_and_future_readings(new_node, tmp_path):
     now_s = int(time.time())
     for broker in both(new_node, tmp_path):
         for number, time_s in enumerate([OLD_S, now_s + 7200, now_s, OLD_S + 1]):
@@ -69,7 +69,7 @@ def test_a_range_finds_late_and_future_readings(new_node, tmp_path):  # noqa: F8
         assert numbers(broker, f"--from={end - 3}", f"--until={end - 1}") == [4, 5]
 
 
-def test_edited_keys_give_the_same_readings_in_messages_and_in_blocks(new_node, tmp_path):  # noqa: F811
+def test_edited_keys_give_the_same_readings_in_messages_and_in_blocks(new_node, tmp_path):
     expected = [((OLD_S + number) * 1000, number) for number in range(3)]
     statement = "select epoch_ms(time), n from readings where n >= 0 order by n"
     for broker in both(new_node, tmp_path):
@@ -86,7 +86,7 @@ def test_edited_keys_give_the_same_readings_in_messages_and_in_blocks(new_node, 
             assert [tuple(row.values()) for row in rows(broker, "query", "--json", statement)] == expected
 
 
-def test_a_query_fetches_neither_other_topics_nor_other_times(new_node, monkeypatch):  # noqa: F811
+def test_a_query_fetches_neither_other_topics_nor_other_times(new_node, monkeypatch):
     node = new_node(topics=[ENTRY]).start()
     for sensor in range(24):  # a MiB each
         noisy = ({"time": OLD_S + sensor * 86_400, "n": sensor, "noise": token_hex(32_768)} for _ in range(32))

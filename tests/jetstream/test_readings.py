@@ -11,7 +11,7 @@ from tests.harness.commands import highway
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
-from tests.jetstream.test_one_broker import ask, new_node  # noqa: F401  a fixture
+from tests.jetstream.processes import ask
 
 
 def test_a_node_answers_for_the_sensors_of_another(server, tmp_path):
@@ -34,7 +34,7 @@ def test_a_node_answers_for_the_sensors_of_another(server, tmp_path):
         assert ran.out == b"mean\n1.5\n", ran.err
 
 
-def test_each_node_knows_the_client_of_a_sensor_that_has_moved_and_can_forget_it_for_all(new_node):  # noqa: F811
+def test_each_node_knows_the_client_of_a_sensor_that_has_moved_and_can_forget_it_for_all(new_node):
     one, two = new_node().start(), new_node().start()
 
     def row(node, name):
@@ -60,7 +60,7 @@ def test_each_node_knows_the_client_of_a_sensor_that_has_moved_and_can_forget_it
     assert [row(node, text) for node in (one, two) for text in ("pressure", "banned")] == [{}] * 4
 
 
-def test_one_node_sends_each_alarm_and_another_one_goes_on(new_node):  # noqa: F811
+def test_one_node_sends_each_alarm_and_another_one_goes_on(new_node):
     topics = [{"topic": "plant/#", "log": "plant", "silent_after": "1s"}]
     one, two = new_node(topics=topics).start(), new_node(topics=topics).start()
 
@@ -80,7 +80,7 @@ def test_one_node_sends_each_alarm_and_another_one_goes_on(new_node):  # noqa: F
         assert [next_state(pager), next_state(pager)] == ["ok", "silent"]
 
 
-def test_one_node_checks_the_values_and_all_know_the_open_alarms(new_node):  # noqa: F811
+def test_one_node_checks_the_values_and_all_know_the_open_alarms(new_node):
     def topics(**keys):
         return [{"topic": "plant/#", "log": "plant", "silent_after": "1d", "fields": {"value": keys}}]
 
@@ -113,7 +113,7 @@ def test_one_node_checks_the_values_and_all_know_the_open_alarms(new_node):  # n
         assert next_change(pager) == ("ok", 1)
 
 
-def test_a_door_alarms_by_the_clock_at_whichever_node_its_gateway_is(new_node):  # noqa: F811
+def test_a_door_alarms_by_the_clock_at_whichever_node_its_gateway_is(new_node):
     door = {"type": "text", "alarm": {"equals": "open", "for": "1s"}}
     topics = [{"topic": "door/+", "only_changes": True, "fields": {"value": door}}]
     one, two = new_node(topics=topics).start(), new_node(topics=topics).start()

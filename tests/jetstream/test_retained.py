@@ -9,8 +9,7 @@ import pytest
 from highway.broker.settings import TopicEntry
 from highway.storage import LogSettings
 from tests.harness import packets
-from tests.jetstream.test_broker import Node
-from tests.jetstream.test_new_topics import add_log
+from tests.jetstream.nodes import Node, add_log
 
 DELAY_S = 600
 

@@ -14,7 +14,7 @@ from highway.history.writer import Writer
 from highway.jetstream import retention
 from highway.storage import LogSettings, Wish
 from tests.harness import packets
-from tests.jetstream.test_owners import run_until
+from tests.jetstream.nodes import run_until
 
 LIMIT = 40_000
 

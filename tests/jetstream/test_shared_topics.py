@@ -12,7 +12,7 @@ from highway.config import Source
 from highway.errors import StorageError
 from highway.jetstream import calls, cluster
 from highway.server.lifecycle import serving
-from tests.jetstream.test_nodes import storage_of
+from tests.jetstream.processes import storage_of
 
 ENTRY = {"topic": "plant/#", "log": "plant", "durability": "SAFE", "retention": "7d"}
 DAY_S = 86_400

@@ -8,8 +8,8 @@ from highway.server.health.kinds import Kind
 from tests.harness import packets
 from tests.harness.broker_process import wait_until
 from tests.harness.raw_client import RawClient
-from tests.jetstream.test_nodes import storage_of
-from tests.server.health.test_troubles import notify
+from tests.jetstream.processes import storage_of
+from tests.server.health.notifications import notify
 from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.servers import WebServer
 

@@ -6,12 +6,11 @@ from types import SimpleNamespace
 from tests.harness.broker_process import wait_until
 from tests.harness.publisher import publish_all
 from tests.harness.sparkplug import INT16, metric, payload
-from tests.jetstream.test_one_broker import new_node  # noqa: F401  a fixture
 from tests.sinks.unpack.conftest import ENTRIES, ask, sinks, stored, tags, unpacked, values
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode, states
 
 
-def test_another_node_goes_on_with_each_reading_once_and_with_the_births(new_node):  # noqa: F811
+def test_another_node_goes_on_with_each_reading_once_and_with_the_births(new_node):
     rng = random.Random(1)
     both = sinks(["in/tags"]) | {"plant": sinks(["in/spBv1.0/#"], format="sparkplug", to="plant/{node}/{device}")["up"]}
     entries = [*ENTRIES, {"topic": "plant/#", "log": "plant"}]
@@ -35,7 +34,7 @@ def test_another_node_goes_on_with_each_reading_once_and_with_the_births(new_nod
     assert stored(other, ["plant"], "plant/") == {"plant/n": [{"online": True}, {"time": 4}, {"p": -3, "time": 5}]}
 
 
-def test_a_device_that_a_rebirth_left_out_goes_offline_once_after_a_failover(new_node):  # noqa: F811
+def test_a_device_that_a_rebirth_left_out_goes_offline_once_after_a_failover(new_node):
     owner = new_node(**PLANT).start()
     unpacked(owner, "plant")
     other = new_node(**PLANT).start()

@@ -7,8 +7,8 @@ from hypothesis import given, strategies as st
 from highway.errors import MalformedPacketError, MqttError, ProtocolError
 from highway.mqtt import ConnectPacket, ServerProtocol
 from highway.mqtt.packets import decode_packet
+from tests.mqtt.connections import flat, streams
 from tests.mqtt.streams import mutate, received
-from tests.mqtt.test_protocol import flat, streams
 
 
 def outcome(data: bytes, size: int | None = None) -> tuple[list[object], MqttError | None]:

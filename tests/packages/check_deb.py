@@ -16,7 +16,7 @@ import pytest
 from highway import __version__
 from tests.harness.broker_process import ROOT, wait_until
 from tests.harness.certificates import Authority
-from tests.integration.test_documentation import README, blocks, commands_of, prose, section
+from tests.harness.guides import README, blocks, commands_of, prose, section
 from tests.packages.debian import ARCH, SMALL, System, booted, build_package, released_package
 
 pytestmark = pytest.mark.timeout(3600)  # the first test waits for debootstrap and the build

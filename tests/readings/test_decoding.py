@@ -16,6 +16,7 @@ from highway.exporting.rows import parse_columns
 from highway.readings.decoding import Decoder, FieldReader, as_columns
 from highway.readings.values import CONVERTERS
 from highway.storage.segment.records import RecordBatch, encode_record
+from tests.harness.depth import scaled
 
 COMMIT_MS = 1_790_000_009_000
 GATEWAY_MS = 1_790_000_005_000
@@ -137,7 +138,7 @@ FORGED = encode_record(b"a", 0, 0, b"", b"forged")
 
 
 @given(st.lists(st.tuples(NAMES, st.sampled_from([b"", b"a"]), st.sampled_from([b"", b"a" * 90, FORGED]))), NAMES)
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=scaled(100), deadline=None)
 def test_the_records_of_a_topic_are_found_also_among_payloads_that_look_like_records(messages, wanted):
     messages = [(b"c", b"", b"x" * (number % 9)) for number in range(70)] + messages * 3
     data = b"".join(encode_record(topic, 1, delta_ms, *rest) for delta_ms, (topic, *rest) in enumerate(messages))

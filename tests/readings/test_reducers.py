@@ -11,6 +11,7 @@ import pytest
 
 from highway.readings.reducers import Increase, Stepped, Steps, Thinned, ThinnedChanges, Unthinned
 from highway.readings.times import step_start_ms
+from tests.harness.depth import seeds
 
 HOUR_MS = 3_600_000
 CHANGES_OF_CLOCKS_MS = 1_743_296_400_000, 1_761_440_400_000  # in Europe, 2025
@@ -35,7 +36,7 @@ def points_of(reducer, runs):
     return [(time_ms, value) for value, time_ms in reducer.points()]
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_thinned_points_are_the_extremes_of_the_shortest_intervals_that_fit(seed):
     chance = random.Random(seed)
     (runs, readings), most = runs_and_readings(chance), chance.choice([1, 7, 50, 1000])
@@ -53,7 +54,7 @@ def test_thinned_points_are_the_extremes_of_the_shortest_intervals_that_fit(seed
     assert {time_ms >> bits: (time_ms, value) for time_ms, value in changes} == ends
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_each_step_has_the_aggregate_of_its_readings(seed):
     chance = random.Random(seed)
     runs, readings = runs_and_readings(chance)

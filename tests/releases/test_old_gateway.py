@@ -1,6 +1,5 @@
 """Behind a real gateway of 0.5.0, a centre gives the alarms and pages that the manual predicts."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +9,7 @@ import pytest
 from tests.alarms.live import LiveRun
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import ROOT, BrokerProcess
+from tests.harness.depth import seeds
 
 RELEASE = "acd46afa"
 
@@ -30,7 +30,7 @@ def gateway(tmp_path):
     return gateway
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ALARM_RUNS", "1"))))
+@pytest.mark.parametrize("seed", seeds(1))
 def test_a_centre_follows_the_model_over_edits_and_outages(tmp_path, gateway, seed):
     run = LiveRun(seed)
     centre = SiteBroker(tmp_path, topics=run.fleet.entries())

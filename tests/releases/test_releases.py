@@ -5,7 +5,6 @@ Each release has a folder here, which `record.py` has written.
 
 import re
 import shutil
-import tarfile
 from contextlib import ExitStack
 
 import pytest
@@ -17,6 +16,7 @@ from tests.harness.raw_client import PUBREC
 from tests.harness.stored_state import unknown_keys
 from tests.jetstream.server import NatsServer
 from tests.releases import details, operations, partners, sensors
+from tests.releases.archives import unpack
 from tests.releases.declared import declared, exported_names
 from tests.releases.record import RELEASES
 from tests.releases.served import served
@@ -51,13 +51,6 @@ def test_the_core_exports_no_new_name_that_no_guide_uses():
     names = re.findall(r"^name highway\.(?:broker|storage|jetstream)\.(\w+)$", "\n".join(new), re.MULTILINE)
     guides = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
     assert set(names) - set(re.findall(r"\w+", guides)) == set()
-
-
-def unpack(path, folder):
-    with tarfile.open(path) as archive:
-        # Python 3.11.2 of Debian 12 has no filters yet; newer versions warn without one.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
 
 
 def replayed(broker, topic_filter, count):

@@ -1,6 +1,5 @@
 """Clients behind a proxy: the parsers of its headers, and a real HAProxy."""
 
-import os
 import random
 import shutil
 import socket
@@ -15,10 +14,11 @@ from highway.server.proxies import ProxyHeaderError, forwarded_client, parse_hea
 from tests.harness import packets
 from tests.harness.access import SiteBroker, return_code, serving
 from tests.harness.broker_process import free_port
+from tests.harness.depth import scaled
 from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.web_socket import WebSocket, request
 
-FUZZ_ROUNDS = int(os.environ.get("PROXY_FUZZ_ROUNDS", "20000"))
+FUZZ_ROUNDS = scaled(20000)
 TEXT = b"PROXY TCP4 192.0.2.1 192.0.2.2 4000 1883\r\n"
 
 

@@ -1,7 +1,6 @@
 """What a person is told of alarms: a real sink, in a broker with a manual clock, and a phone instead of a service."""
 
 import asyncio
-import os
 import random
 import re
 from functools import partial
@@ -17,12 +16,12 @@ from highway.sinks.notify.sink import NotifySink
 from highway.sinks.notify.urls import Urls
 from highway.sinks.sink import TargetError
 from highway.storage import Durability
-from tests.alarms.test_board import Centre
-from tests.alarms.test_values import MINUTE_MS, cold
+from tests.alarms.centre import Centre
+from tests.alarms.cold_store import MINUTE_MS, cold
+from tests.harness.depth import seeds
 from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import secret_file
 
-RUNS = int(os.environ.get("HIGHWAY_NOTIFY_RUNS", "1"))
 TOPICS = ["$highway/alarms/#", "+/$highway/alarms/#"]
 FREEZERS = {**cold(above=5, urgent=True), "topic": "freezer/+", "log": "freezers"}
 
@@ -283,7 +282,7 @@ def test_an_old_all_clear_that_a_gateway_sends_late_is_left_out(site):
     assert site.told() == []
 
 
-@pytest.mark.parametrize("seed", range(RUNS))
+@pytest.mark.parametrize("seed", seeds(1))
 def test_a_person_always_knows_what_is_open(site, seed):
     """Whenever the phone works, its last line of each open alarm says so, unless the sensor is muted."""
     chance = random.Random(seed)

@@ -10,12 +10,13 @@ from hypothesis import given, strategies as st
 from highway.mqtt import ConnectPacket, Properties, PropertyId, SubscribePacket, Subscription, Will, encode_publish
 from highway.mqtt.wire import MAX_REMAINING_LENGTH, FieldReader
 from highway.speedups import PYTHON_VERSIONS
+from tests.harness.depth import scaled
 from tests.mqtt import strategies
 from tests.mqtt.streams import mutate
 from tests.speedups.comparing import compare
 from tests.speedups.inputs import ARGUMENTS, KNOWN_TOPICS, rules_of
 
-ROUNDS = 3000
+ROUNDS = scaled(3000)
 
 
 def body_of(packet):

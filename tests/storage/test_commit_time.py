@@ -8,6 +8,7 @@ import pytest
 from highway.storage.log.broker_runs import RUNS_KEY, Calendar
 from highway.storage.log.commit_time import CommitTime
 from tests.harness.clock import ManualClock
+from tests.harness.depth import seeds
 
 NOW_MS = ManualClock().now_ms()
 HOUR_MS = 3_600_000
@@ -374,7 +375,7 @@ def test_the_time_of_another_broker_gives_an_old_backlog_its_original_time(devic
     assert device.time.original_ms(first_ms) == pytest.approx(dated_ms + 63 * HOUR_MS, abs=1)
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.parametrize("seed", seeds(100))
 def test_no_history_of_clocks_moves_a_final_date(device, seed):
     rng, clock = random.Random(seed), device.clock
     errors_s = [5, -5, 3600, -3600, 63 * 3600, -63 * 3600]

@@ -12,6 +12,7 @@ from highway.storage import Durability, LogSettings
 from highway.storage.log import writer as log_writer
 from highway.storage.maintenance import compaction
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
+from tests.harness.depth import seeds
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure
 
@@ -252,7 +253,7 @@ def resurrected(sent, contents):
     ]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_a_crash_at_any_operation_keeps_the_newest_records_and_restores_no_deleted_ones(seed):
     rng = random.Random(seed)
     harness = opened(replace(SMALL, reaper_interval_ms=10**9))  # no maintenance before the tombstones are old

@@ -1,4 +1,4 @@
-"""Damage single bytes of a data directory. `HIGHWAY_FLIPS=100000` tests more of them and prints a summary.
+"""Damage single bytes of a data directory. `HIGHWAY_TEST_DEPTH=600` tests more of them and prints a summary.
 
 The broker must start, serve no wrong record, lose only records of the damaged frame, and report their offsets.
 Verification must name the file and these offsets, and repair must make the next start a clean one.
@@ -7,7 +7,6 @@ Verification must name the file and these offsets, and repair must make the next
 from __future__ import annotations
 
 import logging
-import os
 import random
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -22,11 +21,12 @@ from highway.storage.checking.verification import verify
 from highway.storage.disk.layout import DATA_FORMAT, parse_format
 from highway.storage.gaps import find_gap
 from highway.storage.journal.files import list_journal
+from tests.harness.depth import scaled
 from tests.storage.damage_map import DirectoryMap
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
-from tests.storage.test_meta import write_snapshot
+from tests.storage.snapshots import write_snapshot
 
-FLIPS = int(os.environ.get("HIGHWAY_FLIPS", "164"))
+FLIPS = scaled(164)
 FAST, BALANCED, SAFE = Durability
 LOGS = [
     LogSettings("fast", FAST, segment_bytes=1200, flush_bytes=500, compression="none"),

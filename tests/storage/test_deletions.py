@@ -9,7 +9,7 @@ from highway.storage import AGE, ORDER, SIZE, Durability, LogSettings
 from highway.storage.log.size_limit import choose_segments
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash
-from tests.storage.test_retention import LONG, SAFE, SMALL_LOG, fill, opened, reap, segment_files
+from tests.storage.small_logs import LONG, SAFE, SMALL_LOG, fill, opened, reap, segment_files
 
 LIMITED = replace(LONG, retention_bytes=1500)
 

@@ -8,8 +8,8 @@ from highway.errors import CorruptionError
 from highway.storage.backup.backup import create_backup
 from highway.storage.checking.verification import verify
 from highway.storage.journal.format import FRAME_MAGIC
+from tests.storage.damaged_copies import COUNT, ONLY_JOURNAL, SENT, assert_whole, damage, filled, journal
 from tests.storage.harness import DIRECTORY, ROOT, SMALL, StorageHarness
-from tests.storage.test_intact_copies import COUNT, ONLY_JOURNAL, SENT, assert_whole, damage, filled, journal
 
 MARK = DIRECTORY / "SYNCED"
 

@@ -12,6 +12,7 @@ from highway.errors import OffsetCorruptError, OffsetGapError, OffsetNotFoundErr
 from highway.storage import Durability, LogSettings
 from highway.storage.log.writer import SETTLING_CHECKPOINTS
 from highway.storage.maintenance import compaction, segment_rewriter
+from tests.harness.depth import scaled
 from tests.storage.harness import StorageHarness
 from tests.storage.simulated_filesystem import Crash
 
@@ -289,6 +290,6 @@ class StorageMachine(RuleBasedStateMachine):
 
 
 StorageMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(60), stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )
 TestStorageMachine = StorageMachine.TestCase

@@ -15,6 +15,7 @@ from highway.storage.log import writer as log_writer
 from highway.storage.maintenance import maintainer, segment_rewriter
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.segment import Segment
+from tests.harness.depth import seeds
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure
 
@@ -106,7 +107,7 @@ def test_a_segment_is_not_rewritten_while_a_checkpoint_names_it_as_active():
     assert frames(harness) == 1
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_a_crash_at_any_operation_of_a_rewriting_loses_nothing(seed):
     rng = random.Random(seed)
     harness = StorageHarness()

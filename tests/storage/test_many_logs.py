@@ -11,7 +11,7 @@ from highway.storage import Durability, LogSettings, StorageSettings
 from highway.storage.checkpoint import checkpointer
 from highway.storage.checkpoint.checkpoint import NO_SEGMENT
 from highway.storage.settings import KIB, MIB
-from tests.storage import test_crash, test_disk_faults
+from tests.storage import crash_workload, faulty_workload
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Failure, SimulatedFileSystem
 
@@ -150,30 +150,30 @@ def always_crowded(monkeypatch):
 def test_a_crash_keeps_every_promise_with_many_logs(syncs, request):
     request.getfixturevalue(syncs)
     count = 0
-    for label, filesystem, ledger, killed in test_crash.crashes(40, steps=100, states=test_crash.STATES // 4):
-        harness = test_crash.open_crashed(filesystem, 1000.0)
-        test_crash.go_on(harness, ledger, killed=killed, label=label)
+    for label, filesystem, ledger, killed in crash_workload.crashes(40, steps=100, states=crash_workload.STATES // 4):
+        harness = crash_workload.open_crashed(filesystem, 1000.0)
+        crash_workload.go_on(harness, ledger, killed=killed, label=label)
         count += 1
-    assert count > test_crash.STATES // 8
+    assert count > crash_workload.STATES // 8
 
 
 @pytest.mark.parametrize("syncs", ["always_shared", "always_crowded"])
 def test_every_failed_disk_operation_keeps_every_promise_with_many_logs(syncs, request):
     request.getfixturevalue(syncs)
     rng = random.Random(9)
-    for seed, nth, failure in rng.sample(test_disk_faults.faults(), 25):
+    for seed, nth, failure in rng.sample(faulty_workload.faults(), 25):
         label = f"seed {seed}, operation {nth}, {failure.name}"
-        harness = test_disk_faults.opened_with_a_fault(nth, failure)
-        work = test_disk_faults.Faulty(harness, seed)
+        harness = faulty_workload.opened_with_a_fault(nth, failure)
+        work = faulty_workload.Faulty(harness, seed)
         work.run()
-        test_disk_faults.goes_on(harness, work)
-        test_disk_faults.crash_and_check(harness, work, random.Random(nth), label)
+        faulty_workload.goes_on(harness, work)
+        faulty_workload.crash_and_check(harness, work, random.Random(nth), label)
 
 
 def test_every_failed_shared_sync_keeps_every_promise(always_shared):
     for nth in range(1, 5):
-        harness = test_disk_faults.opened_with_a_fault(nth, Failure.EIO, {"syncfs"})
-        work = test_disk_faults.Faulty(harness, 300 + nth)
+        harness = faulty_workload.opened_with_a_fault(nth, Failure.EIO, {"syncfs"})
+        work = faulty_workload.Faulty(harness, 300 + nth)
         work.run()
-        test_disk_faults.goes_on(harness, work)
-        test_disk_faults.crash_and_check(harness, work, random.Random(nth), f"syncfs {nth}")
+        faulty_workload.goes_on(harness, work)
+        faulty_workload.crash_and_check(harness, work, random.Random(nth), f"syncfs {nth}")

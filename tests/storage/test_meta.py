@@ -21,18 +21,13 @@ from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.checkpoint.snapshot import list_snapshots
 from highway.storage.disk.small_files import read_file, replace_file
+from tests.harness.depth import seeds
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem
+from tests.storage.snapshots import write_snapshot
 
 ROOT = Path("/data")
 ITEMS = {b"a": b"1", b"": b"", b"session/x": b"y" * 300}
-
-
-def write_snapshot(filesystem, directory, items, entry):
-    async def at_once(work):
-        work()
-
-    run(snapshot.write_snapshot(filesystem, directory, items, entry, at_once))
 
 
 def parse_snapshot(data, path):
@@ -68,7 +63,7 @@ def test_the_cost_of_listing_a_few_keys_does_not_depend_on_the_others():
     assert time.thread_time() - began < 2.0  # a search of all keys would take 20 ms each time
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_the_compressed_keys_of_sessions_behave_like_a_dict(seed, monkeypatch):
     monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 4)
     chance = random.Random(seed)

@@ -17,6 +17,7 @@ from highway.storage.segment.records import (
     decode_columns,
     encode_columns,
 )
+from tests.harness.depth import scaled
 from tests.harness.records import encode_records
 
 BASE_MS = 1_790_000_000_000
@@ -150,7 +151,7 @@ def test_damaged_records_raise_a_corruption_error(data):
         decode_records(data, 1, 0, 0, "here")
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(st.lists(entries, max_size=5), st.binary(max_size=30), st.data())
 def test_arbitrary_bytes_raise_only_corruption_errors(written, noise, data):
     good = encode_records(written) + version_2(b"k", 1, b"")

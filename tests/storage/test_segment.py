@@ -21,6 +21,7 @@ from highway.storage.segment.format import (
 )
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import INDEX_SUFFIX, Segment, segment_path
+from tests.harness.depth import scaled
 from tests.harness.records import encode_records, index_content, scan
 from tests.storage.simulated_filesystem import Failure, SimulatedFileSystem
 
@@ -232,7 +233,7 @@ def test_delete_removes_the_segment_and_its_index(fs):
 # Reading.
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(60), deadline=None)
 @given(
     st.lists(
         st.tuples(st.integers(1, 5), st.integers(0, 3), st.integers(0, 2000), st.integers(0, 4)),

@@ -17,6 +17,7 @@ from highway.storage.segment.format import CODEC_NONE, SEGMENT_HEADER_BYTES, Seg
 from highway.storage.segment.postings import StoredPostings
 from highway.storage.segment.records import RecordBatch, SparseBatch
 from highway.storage.segment.segment import INDEX_SUFFIX, Segment
+from tests.harness.depth import scaled, seeds
 from tests.harness.records import encode_records, index_content, scan
 from tests.storage.simulated_filesystem import Crash, Failure, SimulatedFileSystem
 
@@ -117,7 +118,7 @@ def test_joined_frames_stay_small_with_long_properties():
     assert all(header.uncompressed_length <= 1 << 20 for header, _ in segment.frames())
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(150), deadline=None)
 @given(frames, st.none() | st.randoms(use_true_random=False))
 def test_kept_records_do_not_change(drawn, chance):
     fs = SimulatedFileSystem()
@@ -144,7 +145,7 @@ def test_kept_records_do_not_change(drawn, chance):
     assert index_content(rebuilt) == index_content(segment.index)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(60), deadline=None)
 @given(frames, st.randoms(use_true_random=False), st.integers(0, 400))
 def test_all_ways_of_reading_agree_on_a_segment_with_removed_records(drawn, chance, offset):
     fs = SimulatedFileSystem()
@@ -314,7 +315,7 @@ def crash_states(drawn, keep, seed):
     return segment.path, [*states, *((f"after: {mode.name}", fs.crash(mode, rng)) for mode in Crash)]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("compacting", [False, True])
 def test_a_crash_at_any_operation_leaves_the_old_or_the_new_segment(seed, compacting):
     rng = random.Random(seed)

@@ -7,9 +7,9 @@ import pytest
 
 from highway.errors import StorageError
 from highway.storage.checking.offline_repair import repair
+from tests.storage.damaged_copies import LOG, ONE_SEGMENT, SENT, assert_whole, filled, segments, spoil
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure
-from tests.storage.test_intact_copies import LOG, ONE_SEGMENT, SENT, assert_whole, filled, segments, spoil
 
 OTHER = replace(LOG, name="b")
 

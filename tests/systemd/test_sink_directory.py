@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from tests.harness.broker_process import ROOT
-from tests.systemd.test_units import values
+from tests.systemd.units import values
 
 
 def test_the_parquet_sink_of_the_guide_may_write_to_its_directory():

@@ -15,8 +15,8 @@ import pytest
 from tests.crash.strace import needs_strace
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.certificates import Authority
+from tests.systemd.units import UNITS, settings, values
 
-UNITS = ROOT / "systemd"
 SERVICES = sorted(path.name for path in UNITS.glob("*.service"))
 TIMERS = sorted(path.name for path in UNITS.glob("*.timer"))
 MAX_EXPOSURE = 15  # of 100; `systemd-analyze security` prints it as 1.5
@@ -24,16 +24,6 @@ MAX_EXPOSURE = 15  # of 100; `systemd-analyze security` prints it as 1.5
 needs_systemd = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed (Debian: systemd)"
 )
-
-
-def settings(name: str) -> list[tuple[str, str]]:
-    """Return all (key, value) settings of a unit in order."""
-    lines = (UNITS / name).read_text(encoding="utf-8").splitlines()
-    return [tuple(line.split("=", 1)) for line in lines if re.match(r"[A-Z]\w*=", line)]  # type: ignore[misc]
-
-
-def values(name: str, key: str) -> list[str]:
-    return [value for found, value in settings(name) if found == key]
 
 
 def test_every_timer_has_its_service_and_the_readme_names_every_unit() -> None:

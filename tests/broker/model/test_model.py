@@ -14,8 +14,6 @@ This file chooses the steps. Some rules take several, to reach states that singl
 `make model` tries many more runs, and other ones each time.
 """
 
-import os
-
 import hypothesis
 import pytest
 from hypothesis import HealthCheck, Phase, strategies as st
@@ -25,9 +23,8 @@ from tests.broker.model import fleet, trace
 from tests.broker.model.simulation import Simulation
 from tests.broker.model.stepped_broker import BOUNDS
 from tests.broker.model.subscriber import OPTIONS
+from tests.harness.depth import seeds
 
-RUNS = int(os.environ.get("HIGHWAY_MODEL_RUNS", "50"))
-SEED = int(os.environ.get("HIGHWAY_MODEL_SEED", "0"))
 RULES_PER_RUN = 50
 
 
@@ -438,7 +435,7 @@ class Delivery(RuleBasedStateMachine):
         self.do("drain", *names)
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + RUNS))
+@pytest.mark.parametrize("seed", seeds(50))
 def test_every_message_is_delivered_or_reported_as_missed(seed):
     # The first example of a seed is always the simplest one, and most after the second are near copies of it.
     settings = hypothesis.settings(

@@ -5,7 +5,6 @@ session is offline, the rule predicts from the logs which messages it is owed. O
 The test also keeps its own account, so that a wrong offset is found even where the rule and the delivery agree on it.
 """
 
-import os
 import random
 from collections import Counter
 from dataclasses import replace
@@ -18,9 +17,8 @@ from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
+from tests.harness.depth import seeds
 
-RUNS = int(os.environ.get("HIGHWAY_MODEL_RUNS", "60"))
-SEED = int(os.environ.get("HIGHWAY_MODEL_SEED", "0"))
 TOPICS = ("a/x", "a/y", "b/x", "b/y")
 FILTERS = (*TOPICS, "a/+", "b/+", "+/x", "+/y", "+/+")
 ENTRIES = (b"a/#", "slow", Durability.SAFE), (b"+/x", "x", Durability.SAFE), (b"#", "other", Durability.SAFE)
@@ -183,7 +181,7 @@ def records_of(harness, log):
     return records
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + RUNS))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_a_returning_session_gets_what_the_rule_predicts(tmp_path, seed):
     history = History(tmp_path, seed)
     try:

@@ -18,8 +18,8 @@ from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.raw_client import RawClient
+from tests.server.health.notifications import failing_with
 from tests.server.health.running_site import DAY_S, METERS
-from tests.server.health.test_troubles import failing_with
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode
 
 EXAMPLES = {}

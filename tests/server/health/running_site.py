@@ -12,9 +12,9 @@ from tests.harness.commands import highway
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
+from tests.jetstream.processes import storage_of
 from tests.jetstream.server import NatsServer
-from tests.jetstream.test_nodes import storage_of
-from tests.server.health.test_troubles import notify, told
+from tests.server.health.notifications import notify, told
 from tests.sinks.servers import WebServer
 
 DAY_S = 86_400

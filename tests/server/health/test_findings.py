@@ -24,7 +24,7 @@ from highway.server.http.sampler import Sampler
 from highway.server.reloader import Reloader, ReloadFailure
 from tests.broker.harness import HARNESSES, BrokerHarness
 from tests.harness import packets
-from tests.server.health.test_troubles import Looks
+from tests.server.health.notifications import Looks
 
 DAY_S = 86_400.0
 

@@ -11,7 +11,7 @@ from highway.server.health.kinds import Kind
 from highway.server.health.watch import LOOK_S
 from tests.harness.broker_process import wait_until
 from tests.server.health.examples import EXAMPLES
-from tests.server.health.test_troubles import Looks
+from tests.server.health.notifications import Looks
 from tests.sinks.mail_server import IGNORE_PGPY
 
 pytestmark = IGNORE_PGPY

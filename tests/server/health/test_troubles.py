@@ -1,11 +1,7 @@
 """The broker tells of its own trouble: first the rules alone, then a broker that has no HTTP port to query."""
 
 import errno
-import json
-import os
 import random
-import socket
-from collections import defaultdict
 from contextlib import suppress
 from itertools import pairwise
 
@@ -19,40 +15,19 @@ from highway.server.health.troubles import CALM_S, FORGET_S, Troubles
 from highway.server.health.watch import LOOK_S
 from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
+from tests.harness.depth import seeds
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
-from tests.sinks.conftest import secret_file
+from tests.server.health.notifications import Looks, Phone, failing_with, notify, told
 from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.servers import WebServer
 
 pytestmark = IGNORE_PGPY
 
-RUNS = int(os.environ.get("HIGHWAY_TROUBLE_RUNS", "10"))
 FULL = Finding(Kind.READ_ONLY, "full")
 FREE = "The broker accepts messages again"
 DOWN = Finding(Kind.FORWARDER_FAILS, "down", "Bridge up")
-
-
-class Phone(list):
-    name, remind_ms = "phone", None
-
-    def tell(self, sentence, *, urgent, on_sent=None):
-        self.append(sentence.removeprefix("here: ") + "!" * urgent)
-
-
-class Looks:
-    def __init__(self):
-        self.troubles, self.now = Troubles(), 0.0
-        self.phones = defaultdict(Phone, first=Phone())
-
-    def during(self, seconds, *found):
-        """Return what the first phone gets."""
-        before = len(self.phones["first"])
-        for _ in range(round(seconds / LOOK_S)):
-            self.troubles.update(found, self.phones, self.now, "here")
-            self.now += LOOK_S
-        return self.phones["first"][before:]
 
 
 def test_a_trouble_is_told_at_its_beginning_and_at_its_end():
@@ -99,7 +74,7 @@ def test_a_new_sink_learns_what_is_open_and_gets_no_end_without_a_beginning():
     assert (second, third) == (["full!", f"{FREE}, after 1m!"], [])
 
 
-@pytest.mark.parametrize("seed", range(RUNS))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_a_flapping_trouble_causes_no_flood_and_never_looks_over_while_it_lasts(seed):
     generator, looks = random.Random(seed), Looks()
     longest_s = generator.choice([20, 200, 2000, 10_000])
@@ -126,16 +101,6 @@ def web(monkeypatch):
     monkeypatch.setattr("highway.server.health.troubles.CALM_S", (0.2, 600))
     with WebServer() as server:
         yield server
-
-
-def notify(folder, web, *paths, topics=("$highway/alarms/#",), **settings):
-    urls = secret_file(folder / paths[0], "\n".join(f"json://{web.address}/{path}" for path in paths))
-    return {"topics": list(topics), "backoff": "100ms", "notify": {"urls": urls, "pause": "100ms", **settings}}
-
-
-def told(web, path):
-    texts = [json.loads(one.body)["message"].replace("\u200b", "") for one in web.taken if one.path == f"/{path}"]
-    return [line.removeprefix(f"{socket.gethostname()}: ") for text in texts for line in text.splitlines()]
 
 
 def test_failures_reach_the_other_urls_and_status_shows_them_without_a_backlog(
@@ -174,13 +139,6 @@ def test_failures_reach_the_other_urls_and_status_shows_them_without_a_backlog(
     assert "secret" not in "".join(told(web, "mail"))
     assert {name for name, _ in task_failures} == {"watch the devices"}
     task_failures.clear()
-
-
-def failing_with(number):
-    def fail(*_, **__):
-        raise OSError(number, os.strerror(number))
-
-    return fail
 
 
 def publish(broker):

@@ -20,6 +20,7 @@ import highway.server.http.application  # noqa: F401  its handlers describe them
 from highway.server.http.openapi import document
 from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.depth import scaled
 from tests.harness.http import Response, request
 from tests.harness.timing import PATIENCE_S
 
@@ -50,7 +51,7 @@ def test_answers_match_the_document_for_generated_requests(path: str, broker: Br
     for method in document()["paths"][path]:
 
         @given(case=schema[path][method].as_strategy(), known=st.booleans())
-        @settings(max_examples=12, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+        @settings(max_examples=scaled(12), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
         def probe(case: schemathesis.Case, *, known: bool) -> None:
             if known and "log" in case.path_parameters:
                 case.path_parameters["log"] = "road"
@@ -77,7 +78,7 @@ def test_the_answers_about_users_match_the_document(tmp_path):
                 assert operation.Case(**names).call_and_validate(checks=CHECKS, headers=HEADERS).status_code == 200
 
             @given(case=operation.as_strategy())
-            @settings(max_examples=20, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+            @settings(max_examples=scaled(20), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
             def probe(case: schemathesis.Case) -> None:
                 case.call_and_validate(checks=CHECKS, headers=HEADERS, timeout=PATIENCE_S)
 

@@ -7,6 +7,7 @@ import pytest
 
 from highway.sinks.unpack import births
 from tests.fuzz.decoders import CHECKS, NOW_MS, SparkplugReader, readings_of, unpack_json, unpack_lines
+from tests.harness.depth import seeds
 from tests.harness.sparkplug import BYTES, DOUBLE, FLOAT, INT16, STRING, TEMPLATE, field, metric, payload
 
 ONLINE, OFFLINE = {"online": True}, {"online": False}
@@ -14,7 +15,7 @@ ONLINE, OFFLINE = {"online": True}, {"online": False}
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_random_payloads_keep_their_values_and_damaged_ones_do_no_harm(check):
-    for seed in range(60):
+    for seed in seeds(60):
         check(seed)
 
 

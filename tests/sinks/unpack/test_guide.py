@@ -14,8 +14,8 @@ from tests.bridge import peers
 from tests.harness import sparkplug
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
+from tests.harness.guides import ROOT, blocks, section
 from tests.harness.raw_client import RawClient, close_all
-from tests.integration.test_documentation import ROOT, blocks, section
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.unpack.conftest import ask, publish, stored

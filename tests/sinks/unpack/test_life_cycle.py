@@ -1,10 +1,6 @@
-"""A Sparkplug device that a rebirth leaves out goes offline exactly once.
-
-HIGHWAY_UNPACK_RUNS=50 makes more runs of the seeded test.
-"""
+"""A Sparkplug device that a rebirth leaves out goes offline exactly once."""
 
 import json
-import os
 import random
 from collections import defaultdict
 from types import SimpleNamespace
@@ -15,6 +11,7 @@ from highway import Broker
 from highway.server.health.kinds import Kind
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
+from tests.harness.depth import seeds
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.unpack.conftest import ask, stored, unpacked
@@ -79,7 +76,7 @@ def crash_before_storing(site):
     sink_of(site).positions._store = lambda _: None
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HIGHWAY_UNPACK_RUNS", "2"))))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_crashes_backlogs_and_seeks_change_no_state(site, seed, monkeypatch):
     for module in "timeouts", "life_cycle":  # a second becomes a minute, so that a slow machine misses no deadline
         monkeypatch.setattr(f"highway.sinks.unpack.{module}.TIMEOUT_MS", 30 * 60_000)

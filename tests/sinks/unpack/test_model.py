@@ -1,9 +1,5 @@
-"""Hold the stored readings against a plain reference, whatever happens between the messages.
+"""Hold the stored readings against a plain reference, whatever happens between the messages."""
 
-HIGHWAY_UNPACK_RUNS=50 makes more runs.
-"""
-
-import os
 import random
 from collections import defaultdict
 
@@ -11,6 +7,7 @@ import pytest
 
 from tests.bridge.conftest import QUICK
 from tests.harness.broker_process import wait_until
+from tests.harness.depth import seeds
 from tests.harness.publisher import publish_all
 from tests.sinks.unpack.conftest import ENTRIES, ask, sinks, tags, unpacked, values
 
@@ -78,7 +75,7 @@ class Site:
         unpacked(self.centre)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HIGHWAY_UNPACK_RUNS", "1"))))
+@pytest.mark.parametrize("seed", seeds(1))
 def test_each_sensor_has_each_of_its_readings_once_and_in_order(new_broker, seed):
     site = Site(new_broker, seed)
     steps = [site.kill, site.reload, site.seek, site.move, site.move, site.hold_the_sink, site.hold_the_gateway] * 2

@@ -1,0 +1,28 @@
+"""Access rules, and a client that may do everything."""
+
+from __future__ import annotations
+
+from highway.broker.access.authorisation import AclRule, Right
+from tests.broker.harness import BrokerHarness, FakeClient
+from tests.harness import packets
+
+NOT_AUTHORIZED = 0x87
+EVERYTHING = frozenset(Right)
+
+
+def rule(what: str, topic_filter: str, *words: str, user: str | None = None, client: str | None = None) -> AclRule:
+    """Return a rule; `what` is "allow" or "deny". Without `words` it applies to all rights."""
+    rights = frozenset(Right[word.upper()] for word in words) or EVERYTHING
+    return AclRule(what == "allow", rights, topic_filter.encode(), user, client)
+
+
+ALL_OF_OPS = rule("allow", "#", client="ops")
+
+
+def ops(harness: BrokerHarness, data: bytes = b"") -> FakeClient:
+    """Let the client that may do everything send data."""
+    return harness.connect("ops").send(data)
+
+
+def publish(harness: BrokerHarness, topic: str, payload: bytes = b"x", *, retain: bool = False, qos: int = 1) -> None:
+    ops(harness, packets.publish(topic, payload, qos=qos, packet_id=1, retain=retain))

@@ -1,0 +1,13 @@
+"""Write a snapshot of the keys without a running storage."""
+
+from __future__ import annotations
+
+from highway.coroutines import run
+from highway.storage.checkpoint import snapshot
+
+
+def write_snapshot(filesystem, directory, items, entry):
+    async def at_once(work):
+        work()
+
+    run(snapshot.write_snapshot(filesystem, directory, items, entry, at_once))
