@@ -259,6 +259,7 @@ class ClusterPeers(Peers):
 
     async def _continue_sessions(self, when: Callable[[Callable[[], None]], object]) -> None:
         """Continue the sessions and wills that this node has got from one that is gone, as soon as `when` calls back."""
+        self._sessions.wills.note_stop(self._sessions, self._clients)  # clients can return while sessions are loading
         await wait_for(when)
         stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(SESSION)]
         missing = [client_id for client_id in stored if client_id not in self._sessions]

@@ -2,8 +2,8 @@
 
 A will is stored when its CONNECT is answered, and deleted when it is published or its client sends DISCONNECT. If the
 broker finds a will when it starts, the connection ended with the broker. The broker then gives the client some time to
-reconnect (`limits.will_grace`) before it publishes the will. Each client has at most one will, that of its newest
-connection.
+reconnect (`limits.will_grace`) before it publishes the will. The client may return under a new id: see `left_wills`. Each
+client has at most one will, that of its newest connection.
 
 The access rules are checked when a will is published, for the user of the CONNECT, because they may have changed since,
 even while the broker was stopped.
@@ -14,7 +14,8 @@ Without room, a large will is refused at CONNECT, and one without a session is p
 
 import logging
 import struct
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
+from hashlib import blake2b
 
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Right
@@ -30,6 +31,7 @@ from highway.stored_keys import WILL
 
 from .denials import Denial, note_denied
 from .dispatcher import Dispatcher
+from .left_wills import LeftWills
 
 logger = logging.getLogger("highway.broker")
 
@@ -51,6 +53,19 @@ class Wills:
         self._core = core
         self._dispatcher = dispatcher
         self._timers: dict[str, TimerHandle] = {}  # by client id
+        self._left = LeftWills()
+
+    def note_stop(self, known: Iterable[str], connected: Container[str]) -> list[str]:
+        """Note the wills that a stop has left, and return the client ids of those that `start` has yet to schedule.
+
+        Call it before clients can return. `known` are the ids of the sessions, and those in `connected` are online.
+        """
+        stored = (key[2:].decode() for key, _ in self._core.storage.meta.items(WILL))
+        left = [one for one in stored if one not in connected and one not in self._timers and self._own(one)]
+        if not self._left.waiting.issuperset(left):
+            self._drop_replaced()  # those of an earlier stop
+            self._left.add(left, known)
+        return left
 
     def start(self, sessions: Mapping[str, Session], connected: Container[str] = ()) -> None:
         """Schedule the wills of connections that ended when the broker stopped, or another node.
@@ -58,10 +73,8 @@ class Wills:
         A client that reconnects within `limits.will_grace` cancels its will. The clients in `connected` are online.
         """
         grace_s = self._core.settings.will_grace_ms / 1000
-        for key, _ in self._core.storage.meta.items(WILL):
-            client_id = key[2:].decode()
-            if client_id not in connected and client_id not in self._timers:
-                self.connection_lost(client_id, sessions.get(client_id), grace_s)
+        for client_id in self.note_stop(sessions, connected):
+            self.connection_lost(client_id, sessions.get(client_id), grace_s)
 
     def has_room(self, client_id: str, will: Will, owner: str | None) -> bool:
         """Return whether a new connection may have a will of this size."""
@@ -77,6 +90,8 @@ class Wills:
         if will is not None:
             identity = user if isinstance(user, Identity) else Identity(user, user)
             self._core.memory_budget.set(client_id, identity.owner, _excess(will))
+            if self._left.waiting:
+                self._left.connected(client_id, _signature(will, identity))
             # Without need the listener is left out, so that nodes with an older version can read the will.
             listener = identity.listener if self._core.settings.rules_name_listeners else ""
             return [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
@@ -93,6 +108,8 @@ class Wills:
 
     def forget(self, client_id: str) -> None:
         """Delete the will after a DISCONNECT. [MQTT-3.1.2-10]"""
+        if self._left.waiting:
+            self._left.disconnected(client_id)
         self._core.memory_budget.release(client_id)
         self._core.store(self.set_puts(client_id, None, None))
 
@@ -109,6 +126,7 @@ class Wills:
         nothing happens here.
         """
         core, stored = self._core, self._own(client_id)
+        self._left.disconnected(client_id)
         if stored is None:
             return
         will, identity = decode_will(stored)
@@ -120,7 +138,7 @@ class Wills:
         if will.delay_interval and session is None and not self._may_wait(client_id, identity.owner, len(stored)):
             delay_s = min(delay_s, grace_s)
         if delay_s <= 0:
-            self._publish(client_id, stored)
+            self._end(client_id)
         else:
             self._timers[client_id] = self._core.scheduler.call_later(delay_s, self.session_ended, client_id)
 
@@ -161,16 +179,41 @@ class Wills:
         timer = self._timers.pop(client_id, None)
         if timer is not None:
             timer.cancel()
+        if client_id in self._left.waiting:
+            self._left.remove(client_id)
 
     def session_ended(self, client_id: str) -> None:
         """Publish the delayed will of a session that has ended, or whose delay is over."""
         if client_id in self._timers:
-            self.resumed(client_id)
-            if (stored := self._own(client_id)) is not None:
-                self._publish(client_id, stored)
+            self._end(client_id)
+
+    def _end(self, client_id: str) -> None:
+        """Publish a will that is due, unless a stop has left it and its device is back."""
+        if client_id in self._left.waiting and self._drop_if_replaced(client_id):
+            return
+        self.resumed(client_id)
+        if (stored := self._own(client_id)) is not None:
+            self._publish(client_id, stored)
+
+    def _drop_if_replaced(self, client_id: str) -> bool:
+        """Delete a left will if it has a successor, and return whether it had one."""
+        stored = self._own(client_id) if self._left.has_successors else None
+        successor = None if stored is None else self._left.take_successor(_signature(*decode_will(stored)))
+        if successor is None:
+            return False
+        logger.info("will dropped: its device is back as client %r", successor, extra=about(client=client_id))
+        self.resumed(client_id)
+        self.forget(client_id)
+        return True
+
+    def _drop_replaced(self) -> None:
+        """Match the left wills before they are due, because a further stop makes the broker forget their successors."""
+        for client_id in list(self._left.waiting):
+            self._drop_if_replaced(client_id)
 
     def close(self) -> None:
         """Cancel the timers. The wills stay stored."""
+        self._drop_replaced()
         for timer in self._timers.values():
             timer.cancel()
 
@@ -204,6 +247,11 @@ class Wills:
 def _excess(will: Will) -> int:
     """Return what a will takes beyond the usual size; negative for most."""
     return _COPIES * (len(will.topic_name) + len(will.properties) + len(will.payload) - USUAL_WILL_BYTES)
+
+
+def _signature(will: Will, identity: Identity) -> bytes:
+    """Return what is equal for the identical wills of one user, at any listener."""
+    return blake2b(encode_will(will, identity.user, is_claimed=identity.owner is None), digest_size=16).digest()
 
 
 def _key(client_id: str) -> bytes:

@@ -1,0 +1,60 @@
+"""Match the wills that the stop of a broker or node has left with devices that are back under a new client id.
+
+Many clients choose a random id at each start, so their return cancels no will. A *successor* is a client that has
+connected since the stop, under an id that the broker didn't know then, and is still connected. It replaces one will with
+its own *signature*, which consists of the user and the whole will.
+
+The match is made when a will is due, and not at the CONNECT. Until then, the will's own client may still return, and the
+successor may leave.
+"""
+
+from collections.abc import Iterable
+
+
+class LeftWills:
+    """The left wills that aren't due yet, and the possible successors. Without such wills, it holds nothing."""
+
+    def __init__(self) -> None:
+        self.waiting: set[str] = set()  # the client ids of the left wills
+        self._known: set[str] = set()  # ids that can't be successors: they are old, or have replaced a will already
+        self._successors: dict[bytes, set[str]] = {}  # their ids, by signature
+        self._signatures: dict[str, bytes] = {}  # by the id of the successor
+
+    def add(self, client_ids: Iterable[str], known: Iterable[str]) -> None:
+        """Add the wills that a stop has left. Clients that are connected now, or are `known`, replace none of them."""
+        self.waiting.update(client_ids)
+        self._known.update(self.waiting, known)
+        self._successors.clear()
+        self._signatures.clear()
+
+    def remove(self, client_id: str) -> None:
+        """Forget a will that is published, cancelled or replaced."""
+        self.waiting.discard(client_id)
+        if not self.waiting:
+            for table in self.waiting, self._known, self._successors, self._signatures:
+                table.clear()  # this also frees the memory of an empty one
+
+    def connected(self, client_id: str, signature: bytes) -> None:
+        """Note a new connection with a will. Call it only while wills are waiting."""
+        self.disconnected(client_id)
+        if client_id not in self._known:
+            self._signatures[client_id] = signature
+            self._successors.setdefault(signature, set()).add(client_id)
+
+    def disconnected(self, client_id: str) -> None:
+        if (signature := self._signatures.pop(client_id, None)) is not None:
+            self._successors[signature].remove(client_id)
+            if not self._successors[signature]:
+                del self._successors[signature]
+
+    @property
+    def has_successors(self) -> bool:
+        return bool(self._successors)
+
+    def take_successor(self, signature: bytes) -> str | None:
+        """Return the client that replaces a will, if there is one. That client replaces no further will."""
+        client_id = next(iter(self._successors.get(signature, ())), None)
+        if client_id is not None:
+            self.disconnected(client_id)
+            self._known.add(client_id)
+        return client_id

@@ -1,0 +1,116 @@
+"""After a restart, a device that is back under a new client id isn't declared dead, and hides no other device."""
+
+import pytest
+
+from highway.broker.access.authentication import Identity
+from highway.storage import Durability
+from tests.broker.harness import BrokerHarness
+from tests.harness import packets
+from tests.harness.authenticator import EveryoneAuthenticator
+
+WILL = ("state", b"offline", 1, True)
+GRACE_S = 30
+DISCONNECT = b"\xe0\0"
+
+
+@pytest.fixture
+def harness(tmp_path):
+    return BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))
+
+
+@pytest.fixture(params=["restart", "kill"])
+def stop(request, harness):
+    return getattr(harness, request.param)
+
+
+def connect(harness, client_id, will=WILL, **options):
+    client = harness.unsettled(packets.connect(client_id, will=will, **options))
+    harness.settle()
+    return client
+
+
+def wills_after_grace(harness):
+    harness.advance(GRACE_S + 1)
+    return len(harness.connect("reader").send(packets.subscribe(1, ("$replay/earliest/#", 0))).payloads())
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "dead"),
+    [("a", "x", 0), ("a", "", 1), ("ab", "x", 1), ("ab", "xy", 0), ("ab", "a", 1), ("ab", "xa", 0), ("abc", "bx", 1)],
+)
+def test_each_connection_cancels_one_will(harness, stop, before, after, dead):
+    for client_id in before:
+        connect(harness, client_id)
+    stop()
+    for client_id in after:
+        connect(harness, client_id)
+    assert wills_after_grace(harness) == dead
+    assert sorted(key[2:].decode() for key, _ in harness.storage.meta.items(b"w/")) == sorted(after)
+
+
+@pytest.mark.parametrize(
+    "will",
+    [None, ("other", b"offline", 1, True), ("state", b"gone", 1, True), (*WILL[:2], 0, True), (*WILL[:3], False)],
+)
+def test_a_different_will_cancels_nothing(harness, stop, will):
+    connect(harness, "a")
+    stop()
+    connect(harness, "x", will)
+    assert wills_after_grace(harness) == 1
+
+
+@pytest.mark.parametrize(
+    ("identity", "dead"),
+    [(Identity("hub", "hub"), 0), (Identity("guest", "guest"), 1), (Identity("hub"), 1), (Identity(), 1)],
+)
+def test_only_the_same_user_cancels_a_will(harness, stop, monkeypatch, identity, dead):
+    users = {"a": Identity("hub", "hub"), "x": identity, "reader": Identity()}
+    monkeypatch.setattr(EveryoneAuthenticator, "authenticate", lambda _, login, done: done(users[login.client_id]))
+    connect(harness, "a")
+    stop()
+    connect(harness, "x")
+    assert wills_after_grace(harness) == dead
+
+
+def test_a_client_that_has_left_again_cancels_nothing(harness, stop):
+    connect(harness, "a")
+    stop()
+    connect(harness, "x").send(DISCONNECT)
+    connect(harness, "y").drop()
+    assert wills_after_grace(harness) == 2  # those of a and y
+
+
+@pytest.mark.parametrize(("client_id", "clean"), [("a", True), ("x", True), ("x", False)])
+def test_a_client_that_connects_twice_counts_once(harness, stop, client_id, clean):
+    connect(harness, "a")
+    connect(harness, "b")
+    stop()
+    connect(harness, client_id, clean=clean).send(DISCONNECT)
+    connect(harness, client_id, clean=clean)
+    assert wills_after_grace(harness) == 1
+
+
+def test_a_twin_that_slept_through_the_restart_cancels_nothing(harness, stop):
+    connect(harness, "sleeper", clean=False).send(DISCONNECT)
+    connect(harness, "a")
+    stop()
+    connect(harness, "sleeper", clean=False)
+    assert wills_after_grace(harness) == 1
+
+
+def test_a_second_restart_within_the_grace_period_declares_nobody_dead(harness, stop):
+    connect(harness, "a")
+    stop()
+    connect(harness, "x")
+    harness.restart()
+    connect(harness, "y")
+    assert wills_after_grace(harness) == 0
+
+
+@pytest.mark.parametrize(("is_left", "dead"), [(True, 0), (False, 1)])
+def test_a_delayed_will_is_dropped_only_if_a_stop_has_left_it(harness, stop, is_left, dead):
+    options = {"will": WILL, "will_properties": {"will_delay_interval": 10}}
+    client = harness.connect5("a", **options)
+    stop() if is_left else client.drop()
+    harness.connect5("x", **options)
+    assert wills_after_grace(harness) == dead
