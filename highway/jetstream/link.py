@@ -10,12 +10,10 @@ import time
 from base64 import b64decode
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from nats.aio.msg import Msg
-from nats.errors import Error as NatsError
 
 from highway.clock import SystemClock
 from highway.tasks import Tasks
@@ -24,6 +22,7 @@ from .access import NO_FILES, Access
 from .connection import Connection
 from .errors import NO_MESSAGE, STREAM_EXISTS, MissingStreamError, RefusedError, UnavailableError, error_of
 from .format import Stored
+from .replica_read import ReplicaRead
 from .versions import FORMAT, MARKED_STREAM, format_of
 
 ANSWER_S = 3.0  # the servers answer a request within this time, or it failed
@@ -252,21 +251,10 @@ class Link:
         return Stored(found["seq"], time_ms(found["time"]), b64decode(found.get("data", "")))
 
     async def _read_replica(self, stream: str, query: dict[str, Any]) -> list[Stored]:
-        """Return what a replica has. A status ends its answer, and is all of it if it has nothing or can't answer."""
-        found = []
-        answers: asyncio.Queue[Msg] = asyncio.Queue()
+        """Return messages from any replica; none if that replica has no match or reports an error."""
         async with self.connection.request(f"can't read stream {stream}", _READ_S) as client:
-            inbox = client.new_inbox()
-            subscription = await client.subscribe(inbox, cb=answers.put)
-            try:
-                await client.publish(f"$JS.API.DIRECT.GET.{stream}", json.dumps(query).encode(), reply=inbox)
-                while "Status" not in ((message := await answers.get()).headers or {}):
-                    found.append(_stored(message))
-            finally:
-                with suppress(NatsError, TimeoutError):
-                    async with asyncio.timeout(ANSWER_S):
-                        await subscription.unsubscribe()
-        return found
+            messages = await ReplicaRead(client, stream, json.dumps(query).encode()).messages()
+        return [_stored(message) for message in messages]
 
     async def follow(self, subject: str, take: Callable[[str, Stored], None]) -> None:
         """Call `take` with the subject and the content of each message that the servers republish on `subject`."""
