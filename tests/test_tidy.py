@@ -58,6 +58,7 @@ RANKS = {
     "tls": 1,
     "turns": 1,
     "descriptions": 0,
+    "durations": 0,
     "errors": 0,
     "ranges": 0,
     "record_fields": 0,

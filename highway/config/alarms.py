@@ -5,7 +5,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field, PlainValidator, WithJsonSchema, model_validator
 
 from highway.config.sections import Section, Unit, duration
-from highway.config.units import format_duration, parse_duration
+from highway.durations import SCHEMA_PATTERN, format_duration, parse_duration
 from highway.readings.values import CONVERTERS, to_number
 
 MAX_TEXT_CHARS = 200  # of a value in an alarm
@@ -42,9 +42,7 @@ def _format_time_or_never(time_ms: int) -> str:
     return "never" if time_ms == NEVER_MS else format_duration(time_ms)
 
 
-_TIME_OR_NEVER = Unit(
-    _parse_time_or_never, _format_time_or_never, "(([0-9]{1,12}(ms|mo|[smhdwy]))+|never)", "1s", "never"
-)
+_TIME_OR_NEVER = Unit(_parse_time_or_never, _format_time_or_never, f"({SCHEMA_PATTERN}|never)", "1s", "never")
 Number = Annotated[Any, PlainValidator(_to_limit), WithJsonSchema({"type": "number"})]
 _Value = Annotated[Any, PlainValidator(_to_single_value), WithJsonSchema({"type": ["boolean", "number", "string"]})]
 

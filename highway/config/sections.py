@@ -30,15 +30,14 @@ from highway.config.text_files import is_special_file
 from highway.config.units import (
     UNLIMITED,
     format_byte_rate,
-    format_duration,
     format_rate,
     format_size,
     is_host,
     parse_byte_rate,
-    parse_duration,
     parse_rate,
     parse_size,
 )
+from highway.durations import SCHEMA_PATTERN, format_duration, parse_duration
 from highway.errors import MqttError
 from highway.mqtt.topics import validate_topic_filter
 from highway.tls import server_context
@@ -142,7 +141,7 @@ Host = Annotated[str, Field(min_length=1), AfterValidator(_check_host)]
 
 def duration(lowest: str, highest: str, *, unlimited: bool = False) -> Unit:
     """An int of milliseconds, written as `100ms`, `30s`, `1h30m`, `7d`."""
-    return Unit(parse_duration, format_duration, "([0-9]{1,12}(ms|mo|[smhdwy]))+", lowest, highest, unlimited)
+    return Unit(parse_duration, format_duration, SCHEMA_PATTERN, lowest, highest, unlimited)
 
 
 def _parse_backoff(text: object) -> tuple[int, int]:

@@ -7,7 +7,7 @@
     @1790000000000                the first message at or after that time, Unix milliseconds
     2026-11-29T18:00:00Z          the same as RFC 3339; it may begin with @, too
     2026-11-29                    the same for the start of that day in UTC
-    90s, 15m, 2h, 7d              the first message that is at most that old
+    90s, 1h30m, 7d, 1y            the first message that is at most that old; see `highway.durations`
 
 MQTT, the command line and HTTP use the same grammar. Invalid text is refused with the rule that it breaks, because a
 replay from another position would look like lost messages. A `+` is only allowed as a whole level of a topic filter, so
@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from highway.broker.access.authorisation import is_reserved
+from highway.durations import parse_duration
 from highway.errors import ProtocolError
 from highway.mqtt import Properties, PropertyId
 from highway.mqtt.topics import has_wildcard
@@ -50,9 +51,7 @@ _TIME_RULE = "a time must be a day in UTC (2026-11-29), RFC 3339 with its zone (
 _YEAR = re.compile(rb"[0-9]{4}-")
 _DAY = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 _DIGITS = re.compile(rb"[0-9]{1,19}")
-_AGE = re.compile(rb"([0-9]{1,12})([smhd])")
 _RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT([01]\d|2[0-3]):\d\d:\d\d(\.\d{1,9})?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)", re.ASCII)
-_UNIT_MS = {b"s": 1000, b"m": 60_000, b"h": 3_600_000, b"d": 86_400_000}
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
@@ -109,12 +108,13 @@ def parse_from(text: bytes, now_ms: int) -> From:
         return From(FromKind.LAST, count)
     if text.startswith(b"@") or _YEAR.match(text):
         return From(FromKind.TIME, _time_ms(text))
-    age = _AGE.fullmatch(text)
-    if age:
-        return From(FromKind.TIME, max(0, now_ms - int(age[1]) * _UNIT_MS[age[2]]))
-    if text[:1].isdigit():
+    if text.isdigit():
         return From(FromKind.OFFSET, _number(text, "an offset", text))
-    raise _refusal(_FROM_RULE, text)
+    try:
+        age_ms = parse_duration(text.decode())
+    except ValueError:
+        raise _refusal(_FROM_RULE, text) from None
+    return From(FromKind.TIME, max(0, now_ms - age_ms))
 
 
 def _number(digits: bytes, what: str, text: bytes) -> int:

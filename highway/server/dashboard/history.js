@@ -20,7 +20,7 @@ const READ_LESS = "The query took too long for a proxy. Give the topic entry `hi
 const IDLE_MS = 30_000; // between two refreshes without a message on the page's topic
 const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
-const isTime = (position) => /^@|^\d+[smhd]$/.test(position); // and not an offset or a number of messages
+const isTime = (position) => Boolean(position) && !/^(earliest|latest|-?\d+)$/.test(position); // and not an offset or a number of messages
 const counted = (count, what) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
 const complaint = ({ status, message }) => (status === GATEWAY_TIMEOUT ? READ_LESS : message);
 const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
@@ -220,7 +220,7 @@ export class HistoryCard {
     const series = labelled(found.slice(0, MAX_SERIES), this.pageTopic);
     const range = rangeOf(good, series, view);
     this.period.setShown(range && [good[0].from_ms ?? range[0], range[1]]); // the start, not that of its step
-    this.panels.set(series, range, view.step, good.length ? "No numbers in this range. Choose a longer one, or another field." : "");
+    this.panels.set(series, range, good[0]?.step_ms, good.length ? "No numbers in this range. Choose a longer one, or another field." : "");
     const isNamed = answers.length > 1 || found.length > 1;
     const notes = answers.flatMap((answer, at) => (answer ? describe(answer, view.series[at], isNamed, isTime(view.until)) : []));
     if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The CSV has all.`);

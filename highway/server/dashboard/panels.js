@@ -6,20 +6,14 @@ import { fieldName, reading, rounded, roundedText } from "./format.js";
 import { outages, outagesOfSteps, thinningMs } from "./outages.js";
 
 export const POINTS = 2000; // of a series: two for each pixel
-const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 const NUDGE_S = 1e-6; // uPlot keeps one value for each time
 
-// The length of a step that the broker has accepted, such as `15m`.
-function millisecondsOf(step) {
-  return [...step.toLowerCase().matchAll(/([\d.]+)\s*(ms|[smhd])/g)].reduce((sum, [, count, unit]) => sum + count * UNIT_MS[unit], 0);
-}
-
 // [seconds, values], with a null in each outage.
-function lineOf({ points, messages, missing, unconverted }, step) {
+function lineOf({ points, messages, missing, unconverted }, stepMs) {
   const times = points.map(({ time }) => time);
   const readings = messages - missing - unconverted;
   const isThinned = points.length < readings;
-  const breaks = step ? outagesOfSteps(times, millisecondsOf(step), readings) : outages(times, isThinned ? thinningMs(times, POINTS) : 0);
+  const breaks = stepMs ? outagesOfSteps(times, stepMs, readings) : outages(times, isThinned ? thinningMs(times, POINTS) : 0);
   const seconds = [];
   const values = [];
   points.forEach(({ time, value }, at) => {
@@ -78,7 +72,7 @@ export class Panels {
   }
 
   // `range`: the first and the last ms. `why` is shown if there is no point.
-  set(series, range, step, why) {
+  set(series, range, stepMs, why) {
     const groups = new Map();
     const drawn = series.filter(({ points, held }) => points.length || held !== undefined);
     for (const one of drawn) {
@@ -91,7 +85,7 @@ export class Panels {
       const { legend, chart } = this.panels[at];
       this.panels[at].group = group;
       show(legend, group.map((one) => legendEntry(one, one === drawn[0])));
-      chart.set(group.map((one) => (one.only_changes ? heldLineOf(one, range) : lineOf(one, step))), range.map((ms) => ms / 1000));
+      chart.set(group.map((one) => (one.only_changes ? heldLineOf(one, range) : lineOf(one, stepMs))), range.map((ms) => ms / 1000));
     });
   }
 

@@ -96,8 +96,8 @@ class _Query:
         self._field, self._time_field = _field_in(request, "field"), _field_in(request, "time_field")
         points = options.get("points", "1000")
         self._most = None if points == "all" else min(parse_number(points, "points"), MAX_POINTS)
-        self._step_ms = _parse_step(options["step"]) if options.get("step") else None
-        self._aggregate = options.get("aggregate") or ("mean" if self._step_ms else None)
+        self.step_ms = _parse_step(options["step"]) if options.get("step") else None
+        self._aggregate = options.get("aggregate") or ("mean" if self.step_ms else None)
         if self._aggregate not in (None, *AGGREGATES):
             raise Problem(400, "no aggregate", f"aggregate={self._aggregate!r} is none of {', '.join(AGGREGATES)}")
         try:
@@ -128,7 +128,7 @@ class _Query:
         """Make the series anew, and return the search that has found their readings."""
         start = self._start
         if self._aggregate == INCREASE and start.kind is FromKind.TIME:
-            start = From(FromKind.TIME, max(0, start.value - max(_LOOK_BACK_MS, self._step_ms or 0)))
+            start = From(FromKind.TIME, max(0, start.value - max(_LOOK_BACK_MS, self.step_ms or 0)))
         requester = Requester(partial(is_gone, self._request), partial(self._api.starts, self._request))
         while True:
             self._start_over()
@@ -195,9 +195,9 @@ class _Query:
 
     def _new_points(self, description: Description) -> Reducer:
         if self._aggregate == INCREASE:
-            return Increase(Steps(self._step_ms, self._zone))
+            return Increase(Steps(self.step_ms, self._zone))
         if self._aggregate:
-            return Stepped(Steps(self._step_ms, self._zone), self._aggregate)
+            return Stepped(Steps(self.step_ms, self._zone), self._aggregate)
         if self._most is None:
             return Unthinned()
         if description.only_changes:
@@ -302,5 +302,5 @@ async def series(api: Api, request: web.Request) -> web.Response:
     from_ms, until_ms = asked.period
     until_ms = api.broker.core.clock.now_ms() if until_ms == NO_END else until_ms
     counts = {"undated": asked.undated, "future": asked.future, "damaged": asked.damaged}
-    whole = {"from_ms": from_ms or None, "until_ms": until_ms, **counts}
+    whole = {"from_ms": from_ms or None, "until_ms": until_ms, "step_ms": asked.step_ms, **counts}
     return web.json_response(text=_with_list(whole, "series", parts))
