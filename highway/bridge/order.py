@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from highway.broker.logs.feed import Feed, FormerLog, FormerLogs
 from highway.forwarding.policy import Failure
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
+from highway.forwarding.readers import NO_END, RangeReader, Reader, SourceTrack
 from highway.forwarding.sources import LogSource
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
@@ -47,7 +47,7 @@ class Order:
                 await asyncio.sleep(0)
         return records
 
-    def answered(self, track: Track) -> None:
+    def answered(self, track: SourceTrack) -> None:
         """Let the readers go on that have waited for the answers to the messages of a log."""
         if self._stopped and isinstance(track.source, LogSource):
             self._resume(track.source.feed)
@@ -112,17 +112,17 @@ def _is_live(reader: Reader) -> bool:
     return reader.end == NO_END
 
 
-def _unsent(track: Track, end: int, *, is_live: bool) -> list[RangeReader]:
+def _unsent(track: SourceTrack, end: int, *, is_live: bool) -> list[RangeReader]:
     """Return the ranges with messages below `end`. New messages don't wait for those that `live_first` has put off."""
     ranges = track.ranges[-1:] if is_live else track.ranges
     return [reader for reader in ranges if track.source.count(reader.position, min(end, reader.end))]
 
 
-def _has_waiting(track: Track, end: int) -> bool:
+def _has_waiting(track: SourceTrack, end: int) -> bool:
     first = track.refusals.waiting.first_from(0)
     return first is not None and first < end
 
 
-def _is_retrying(track: Track, end: int) -> bool:
+def _is_retrying(track: SourceTrack, end: int) -> bool:
     """Return whether refused messages below `end` are being sent again. Until the answers, their topics are unknown."""
     return track.retry.is_busy and _has_waiting(track, end)

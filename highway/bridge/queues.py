@@ -12,7 +12,7 @@ from highway.broker.message import FLAG_PUBLISHER, Message, mark_publisher
 from highway.broker.publishing import sparkplug_births
 from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import Track
+from highway.forwarding.readers import SourceTrack
 from highway.forwarding.sources import QueueSource
 from highway.record_fields import FLAGS, OFFSET, PAYLOAD, TOPIC
 from highway.storage import FLAG_RETAIN, Record
@@ -89,7 +89,7 @@ class RetainedQueue:
         self._address = ""  # of the connection, if that carries retained messages
         self._offsets: dict[bytes, int] = {}  # in the queue, by topic
         self._queued_debts = -1  # the value of `Positions.debts` that the queue makes up for
-        self._backlog: tuple[int, dict[Track, int]] | None = None  # a later value, and the ends of the logs then
+        self._backlog: tuple[int, dict[SourceTrack, int]] | None = None  # a later value, and the ends of the logs then
 
     async def fill(self, address: str, highway: str, *, has_lost_state: bool) -> None:
         """Begin a connection, and queue the retained messages if that broker has none. Nothing may be on its way.
@@ -189,7 +189,7 @@ def _append(queue: QueueSource, message: Message, now_ms: int) -> Record:
     return queue.append(flags, commit_ms, message.topic_name, properties, message.payload)
 
 
-def done_offsets(queue: QueueSource, track: Track) -> list[int]:
+def done_offsets(queue: QueueSource, track: SourceTrack) -> list[int]:
     """Return the offsets of the messages that a queue no longer needs."""
     position, refusals = track.ranges[0].position, track.refusals
     answered = takewhile(lambda offset: offset < position, queue.records)

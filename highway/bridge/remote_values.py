@@ -17,7 +17,7 @@ from highway.broker.core import Puts
 from highway.config.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import Track
+from highway.forwarding.readers import SourceTrack
 from highway.storage import Durability
 from highway.stored_keys import BRIDGE_SENT_VALUES
 
@@ -28,7 +28,7 @@ MIN_SWEEP = 1000  # records; with fewer, those of expired values stay
 
 
 class _Sent(NamedTuple):
-    track: Track
+    track: SourceTrack
     offset: int
     payload: bytes
     expires: bool
@@ -88,12 +88,12 @@ class RemoteValues:
         """Record that the other broker may retain any value on a topic."""
         self._set(topic_name, _UNKNOWN)
 
-    def sent(self, topic_name: bytes, track: Track, offset: int, payload: bytes, *, expires: bool) -> None:
+    def sent(self, topic_name: bytes, track: SourceTrack, offset: int, payload: bytes, *, expires: bool) -> None:
         """Record a message with RETAIN that is about to be sent."""
         self.doubt(topic_name)
         self.on_their_way[topic_name] = _Sent(track, offset, payload, expires)
 
-    def accepted(self, topic_name: bytes, track: Track, offset: int) -> None:
+    def accepted(self, topic_name: bytes, track: SourceTrack, offset: int) -> None:
         """Record that the other broker has taken a message, which may have had RETAIN."""
         sent = self.on_their_way.get(topic_name)
         if sent is not None and (sent.track, sent.offset) == (track, offset):

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from highway.broker.message import Message
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import Track
+from highway.forwarding.readers import SourceTrack
 from highway.forwarding.sources import SCAN_RECORDS
 from highway.record_fields import COMMIT_MS
 from highway.storage import FLAG_RETAIN, Record
@@ -16,7 +16,7 @@ from highway.storage import FLAG_RETAIN, Record
 MAX_APPEND_MS = 1000  # from the time of a retained value to the commit time of its message
 
 
-def is_unsent(track: Track, offset: int) -> bool:
+def is_unsent(track: SourceTrack, offset: int) -> bool:
     """Return whether a message exists, and is unread, on its way, waiting or set aside."""
     return offset >= track.source.start and (track.is_pending(offset) or offset in track.refusals.aside)
 
@@ -27,13 +27,13 @@ class UnsentValues:
     def __init__(self, positions: Positions) -> None:
         self._positions = positions
         self._logs = positions.broker.logs
-        self._found: dict[Message, tuple[Track, int]] = {}  # by the last call, so that a search isn't repeated
+        self._found: dict[Message, tuple[SourceTrack, int]] = {}  # by the last call, so that a search isn't repeated
 
     async def among(self, messages: Sequence[Message]) -> set[bytes]:
         """Return the topics of those messages that are still to be sent from a log."""
         known, self._found = self._found, {}
         unsent: set[bytes] = set()
-        sought: dict[Track, dict[bytes, Message]] = defaultdict(dict)
+        sought: dict[SourceTrack, dict[bytes, Message]] = defaultdict(dict)
         for number, message in enumerate(messages, 1):
             if number % SCAN_RECORDS == 0:
                 await asyncio.sleep(0)
@@ -53,7 +53,7 @@ class UnsentValues:
         return unsent | {message.topic_name for message in self._found}
 
 
-async def _is_in_backlog(track: Track, message: Message) -> bool:
+async def _is_in_backlog(track: SourceTrack, message: Message) -> bool:
     """Return True if the time of a value shows that it is unsent, which spares a search through a long backlog."""
     if len(track.ranges) != 1 or track.refusals.waiting:
         return False
@@ -61,7 +61,7 @@ async def _is_in_backlog(track: Track, message: Message) -> bool:
     return oldest_ms is not None and message.stored_ms > oldest_ms
 
 
-async def _search(track: Track, wanted: dict[bytes, Message]) -> dict[Message, int]:
+async def _search(track: SourceTrack, wanted: dict[bytes, Message]) -> dict[Message, int]:
     """Return the offsets of those values that are the last unsent message with RETAIN of their topic."""
     until_ms = max(one.stored_ms + MAX_APPEND_MS if one.payload else math.inf for one in wanted.values())
     found: dict[Message, int] = {}
@@ -77,7 +77,7 @@ async def _search(track: Track, wanted: dict[bytes, Message]) -> dict[Message, i
     return found
 
 
-async def _unsent_batches(track: Track) -> AsyncIterator[Sequence[Record]]:
+async def _unsent_batches(track: SourceTrack) -> AsyncIterator[Sequence[Record]]:
     """Yield the unsent messages of a log in order, and some of their neighbours."""
     offset, end, refusals = track.source.start, track.source.end, track.refusals
     while True:

@@ -263,7 +263,7 @@ def _windows(load: Ingest, topic_number: int) -> tuple[tuple[bytes, int], ...]:
     return tuple(made)
 
 
-class Publisher(LoadClient):
+class LoadPublisher(LoadClient):
     """Sends one window after the other, each when the last one was acknowledged.
 
     At QoS 0 there are no acknowledgements: the answer to a PINGREQ shows when the broker has read everything.
@@ -310,7 +310,7 @@ class Publisher(LoadClient):
         return self.send()
 
 
-def _start(publishers: Sequence[Publisher], qos: int) -> None:
+def _start(publishers: Sequence[LoadPublisher], qos: int) -> None:
     """Send the first window of each publisher; at QoS 0 all windows, in turns."""
     sending = [publisher for publisher in publishers if publisher.send()]
     while sending and not qos:
@@ -319,7 +319,7 @@ def _start(publishers: Sequence[Publisher], qos: int) -> None:
         publisher.ping()
 
 
-def _serve(clients: Sequence[Publisher | _Subscriber]) -> None:
+def _serve(clients: Sequence[LoadPublisher | _Subscriber]) -> None:
     """Let clients handle what they receive, until each of them has everything."""
     with selectors.DefaultSelector() as selector:
         for client in clients:
@@ -384,7 +384,7 @@ def fanout(where: Connection, load: Ingest, subscribers: int, *, qos: int = 0, v
         all_connected(
             lambda number: _Subscriber(where, f"bench-sub-{number}", version=version), subscribers
         ) as readers,
-        all_connected(lambda number: Publisher(where, number, load), load.publishers) as publishers,
+        all_connected(lambda number: LoadPublisher(where, number, load), load.publishers) as publishers,
     ):
         expected = load.total if qos else sum(publisher.bytes_at_qos0() for publisher in publishers)
         for reader in readers:

@@ -35,7 +35,7 @@ from highway.stored_keys import FORWARDING_POSITION, FORWARDING_REFUSALS
 
 from .filter_periods import FilterPeriods, Period, Selector
 from .offsets import OffsetSet
-from .readers import NO_END, RangeReader, Reader, Track
+from .readers import NO_END, RangeReader, Reader, SourceTrack
 from .sources import LogSource, QueueSource, SelectedLogSource
 
 MAX_RANGES = 8  # of one log
@@ -70,7 +70,7 @@ class Positions:
 
     def __init__(self, broker: Broker, name: str, selectors: Sequence[Selector], *, from_earliest: bool) -> None:
         """Load the positions. A new bridge, or an added filter, starts with the next messages, or with the oldest ones."""
-        self.logs: dict[Feed, Track] = {}
+        self.logs: dict[Feed, SourceTrack] = {}
         self.ready: dict[Reader, None] = {}
         self.wake = asyncio.Event()
         self.selectors = selectors
@@ -84,7 +84,7 @@ class Positions:
         self.expects_foreign = False  # whether it is normal that messages stay set aside until they are deleted
         self._unrecorded = 0  # messages in `memory.lost` that the record of recent losses still lacks
         self._is_upper_bound = False  # that count may include other topics
-        self._queues: list[Track] = []
+        self._queues: list[SourceTrack] = []
         self.broker = broker
         self._storage = storage = broker.core.storage
         self._name = name.encode()
@@ -113,7 +113,7 @@ class Positions:
         return found
 
     @property
-    def tracks(self) -> list[Track]:
+    def tracks(self) -> list[SourceTrack]:
         """The tracks of all logs and queues."""
         return [*self.logs.values(), *self._queues]
 
@@ -197,7 +197,7 @@ class Positions:
 
     async def _open(self, feed: Feed, since_ms: int, *, was_followed: bool) -> None:
         """Create the readers of a log at their stored positions, or else at a commit time."""
-        track = Track(SelectedLogSource(feed, frozenset(self.topic_filters), self._select), self.notify)
+        track = SourceTrack(SelectedLogSource(feed, frozenset(self.topic_filters), self._select), self.notify)
         end = NO_END
         for key, value in reversed(self._stored_ranges.pop(feed.log.name, [])):
             start = int.from_bytes(key, "big")
@@ -253,9 +253,9 @@ class Positions:
             puts.append((self._key(FORWARDING_REFUSALS, log, key), None))
         self._storage.put([*puts, *self._memory_puts()], Durability.FAST)
 
-    def add_queue(self, queue: QueueSource, *, goes_first: bool = False) -> Track:
+    def add_queue(self, queue: QueueSource, *, goes_first: bool = False) -> SourceTrack:
         """Read a queue as well. Its positions aren't stored."""
-        track = Track(queue, self.notify)
+        track = SourceTrack(queue, self.notify)
         track.ranges.append(RangeReader(track, 0, 0))
         if goes_first:
             self.first = track.ranges[0]
@@ -327,7 +327,7 @@ class Positions:
                     self.owe_retained()
                 reader.skip_to(max(reader.position, reader.visible_end))
 
-    def seek(self, track: Track, offset: int) -> None:
+    def seek(self, track: SourceTrack, offset: int) -> None:
         """Continue a log at an offset. Waiting messages below it are set aside. Nothing may be on its way."""
         oldest, *others = track.ranges
         for reader in others:
@@ -394,7 +394,7 @@ class Positions:
             # A lost position only causes repetitions, so it is no reason to sync more often than the logs do.
             self._storage.put(puts, Durability.FAST, sync_ms=max(intervals_ms, default=None))
 
-    def _puts(self, track: Track) -> Puts:
+    def _puts(self, track: SourceTrack) -> Puts:
         """Return the changes of a log since the last call. `memory` must be stored with them."""
         puts: Puts = []
         for reader in list(track.ranges):
@@ -434,6 +434,6 @@ class Positions:
             feed.unwatch(track.wake_ranges)
 
 
-def _refused(track: Track) -> dict[bytes, OffsetSet]:
+def _refused(track: SourceTrack) -> dict[bytes, OffsetSet]:
     """Return the refused messages by the kind in their keys."""
     return {b"w": track.refusals.waiting, b"a": track.refusals.aside, b"l": track.refusals.late}

@@ -28,7 +28,7 @@ logger = logging.getLogger("highway.bridge")
 NO_END = 1 << 64
 
 
-class Track:
+class SourceTrack:
     """All that a bridge or sink knows about one source.
 
     A source normally has one range. With `live_first`, each outage ends the range, and new messages begin another one,
@@ -124,7 +124,7 @@ class Reader(ABC):
 
     end = 0  # of the offsets to read
 
-    def __init__(self, track: Track, position: int) -> None:
+    def __init__(self, track: SourceTrack, position: int) -> None:
         self.track = track
         self.next_offset = position  # the first offset that `read` has not returned
         self.highest = position  # offsets from here on were never sent in this process
@@ -171,7 +171,7 @@ class Reader(ABC):
 class RangeReader(Reader):
     """Reads a range of offsets, but for messages that wait. All messages below `position` are done, or refused."""
 
-    def __init__(self, track: Track, start: int, position: int, end: int = NO_END) -> None:
+    def __init__(self, track: SourceTrack, start: int, position: int, end: int = NO_END) -> None:
         super().__init__(track, position)
         self.start = start
         self.end = end
@@ -294,7 +294,7 @@ class _Pass(enum.Enum):
 class RetryReader(Reader):
     """Reads the messages that wait, in passes. A pass begins when all messages of the last one are answered."""
 
-    def __init__(self, track: Track) -> None:
+    def __init__(self, track: SourceTrack) -> None:
         super().__init__(track, 0)
         self._pass = _Pass.NONE
         self._wants_probes = False

@@ -36,7 +36,7 @@ _HOLD_S = 10.0  # after the last request; the node that sent it may be gone
 _logger = logging.getLogger(__name__)
 
 
-class Reaper:
+class StreamReaper:
     """The part of one node in the retention of all logs."""
 
     def __init__(

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Container, Sequence
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
+from highway.forwarding.readers import NO_END, RangeReader, Reader, SourceTrack
 from highway.forwarding.window import Window
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Record
@@ -40,7 +40,7 @@ class DatabaseSink(Sink):
     def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, target: Target) -> None:
         super().__init__(broker, name, section, client_id, target.address)
         self._target = target
-        self._tracks: dict[str, Track] = {}  # by name: the logs whose positions the database knows
+        self._tracks: dict[str, SourceTrack] = {}  # by name: the logs whose positions the database knows
         self._window = Window(MAX_RECORDS)
 
     def _sought(self, logs: list[str]) -> None:

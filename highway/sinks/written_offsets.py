@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 from highway.broker.extensions import generations
 from highway.broker.logs.removed_logs import Removed
 from highway.forwarding.positions import Memory
-from highway.forwarding.readers import RangeReader, Track
+from highway.forwarding.readers import RangeReader, SourceTrack
 from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Record
 
@@ -69,7 +69,7 @@ class Progress:
         self._sinks = {name: f"{sink}/{name}" for name in known.names}
         self._first, self._current = self._sinks[known.names[0]], self._sinks[known.names[-1]]
         self._receipts: dict[Key, int] = {}  # as the database has them
-        self._tracks: dict[str, Track] = {}  # by log
+        self._tracks: dict[str, SourceTrack] = {}  # by log
         self._ranks = {name: rank for rank, name in enumerate(self._sinks.values())}
         self._positions: dict[Key, int] = {}  # as the database has them
         self._newest: dict[str, str] = {}  # by log: the first column of its position in the newest generation

@@ -23,7 +23,7 @@ from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.policy import Failure
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import NO_END, RangeReader, Reader, Track
+from highway.forwarding.readers import NO_END, RangeReader, Reader, SourceTrack
 from highway.forwarding.sources import LogSource
 from highway.mqtt import V5
 from highway.storage import Durability
@@ -41,10 +41,10 @@ def harness(tmp_path: Path) -> BrokerHarness:
 
 
 def new_reader(harness: BrokerHarness, position: int = 0) -> RangeReader:
-    return RangeReader(Track(LogSource(harness.broker.logs.feeds["a"]), lambda _: None), 0, position)
+    return RangeReader(SourceTrack(LogSource(harness.broker.logs.feeds["a"]), lambda _: None), 0, position)
 
 
-def open_positions(harness: BrokerHarness) -> tuple[Positions, Track]:
+def open_positions(harness: BrokerHarness) -> tuple[Positions, SourceTrack]:
     positions = Positions(harness.broker, "up", [Selector(b"#")], from_earliest=True)
     asyncio.run(positions.look_for_logs())
     return positions, positions.logs[harness.broker.logs.feeds["a"]]
@@ -244,7 +244,7 @@ def test_the_lag_in_bytes_counts_all_ranges_of_a_log(harness: BrokerHarness):
         bridge = Bridge(harness.broker, "up", section, "up")
         bridge._task.cancel()
         feed = harness.broker.logs.feeds["a"]
-        track = bridge.positions.logs[feed] = Track(LogSource(feed), lambda _: None)
+        track = bridge.positions.logs[feed] = SourceTrack(LogSource(feed), lambda _: None)
         track.ranges += [RangeReader(track, start, start, end) for start, end in ((0, 5), (5, 10))]
         found: int = bridge.status()["lag_bytes"]
         return found

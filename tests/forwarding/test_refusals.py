@@ -9,7 +9,7 @@ from hypothesis import given, strategies as st
 
 from highway.forwarding.offsets import PAGE, OffsetSet
 from highway.forwarding.policy import POLICY, Failure
-from highway.forwarding.readers import RangeReader, Track
+from highway.forwarding.readers import RangeReader, SourceTrack
 from highway.forwarding.sources import QueueSource
 from tests.harness.broker_process import ROOT
 from tests.harness.depth import seeds
@@ -33,7 +33,7 @@ def test_a_set_of_offsets_behaves_like_a_set_and_comes_back_from_its_stored_form
 
 
 def new_track(ready):
-    track = Track(QueueSource("queue"), ready.setdefault)
+    track = SourceTrack(QueueSource("queue"), ready.setdefault)
     track.ranges.append(RangeReader(track, 0, 0))
     track.source.on_advance.add(track.wake_ranges)
     return track

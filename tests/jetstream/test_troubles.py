@@ -41,7 +41,7 @@ def test_each_node_tells_of_an_outage_and_its_end_although_only_one_runs_the_sin
 def test_the_tasks_of_a_node_start_again(server, monkeypatch, task_failures):
     planted = {
         "connection to the NATS servers": "highway.jetstream.connection.Connection._watch",
-        "retention": "highway.jetstream.retention.Reaper._check_regularly",
+        "retention": "highway.jetstream.retention.StreamReaper._check_regularly",
         "watch the lease": "highway.broker.cluster.node.ClusterPeers._tick",
         "watch the topics of the cluster": "highway.server.reloader.Reloader._watch_cluster",
         "counters of the nodes": "highway.server.http.nodes.OtherNodes.keep_counting",

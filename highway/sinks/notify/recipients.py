@@ -49,7 +49,7 @@ class _Draft:
     leaves_out_reminders: bool = False  # an alarm that needs reminders is not in it
 
 
-class Recipient:
+class UrlRecipient:
     """One URL of a sink, with what it has yet to get."""
 
     def __init__(

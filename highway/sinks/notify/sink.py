@@ -1,6 +1,6 @@
 """Tell people of messages, at each URL of a file.
 
-Each URL is a `Recipient` with the messages that it hasn't got, and its own pauses, so one that fails affects no other.
+Each URL is a `UrlRecipient` with the messages that it hasn't got, and its own pauses, so one that fails affects no other.
 These messages hold the sink's position at the first of them, so a restart loses nothing. The URLs that are ahead of that
 position have *marks*, so a restart doesn't repeat to them what another URL still waits for.
 
@@ -26,7 +26,7 @@ from highway.sinks.sink import Sink
 from highway.storage import Record
 from highway.stored_keys import FORWARDING_REFUSALS
 
-from .recipients import Recipient
+from .recipients import UrlRecipient
 from .sentences import line_of
 from .unsent import Change, Read, forget_other_urls
 from .urls import Urls
@@ -50,7 +50,7 @@ class NotifySink(Sink):
             board.gateways.expect(topic_filter)  # so that reminders also have the alarms from before the sink
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
         self.max_lag_s += section.notify.pause[1] / 1000
-        self._recipients: list[Recipient] = []
+        self._recipients: list[UrlRecipient] = []
         self._uncounted = 0  # messages that were read, and that `acknowledged` doesn't include yet
         self._marks_key = FORWARDING_REFUSALS + name.encode()
         # By URL and log: the URL has got the messages below this offset.
@@ -73,10 +73,10 @@ class NotifySink(Sink):
             return
         core, keys = self._broker.core, [url.key for url in urls]
         forget_other_urls(core, self.name, keys)
-        self._recipients = [Recipient(core, self._board, url, self._notify, self._wants) for url in urls]
+        self._recipients = [UrlRecipient(core, self._board, url, self._notify, self._wants) for url in urls]
         self._marks = {key: self._marks.get(key, {}) for key in keys}
         self._uncounted = 0
-        attempts: dict[Recipient, asyncio.Task[None]] = {}
+        attempts: dict[UrlRecipient, asyncio.Task[None]] = {}
         wake = self.positions.wake
         self._urls.on_change = wake.set
         self._board.mutes.watchers.add(wake.set)
@@ -134,7 +134,7 @@ class NotifySink(Sink):
             if new := [message for message in messages if message.offset >= mark]:
                 recipient.unsent.add(reader, new)
 
-    async def _send(self, recipient: Recipient) -> None:
+    async def _send(self, recipient: UrlRecipient) -> None:
         """Make one attempt, and store how far the URL has come."""
         done = await recipient.attempt()
         if done is None or not done.count:

@@ -1,7 +1,7 @@
 """Read the source messages, and store their readings.
 
 The position passes a message only when its readings are stored. After a crash, a reload or a seek the sink reads messages
-again, and `Writer` leaves out what the logs have.
+again, and `UnpackWriter` leaves out what the logs have.
 
 Owner: the event loop.
 """
@@ -27,7 +27,7 @@ from highway.config.sinks import SinkSection
 from highway.errors import ProtocolError
 from highway.forwarding.filter_periods import MAX_CACHED_TOPICS
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.readers import Reader, Track
+from highway.forwarding.readers import Reader, SourceTrack
 from highway.forwarding.sources import SCAN_RECORDS, LogSource
 from highway.log_lines import about
 from highway.record_fields import OFFSET, TOPIC
@@ -39,7 +39,7 @@ from .origins import Origin, origin_of
 from .readings import Format, Message, UnfitError, Unpacked
 from .room import Room
 from .timeouts import Timeout, Timeouts
-from .writer import Routed, Writer
+from .writer import Routed, UnpackWriter
 
 logger = logging.getLogger("highway.bridge")
 
@@ -54,7 +54,7 @@ _REPORT_S = 60.0  # between two log lines about what is left out
 class Outcome(NamedTuple):
     """What has become of a message. It counts when the readings are stored."""
 
-    track: Track
+    track: SourceTrack
     offset: int
     topic_name: bytes
     misfits: int
@@ -149,7 +149,7 @@ class UnpackSink(Sink):
         """Unpack the next messages, and move the positions when their readings are stored. Raises StorageError."""
         positions = self.positions
         holding: set[Reader] = set()
-        writer = Writer(self._broker)
+        writer = UnpackWriter(self._broker)
         outcomes: list[Outcome] = []
         self._expired.clear()
         await self._expire(decoder, writer, await self._timeouts.expired_by_clock())
@@ -195,7 +195,9 @@ class UnpackSink(Sink):
         """Return the name that makes the offset of a source message unique, also after a restore."""
         return f"{self.client_id}/{self._generations.name_at(commit_ms)}/{log}"
 
-    async def _unpack(self, decoder: Format, writer: Writer, track: Track, records: Sequence[Record]) -> list[Outcome]:
+    async def _unpack(
+        self, decoder: Format, writer: UnpackWriter, track: SourceTrack, records: Sequence[Record]
+    ) -> list[Outcome]:
         """Append the readings of some messages, in as many turns as that takes."""
         topics = {record[TOPIC] for record in records if self._is_source[record[TOPIC]]}
         if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
@@ -232,7 +234,7 @@ class UnpackSink(Sink):
         writer.flush()
         return outcomes
 
-    async def _expire(self, decoder: Format, writer: Writer, timeouts: Iterable[Timeout]) -> None:
+    async def _expire(self, decoder: Format, writer: UnpackWriter, timeouts: Iterable[Timeout]) -> None:
         """Append the readings of expired timeouts. Raises StorageError."""
         for timeout in sorted(set(timeouts) - self._expired):
             self._expired.add(timeout)

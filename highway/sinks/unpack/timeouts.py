@@ -4,7 +4,7 @@ A timeout expires before the node's first message that arrived after the deadlin
 the clock, but only when no DBIRTH can still be waiting at a gateway or in a log.
 
 A timeout is stored before the sink's position passes its NBIRTH, and removed after its readings are stored. So it may
-expire twice, which `Writer` recognises, but it is never lost.
+expire twice, which `UnpackWriter` recognises, but it is never lost.
 
     S/<sink> NUL t<node> NUL <offset>    JSON: the other fields of `Timeout`
 
