@@ -6,15 +6,17 @@ from contextlib import ExitStack
 
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.fault_proxy import FaultProxy
-from tests.jetstream.server import NatsServer
+from tests.jetstream.server import SHIPPED_PINGS, NatsServer
 
 
 class Cluster:
     """A context manager; `nodes` are the number of Highway nodes and their settings beside the storage."""
 
-    def __init__(self, directory, nodes=2, *, with_proxies=False, **settings):
+    def __init__(self, directory, nodes=2, *, with_proxies=False, route_settings=SHIPPED_PINGS, **settings):
         ports = [free_port() for _ in range(3)]
-        self.servers = [NatsServer(cluster_port=port, cluster_ports=ports) for port in ports]
+        self.servers = [
+            NatsServer(cluster_port=port, cluster_ports=ports, route_settings=route_settings) for port in ports
+        ]
         storage = {
             "engine": "jetstream",
             "servers": [server.url for server in self.servers],

@@ -13,6 +13,8 @@ from pathlib import Path
 from tests.harness.broker_process import free_port
 from tests.harness.timing import PATIENCE_S
 
+SHIPPED_PINGS = "ping_interval: 2s"  # in the `cluster` block of the examples
+
 
 class NatsServer:
     """One server that syncs each message before it acknowledges it; `sync_interval` changes that.
@@ -20,13 +22,21 @@ class NatsServer:
     The servers of a cluster get their own `cluster_port` and those of all.
     """
 
-    def __init__(self, sync_interval="always", cluster_port=0, cluster_ports=(), settings="", name=""):
+    def __init__(
+        self,
+        sync_interval="always",
+        cluster_port=0,
+        cluster_ports=(),
+        settings="",
+        name="",
+        *,
+        route_settings=SHIPPED_PINGS,
+    ):
         routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in cluster_ports)
         self._cluster = ""
         if routes:
-            self._cluster = (
-                f'cluster {{ name: test, no_advertise: true, listen: "127.0.0.1:{cluster_port}", routes: [{routes}] }}'
-            )
+            addresses = f'listen: "127.0.0.1:{cluster_port}", routes: [{routes}]'
+            self._cluster = f"cluster {{ name: test, no_advertise: true, {addresses}\n{route_settings}\n}}"
         self.name = name or f"server-{cluster_port}"
         self._directory = tempfile.TemporaryDirectory(prefix="highway-nats-")
         self.directory = Path(self._directory.name)
