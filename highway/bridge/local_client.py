@@ -12,10 +12,11 @@ from typing import Any, NamedTuple, Protocol
 from highway.broker import Broker
 from highway.broker.access.authentication import Identity
 from highway.broker.extensions.bridge_properties import HAS_QOS_0, VERSION
-from highway.broker.message import mark_publisher
+from highway.broker.message import limit_expiry, mark_publisher
 from highway.errors import ProtocolError
 from highway.mqtt import V5, ConnectPacket, PubackPacket, ReasonCode, check_stored_properties, encode_publish
 from highway.mqtt.client import ClientProtocol
+from highway.storage import FLAG_RETAIN
 
 MAX_HEADER_BYTES = 13  # of a PUBLISH: fixed header, packet id, and the lengths of topic name and properties
 CANNOT_STORE = ReasonCode.QUOTA_EXCEEDED  # the answer that has nothing to do with the message
@@ -37,7 +38,7 @@ class Command(NamedTuple):
     payload: bytes
     qos: int  # with which it has arrived; with 1, the other broker resends it until it is acknowledged
     retain: bool
-    age_ms: int  # at its arrival; 0 if that is unknown
+    age_ms: int  # at its arrival or retry; 0 if that is unknown
     has_qos_0: bool = False  # it is stored with QoS 0, however it has arrived
 
 
@@ -85,6 +86,10 @@ class LocalClient:
         if exceeded := self._broker.router.exceeded_by(topic_name):
             raise ProtocolError(f"the topic name exceeds limits.{exceeded}")
         check_stored_properties(properties)
+        if (entry := self._broker.logs.expiring_entry(topic_name)) is not None:
+            # The time at the other broker counts. With 0 seconds left, the message is stored, but never delivered.
+            left_s = max(0, entry.expires_after_s - command.age_ms // 1000)
+            properties = limit_expiry(FLAG_RETAIN * command.retain, properties, payload, left_s)
         mark_publisher(self.peer, properties)  # checks the length as it is stored
         if len(topic_name) + len(properties) + len(payload) + MAX_HEADER_BYTES > self._max_packet_bytes:
             raise ProtocolError("the message exceeds limits.max_packet")

@@ -181,12 +181,13 @@ class SetAside:
         if rule is None:
             return None
         properties = self._core.unexpired(command.properties, copy.commit_ms)
-        if properties is None or rule.is_too_old(command.age_ms + time.older_age_ms(copy.commit_ms)):
+        age_ms = command.age_ms + time.older_age_ms(copy.commit_ms)
+        if properties is None or rule.is_too_old(age_ms):
             self._counters.expired += 1
             return None
         topic_name = rule.rename(command.remote_name)
         retained = self._core.retained.get(topic_name)
         is_overtaken = retained is not None and retained.stored_ms >= copy.commit_ms
         return command._replace(
-            topic_name=topic_name, properties=properties, retain=command.retain and not is_overtaken
+            topic_name=topic_name, properties=properties, retain=command.retain and not is_overtaken, age_ms=age_ms
         )

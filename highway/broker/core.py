@@ -57,6 +57,7 @@ class Core:
     caches: ClientCaches = field(default_factory=ClientCaches)
     memory_budget: MemoryBudget = field(init=False)
     last_missed: tuple[str, str] = ("", "")  # the last reader that missed stored messages, and the log
+    warned_of_qos_2: set[str] = field(default_factory=set)  # the logs of entries with `expires_after`
     peers: Peers = field(default_factory=Peers)
     deliveries: Deliveries = field(init=False)
     reads: ReadSlots = field(default_factory=ReadSlots)

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 from highway.errors import ProtocolError
 from highway.mqtt import PropertyId, ReasonCode, encode_publish, find_property
-from highway.storage import MAX_PROPERTIES_BYTES, Record
+from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, Record
 
 from .topic_tables import TopicCache
 
@@ -108,6 +108,25 @@ def expiry_interval_s(block: bytes) -> int:
     """Return the message expiry interval of a property block that `expires`."""
     position = _positions[block]
     return int.from_bytes(block[position : position + 4], "big")
+
+
+def limit_expiry(flags: int, stored: bytes, payload: bytes, seconds: int) -> bytes:
+    """Return the properties of a record with a message expiry interval of at most `seconds`.
+
+    The deletion of a retained message gets none, because a subscriber that missed it would keep the old value. Raises
+    ProtocolError if the properties become too long.
+    """
+    if flags & FLAG_RETAIN and not payload:
+        return stored
+    _, block = split_publisher(flags, stored)
+    start, interval = len(stored) - len(block), seconds.to_bytes(4, "big")
+    if expires(block):
+        position = start + _positions[block]
+        return stored[:position] + min(interval, stored[position : position + 4]) + stored[position + 4 :]
+    # In front, because the trail of a bridge must stay last.
+    limited = stored[:start] + bytes([PropertyId.MESSAGE_EXPIRY_INTERVAL]) + interval + block
+    check_properties(limited)
+    return limited
 
 
 def remaining(block: bytes, stored_ms: int, age_of: AgeOf, *, must_be_sent: bool = False) -> bytes | None:

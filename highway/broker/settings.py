@@ -31,6 +31,7 @@ class TopicEntry:
     per_topic: bool = False  # each topic has a log of its own, `<log>/<topic>`
     max_logs: int = 10_000  # maximum number of such logs; further topics go to the next matching entry
     retention_is_built_in: bool = False  # the log is `other` with its one day, which the operator didn't choose
+    expires_after_s: int = 0  # the maximum Message Expiry Interval of new messages; 0 for none
 
     @property
     def allows_plain(self) -> bool:

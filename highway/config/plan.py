@@ -68,6 +68,7 @@ _EFFECTS = {
     "topics.topic": " for new messages",
     "topics.durability": " for new appends",
     "topics.delay": RESTART,
+    "topics.expires_after": " for new messages",
     "topics.segment_bytes": " for new segments",
     "topics.flush_bytes": " for new frames",
     "topics.compression": " for new frames",
@@ -304,6 +305,8 @@ def _change(key: str, before: Any, after: Any) -> Change:
         del parts[1:2]  # the name
     if after is None and parts[0] in _REMOVED and len(parts) == 1:
         return Change(key, _REMOVED[parts[0]])
+    if before is None and parts == ["topics"] and "expires_after" in after:
+        return Change(key, f"added, with expires_after: {after['expires_after']}{_EFFECTS['topics.expires_after']}")
     heads = (".".join(parts[:length]) for length in range(len(parts), 0, -1))
     effect = next((_EFFECTS[head] for head in heads if head in _EFFECTS), "")
     return Change(key, _step(before, after) + effect, effect == RESTART)

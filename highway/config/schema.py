@@ -503,6 +503,9 @@ class TopicSection(DescriptionKeys, LogKeys):
     messages. Default: no history."""
     history_bytes: Annotated[int, size("1MiB", "1024TiB")] | None = None
     """Maximum disk space for the history, enforced by deleting the oldest readings. Default: 10GiB."""
+    expires_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] | None = None
+    """Time to live (TTL) of new messages, in whole seconds. It is stored as their Message Expiry Interval, unless the
+    publisher sets a shorter one. An expired message isn't delivered, but stays in the log. Default: no expiry."""
     silent_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] = None
     """Detects offline sensors: an alarm is published on `$highway/alarms/TOPIC` if a topic receives no message for this
     long."""

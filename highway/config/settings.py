@@ -155,6 +155,7 @@ def to_settings(
                     topic.per_topic,
                     topic.max_logs,
                     retention_is_built_in=topic in built_in or (built_in_day and topic.log == OTHER_LOG),
+                    expires_after_s=(topic.expires_after or 0) // 1000,
                 )
                 for topic in topics
             ),

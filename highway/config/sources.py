@@ -28,14 +28,14 @@ from highway.config.history import check_history
 from highway.config.likely_mistakes import warn_of_likely_mistakes
 from highway.config.listeners import check_listeners
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
-from highway.config.schema import ConfigFile, LogKeys
+from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.secret_files import find_secret_file
 from highway.config.settings import Settings, load_settings
 from highway.config.sinks import Entry, check_sinks, with_described_columns
 from highway.config.spelling import respell
 from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import check_topic_entries
-from highway.config.units import parse_address
+from highway.config.units import format_duration, parse_address
 from highway.config.unpack_checks import check_unpacking
 from highway.config.validation_errors import add_model_problems
 from highway.config.variables import expand
@@ -105,6 +105,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     for number, entry in enumerate(model.topics):
         check_description(document, ("topics", number), entry)
         check_history(document, ("topics", number), entry, model.defaults)
+        _check_expiry(document, ("topics", number), entry, model.defaults)
     auth = read_access(document, model.auth)
     check_bridges(document, model.bridges)
     entries = [
@@ -379,6 +380,13 @@ def _address(text: str, mark: Mark) -> Node:
     except ValueError as error:
         return Node({}, mark, problems=((mark, str(error)),))
     return Node({"bind": Node(host, mark), "port": Node(port, mark)}, mark)
+
+
+def _check_expiry(document: Document, path: KeyPath, entry: TopicSection, defaults: LogKeys) -> None:
+    delay_ms = (entry if "delay" in entry.model_fields_set else defaults).delay
+    if entry.expires_after is not None and entry.expires_after // 1000 <= delay_ms // 1000:
+        text = f"must be longer than the delay ({format_duration(delay_ms)}), or every message expires before it is due"
+        document.add((*path, "expires_after"), text)
 
 
 def check_cluster(document: Document, model: ConfigFile) -> None:

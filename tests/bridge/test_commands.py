@@ -485,3 +485,54 @@ async def test_a_centre_in_doubt_tells_the_older_age_of_a_command(gateway, centr
     command(centre, "door", b"monday")
     bridge = await fetch(gateway, centre, FRESH)
     assert (stored(gateway), bridge.counters.expired) == ([b"monday"], 1)
+
+
+@pytest.mark.parametrize("gateway_ahead_s", [0, 86400])
+@in_loop
+async def test_expires_after_at_the_gateway_counts_the_time_at_the_centre(gateway, centre, gateway_ahead_s):
+    gateway.advance(gateway_ahead_s)
+    gateway.change_entries("other", expires_after_s=10)
+    await fetch(gateway, centre, ALL)
+    for payload in b"stale", b"waited":
+        command(centre, "a", payload)
+        centre.advance(6)
+    command(centre, "a", b"new")
+    await fetch(gateway, centre, ALL)
+    assert stored(gateway) == [b"waited", b"new"]
+    gateway.advance(5)
+    assert stored(gateway) == [b"new"]
+    assert gateway.storage.logs["other"].log_end_offset == 3, "the records stay"
+
+
+@in_loop
+async def test_an_expired_retained_command_does_not_return_with_a_new_session(gateway, centre):
+    gateway.change_entries("other", expires_after_s=10)
+    command(centre, "a", b"open", retain=True)
+    await fetch(gateway, centre, ALL)
+    assert stored(gateway) == [b"open"]
+    gateway.advance(11)
+    end_session(centre)
+    await fetch(gateway, centre, ALL)
+    assert stored(gateway) == []
+
+
+@pytest.mark.parametrize(("waited_s", "delivered"), [(5, 1), (11, 0)])
+@in_loop
+async def test_expires_after_counts_the_time_as_a_dead_letter(gateway, centre, waited_s, delivered):
+    gateway.change_entries("other", expires_after_s=10)
+    bridge = await refuse(gateway, centre, bytes(2000))
+    gateway.advance(waited_s)
+    await settled(gateway, bridge.retry())
+    assert len(stored(gateway)) == delivered
+
+
+@in_loop
+async def test_devices_that_are_online_get_no_command_that_expired_at_the_centre(gateway, centre):
+    gateway.change_entries("other", expires_after_s=10)
+    await fetch(gateway, centre, ALL)
+    valves = [gateway.connect(f"valve-{number}").send(packets.subscribe(1, ("commands/a", 0))) for number in range(5)]
+    command(centre, "a", *[b"stale"] * 10)
+    centre.advance(11)
+    command(centre, "a", b"new")
+    await fetch(gateway, centre, ALL)
+    assert [valve.payloads() for valve in valves] == [[b"new"]] * 5

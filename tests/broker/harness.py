@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -338,6 +339,12 @@ class BrokerHarness:
     def advance(self, seconds: float) -> None:
         self.clock.advance(seconds)
         self.settle()
+
+    def change_entries(self, *logs: str, **keys: Any) -> None:
+        """Set fields of the topic entries of some logs by a reload."""
+        entries = tuple(replace(entry, **keys) if entry.log in logs else entry for entry in self.settings.entries)
+        self.settings = replace(self.settings, entries=entries)
+        self.broker.reconfigure(self.settings)
 
     def connect(self, client_id: str, *, clean: bool = True) -> FakeClient:
         return FakeClient(self, client_id, clean=clean)

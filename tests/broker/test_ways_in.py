@@ -3,6 +3,7 @@
 See "Adding an entry key" in highway/broker/README.md.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from typing import Any, NamedTuple
 
@@ -29,10 +30,13 @@ class Example(NamedTuple):
     value: Any
     published: list[bytes]
     stored: list[bytes]
+    holds: Callable[[packets5.Message], bool] = lambda _: True  # for each of these, in a replay
 
 
 # By field of TopicEntry.
-EXAMPLES: dict[str, Example] = {}
+EXAMPLES = {
+    "expires_after_s": Example(60, [b"1", b"2"], [b"1", b"2"], lambda one: one.all("message_expiry_interval") == [60]),
+}
 
 
 class Site:
@@ -180,6 +184,9 @@ def check(harness, entry, example, way, since):
         harness.restart()
         site.connect()
     assert site.newly_stored(way, example.published) == example.stored, PLACE
+    replay = harness.connect5("replay")
+    replay.subscribe((f"$replay/-{len(example.stored)}/{TOPIC}", 0))
+    assert list(map(example.holds, replay.messages())) == [True] * len(example.stored), PLACE
     return site
 
 

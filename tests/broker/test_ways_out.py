@@ -1,10 +1,11 @@
-"""Every way by which a message gets to a subscriber, and that the options of its subscription hold for each.
+"""Every way by which a message gets to a subscriber, and that subscription options and topic keys hold for each.
 
-See "Adding a subscription option" in highway/broker/README.md.
+See "Adding a subscription option" and "Adding an entry key" in highway/broker/README.md.
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import fields
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -12,7 +13,9 @@ from highway.broker.delivery import live_messages
 from highway.broker.delivery.outlet import Outlet
 from highway.broker.logs import subscription
 from highway.broker.logs.subscription import OPTION_FIELDS, DeliveryOptions
+from highway.broker.settings import KEYS_OF_LOGS, TopicEntry
 from highway.mqtt import PublishPacket
+from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 
@@ -48,11 +51,30 @@ EXAMPLES = {
 NO_OPTION = Example(for_all(lambda message: not message.properties))
 
 
+class KeyExample(NamedTuple):
+    """A value of a topic key, the age of the messages when they are due, and what must hold as in `Example`."""
+
+    value: Any
+    age_s: float
+    holds: Callable[[list[packets5.Message], int], bool]
+
+
+# By field of TopicEntry.
+KEY_EXAMPLES = {
+    "expires_after_s": [
+        KeyExample(60, 20, for_all(lambda message: message.all("message_expiry_interval") in ([39], [40]))),
+        KeyExample(60, 61, lambda messages, _: not messages),
+    ],
+}
+
+
 class Site:
     """A broker whose subscribers all ask for the option of one example."""
 
-    def __init__(self, directory, example):
-        self.harness, self.example = BrokerHarness(directory), example
+    def __init__(self, directory, example, age_s=0):
+        # With SAFE, even a live message waits for the disk, and can age meanwhile.
+        entry = b"#", "other", Durability.SAFE if age_s else Durability.FAST
+        self.harness, self.example, self.age_s = BrokerHarness(directory, (entry,)), example, age_s
 
     def connect(self, name="reader"):
         return self.harness.connect5(name, clean_start=False, session_expiry_interval=3600)
@@ -62,12 +84,13 @@ class Site:
         assert peer.subscribe((topic_filter, qos | self.example.bits), **self.example.properties) == [qos]
         return peer
 
-    def publish(self, count):
+    def publish(self, count, *, ages=True):
         messages = (
             packets.publish(TOPIC, b"%d" % id_, qos=1, packet_id=id_, retain=True) for id_ in range(1, count + 1)
         )
         publisher = self.harness.connect("publisher")
-        publisher.send(b"".join(messages))
+        publisher.feed(b"".join(messages))
+        self.harness.advance(self.age_s if ages else 0)
 
     def merge_batches(self):
         """Make one large batch of all messages, as in a long log."""
@@ -105,8 +128,9 @@ def in_a_group(site):
 
 def resent(site):
     peer = site.subscribe()
-    site.publish(1)
+    site.publish(1, ages=False)
     peer.drop()
+    site.harness.advance(site.age_s)
     return site.connect(), 1
 
 
@@ -206,3 +230,17 @@ def test_a_repeated_subscribe_adds_and_removes_an_option(tmp_path, option):
         messages = peer.drain()
         assert asked.holds(messages, MANY)
         assert example.holds(messages, MANY) == (asked is example)
+
+
+def test_every_topic_key_that_looks_at_messages_has_an_example():
+    keys = {field.name for field in fields(TopicEntry)} - KEYS_OF_LOGS
+    assert keys == {key for key in KEY_EXAMPLES if KEY_EXAMPLES[key]}, "add examples of the new key to KEY_EXAMPLES"
+
+
+@pytest.mark.parametrize("name", [name for name, (way, *_) in WAYS.items() if way is not without_a_log])
+@pytest.mark.parametrize(("key", "example"), [(key, one) for key, some in KEY_EXAMPLES.items() for one in some])
+def test_a_topic_key_holds_for_every_way(tmp_path, key, example, name):
+    site, (way, _, _) = Site(tmp_path, NO_OPTION, example.age_s), WAYS[name]
+    site.harness.change_entries("other", **{key: example.value})
+    peer, published = way(site)
+    assert example.holds(peer.messages(), published), "store what the key means with each message, as it comes in"

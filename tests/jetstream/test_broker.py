@@ -365,6 +365,25 @@ def test_one_node_publishes_the_wills_of_a_killed_node_but_not_of_clients_that_r
         other.engine.end()
 
 
+@pytest.mark.parametrize(("connects", "published"), [("before", [b"off"]), ("after", [])])
+def test_only_a_client_that_connects_after_the_death_of_a_node_replaces_its_will(node, other, connects, published):
+    def connect(where, client_id):
+        where.unsettled(packets.connect(client_id, will=("state", b"off", 0, False)))
+        where.settle()
+
+    subscriber = other.connect("s").send(packets.subscribe(1, ("state", 0)))
+    connect(node, "random-1")
+    if connects == "before":
+        connect(other, "random-2")
+    node.engine.kill()
+    other.follow()
+    take_over(other, node)
+    if connects == "after":
+        connect(other, "random-2")
+    other.run_timers()
+    assert subscriber.payloads() == published
+
+
 def test_no_node_takes_over_because_the_servers_are_down(node, other, server):
     node.follow()
     nodes = node.storage._nodes

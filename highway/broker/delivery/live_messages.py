@@ -5,6 +5,7 @@ the number of delivered messages, not with readers times messages.
 """
 
 from collections.abc import Sequence
+from functools import cached_property
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
@@ -15,8 +16,9 @@ from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscribers import Subscribers
 from highway.broker.logs.subscription import DeliveryOptions
+from highway.broker.message import expires, split_publisher
 from highway.broker.sessions.online_reader import EncodingKey, OnlineReader
-from highway.mqtt import V5
+from highway.mqtt import V5, PropertyId
 from highway.storage import pick
 
 from .encoding import MIN_RECORDS, Slice, depends_on_publisher, make_slice
@@ -78,7 +80,6 @@ class _Delivery:
         self._indexes_of = indexes_of
         self._monotonic = feed.core.clock.monotonic
         self._examining_ends = self._monotonic() + EXAMINING_S
-        self._may_expire = feed.is_delayed and any(batch.properties)
         self._allowed: dict[tuple[Rights, Right, Matched], bool] = {}
         self._slices: dict[tuple[_Kind, Matched] | EncodingKey, Slice | None] = {}
         self._last_key: tuple[_Kind, Matched] | None = None
@@ -180,9 +181,21 @@ class _Delivery:
             self._allowed[key] = self._router.allows(rights, reader.right, pick(self._batch.routes, indexes))
         return options if self._allowed[key] else None
 
+    @cached_property
+    def _has_aged(self) -> bool:
+        """Whether a message has expired, or has less time left than its stored interval, as after a delay or a slow sync."""
+        batch, unexpired = self._batch, self._feed.core.unexpired
+        if PropertyId.MESSAGE_EXPIRY_INTERVAL not in b"".join(batch.properties):
+            return False
+        blocks = (split_publisher(*stored)[1] for stored in set(zip(batch.flags, batch.properties, strict=True)))
+        oldest_ms = min(batch.times)
+        return any(expires(block) and unexpired(block, oldest_ms) != block for block in blocks)
+
     def _encode(self, kind: _Kind, indexes: Sequence[int]) -> Slice | None:
         batch = self._batch
-        if self._may_expire or not kind.options.takes_shortcuts or depends_on_publisher([kind.options], batch.flags):
+        if any(batch.properties) and self._has_aged:
+            return None
+        if not kind.options.takes_shortcuts or depends_on_publisher([kind.options], batch.flags):
             return None
         offsets = pick(range(batch.base_offset, batch.end_offset), indexes)
         # Once the parts for a kind cost half as much as the whole batch, the others are taken from the whole.

@@ -19,7 +19,7 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import NO_LIMIT
 from highway.broker.logs.subscription import DENIED, POSTPONED, UNDECIDED, DeliveryOptions
 from highway.broker.memory_budget import why_refused
-from highway.broker.message import Message, split_publisher
+from highway.broker.message import Message, expires, split_publisher
 from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import postpone
@@ -27,7 +27,7 @@ from highway.broker.sessions.recipient import Recipient
 from highway.log_lines import about
 from highway.mqtt import V5
 from highway.mqtt.publish_encoder import publish_bytes
-from highway.record_fields import COMMIT_MS, FLAGS, PAYLOAD, PROPERTIES
+from highway.record_fields import COMMIT_MS, FLAGS, PAYLOAD, PROPERTIES, TOPIC
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
 from .encoding import Slice, encode_packet
@@ -134,7 +134,9 @@ class Outlet:
             return True
         if qos:
             recipient.inflight.take_one(packet_id, cursor, offset, qos)
-            self.has_qos_2 |= qos == 2
+            if qos == 2:
+                self.has_qos_2 = True
+                self._warn_if_expiring(topic_name, properties)
         if online.pace:
             online.count_message()
         self._append(packet, 1, len(payload))
@@ -220,6 +222,8 @@ class Outlet:
         packet = encode_packet(online, options, record, properties, qos, packet_id, dup=True)
         if not packet:
             return "too_large"
+        if qos == 2:
+            self._warn_if_expiring(record[TOPIC], properties)
         self._append(packet, 1, len(record[PAYLOAD]))
         return ""
 
@@ -261,9 +265,23 @@ class Outlet:
             recipient.inflight.remove([packet_id])
             recipient.skip("too_large", message.topic_name, message.log, message.offset)
             return True
-        self.has_qos_2 |= qos == 2
+        if qos == 2:
+            self.has_qos_2 = True
+            self._warn_if_expiring(message.topic_name, left)
         self._append(packet, 1, len(message.payload))
         return True
+
+    def _warn_if_expiring(self, topic_name: bytes, properties: bytes) -> None:
+        """Warn once for each entry with `expires_after` that one of its messages is sent with QoS 2."""
+        recipient = self.recipient
+        entry = recipient.session.subscriptions.router.logs.expiring_entry(topic_name) if expires(properties) else None
+        if entry is not None and entry.log not in recipient.core.warned_of_qos_2:
+            recipient.core.warned_of_qos_2.add(entry.log)
+            logger.warning(
+                "a message with expires_after is delivered with QoS 2: if that delivery is interrupted, MQTT completes "
+                "it even after the message has expired; publish or subscribe with QoS 1",
+                extra=about(client=recipient.name, topic=topic_name, log=entry.log),
+            )
 
     def add_notices(self) -> None:
         """Send the messages on `$gap` and `$end` that wait.

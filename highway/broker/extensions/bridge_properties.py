@@ -64,7 +64,8 @@ HAS_QOS_0 = user_property(QOS, "0")
 
 ORIGINAL_TIME = user_property("original-time", "")[:-1]  # up to the last byte of the value's length
 _MAX_TIME_DIGITS = 13
-_NO_HOPS = user_property("hops", "0")
+# How the properties of an unpacked reading begin. `expires_after` puts a Message Expiry Interval in front.
+_NO_HOPS = re.compile(rb"(?:\x02....)?" + re.escape(user_property("hops", "0")), re.DOTALL)
 _PRODUCER = user_property("producer", "")[:-2]  # without the length of the value
 _SEQUENCE = re.compile(rb"&\0\x08sequence\0.[0-9]{1,18}", re.DOTALL)
 # More than a log can have. Times this, a commit time still has at most the 18 digits of a sequence.
@@ -207,7 +208,7 @@ def unpacked_time_ms(flags: int, block: bytes) -> int | None:
 
     The origin must have it, because the bridge of release 0.4.0 doesn't take a trail without hops for one.
     """
-    return original_time_ms(flags, block) if block.startswith(_NO_HOPS) else None
+    return original_time_ms(flags, block) if _NO_HOPS.match(block) else None
 
 
 def is_will(flags: int, block: bytes) -> bool:

@@ -22,6 +22,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.history_logs import is_history_log
 from highway.broker.settings import TopicEntry
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
+from highway.descriptions import entry_of
 from highway.errors import DiskFullError
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_levels
@@ -325,6 +326,14 @@ class Logs:
             if full is not None:
                 full.append(logs)
         return None
+
+    def expiring_entry(self, topic_name: bytes) -> TopicEntry | None:
+        """Return the entry that takes a topic now, if it has `expires_after`."""
+        found = self.find(topic_name) if self.checking else None
+        if found is None:
+            return None
+        entry = self.checking.get(found.name if isinstance(found, TopicLogs) else entry_of(found.log.name))
+        return entry if entry is not None and entry.expires_after_s else None
 
     def feeds_of(self, topic_filters: Iterable[bytes]) -> set[Feed]:
         """Return the feeds that store topics which match any of the filters."""

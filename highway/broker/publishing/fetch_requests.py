@@ -122,6 +122,8 @@ class Fetcher:
         properties = publish_properties(b"" if record is None else record[PROPERTIES])
         properties.correlation_data = asked.correlation_data
         properties.response_topic = None
+        if properties.message_expiry_interval == 0:  # it was stored as expired, but the reply must arrive
+            properties.message_expiry_interval = None
         user_properties = {"status": status, "offset": str(offset)}
         if record is not None:
             user_properties["timestamp"] = str(self._core.storage.time.wall_ms(record[COMMIT_MS]))

@@ -17,6 +17,7 @@ ENTRIES = (
     (b"late/+", "late", Durability.BALANCED),
     (b"#", "other", Durability.SAFE),
 )
+LOGS = tuple(log for _, log, _ in ENTRIES)
 FAST_LOGS = {log for _, log, durability in ENTRIES if durability == Durability.FAST}
 PER_TOPIC = {"own": 2, "orders": 100, "reply": 100, "slow": 100}  # the third topic of `own` finds the entry full
 SHORT_LIVED, RETENTION_S = ("own", "settings", "reply"), 60

@@ -382,7 +382,9 @@ class Ledger:
         for (_, topic), number in subscriber.retained_owed.items():
             # A value that is newer than the SUBSCRIBE comes from the log, or is reported as missed.
             newer = [one for one in self.published[number + 1 :] if one.retain and one.topic == topic]
-            assert newer, f"retained missing: {subscriber.name} did not get {self.published[number]}"
+            assert newer or self.published[number].may_have_expired, (
+                f"retained missing: {subscriber.name} did not get {self.published[number]}"
+            )
 
     def check_waiting(self):
         """Check the number of waiting messages that operators see for the sessions that are offline."""

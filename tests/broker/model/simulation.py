@@ -32,6 +32,7 @@ class Simulation:
         self.ledger = Ledger(self.harness)
         self._usual_entries = self.harness.settings.entries
         self._moves, self._delays_ms = (), dict(fleet.DELAYS_MS)
+        self._expiries_s = {}  # `expires_after`, by the log of the entry
         self._connect_publisher()
 
     def close(self):
@@ -132,10 +133,20 @@ class Simulation:
         self._delays_ms[log] = seconds * 1000
         self._change_entries(step)
 
+    def expire(self, step, seconds, *logs):
+        """Give only the entries of these logs `expires_after`, by the step `reload`, `restart` or `crash`."""
+        self._expiries_s = dict.fromkeys(logs, seconds)
+        self._change_entries(step)
+
     def _change_entries(self, step):
         first = [TopicEntry(topic_filter.encode(), log) for topic_filter, log in self._moves if log]
         usual = [entry for entry in self._usual_entries if (entry.topic_filter.decode(), None) not in self._moves]
-        entries = tuple(replace(entry, delay_ms=self._delays_ms.get(entry.log, 0)) for entry in (*first, *usual))
+        entries = tuple(
+            replace(
+                entry, delay_ms=self._delays_ms.get(entry.log, 0), expires_after_s=self._expiries_s.get(entry.log, 0)
+            )
+            for entry in (*first, *usual)
+        )
         self.harness.settings = replace(self.harness.settings, entries=entries)
         self.ledger.schedule.change_entries(entries)
         getattr(self, step)()
@@ -185,9 +196,10 @@ class Simulation:
             assert place, f"in no log: {message}"
             message.log, message.offset = place
             self.ledger.schedule.stored(message, sent_ms)
-            if expiry_s:
-                message.expires_from = sent_ms + expiry_s * 1000
-                message.expires_by = self.harness.clock.now_ms() + expiry_s * 1000
+            limits_s = expiry_s, self._expiries_s.get(message.log.partition("/")[0])
+            if life_s := min(filter(None, limits_s), default=0):
+                message.expires_from = sent_ms + life_s * 1000
+                message.expires_by = self.harness.clock.now_ms() + life_s * 1000
                 self.ledger.expiring.append(message)
         self.ledger.note("", f"published {messages[0]}" + f" to {messages[-1].number}" * (len(messages) > 1))
 

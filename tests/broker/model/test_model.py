@@ -212,6 +212,31 @@ class Delivery(RuleBasedStateMachine):
         self.do("publish", topics, qos, 1, False, expiry_s)
         self.go_on(progress)
 
+    @rule(
+        chosen=FILTERS,
+        qos=QOS,
+        retain=st.booleans(),
+        expiries_s=st.tuples(one_of(5, 30), one_of(0, 0, 2, 100)),  # of the entries, and of the publisher
+        steps=st.tuples(CHANGES, CHANGES),
+        lasting=st.lists(one_of(*fleet.LOGS), max_size=1),
+        seconds=one_of(6, 1.1, 40),
+        progress=PROGRESS,
+    )
+    def return_to_commands_with_expires_after(self, chosen, qos, retain, expiries_s, steps, lasting, seconds, progress):
+        """Most entries lose the key again, because a message that may have expired is owed to nobody."""
+        (name, topic_filter), (entry_s, publisher_s) = chosen, expiries_s
+        self.be_online(name)
+        self.do("subscribe", name, topic_filter, qos)
+        self.do("expire", steps[0], entry_s, *fleet.LOGS)
+        self.do("publish", topics_of(topic_filter)[:3], qos, 1, retain, publisher_s)
+        self.go_on(progress)
+        self.do("drop", name)
+        self.do("expire", steps[1], entry_s, *lasting)
+        self.do("publish", topics_of(topic_filter)[:2], qos)
+        self.pass_time(seconds)
+        self.do("connect", name, 100, 0, retain)
+        self.do("settle")
+
     @rule(name=NAMES, version=VERSIONS, qos=QOS)
     def start_clean(self, name, version, qos):
         self.do("begin", name, version)
