@@ -1,4 +1,5 @@
 # Alert rules for Prometheus: `rule_files: [alerts.yaml]`. Page for what loses messages or soon will, warn for the rest.
+# `unless` raises a threshold by a configured period. If a broker doesn't export that period, the plain threshold applies.
 groups:
   - name: highway
     rules:
@@ -53,7 +54,9 @@ groups:
           description: Shorten a retention (`highway config diff` shows what that deletes), or add disk space.
 
       - alert: HighwayUnsynced
-        expr: highway_oldest_unsynced_age_seconds > 10
+        expr: >-
+          highway_oldest_unsynced_age_seconds > 10
+          unless highway_oldest_unsynced_age_seconds <= highway_sync_interval_seconds + 10
         for: 1m
         labels: {severity: page}
         annotations:
@@ -120,16 +123,20 @@ groups:
           description: It will miss messages that retention deletes. `highway sessions list` shows which client it is.
 
       - alert: HighwayBridgeLags
-        expr: highway_bridge_lag_seconds > 900
+        expr: >-
+          highway_bridge_lag_seconds > 900
+          unless highway_bridge_lag_seconds <= highway_bridge_expected_lag_seconds + 900
         for: 15m
         labels: {severity: warn}
         annotations:
           summary: "{{ $labels.instance }}: bridge {{ $labels.bridge }} is {{ $value | humanizeDuration }} behind"
-          description: Its messages wait in the log until the other broker can be reached.
+          description: Its messages wait in the log until the target accepts them. `highway bridge list` shows the state of each bridge and sink.
 
       - alert: HighwayHistoryLags
         # Up to a day is normal.
-        expr: highway_history_lag_seconds > 2 * 86400
+        expr: >-
+          highway_history_lag_seconds > 2 * 86400
+          unless highway_history_lag_seconds <= highway_log_delay_seconds + 2 * 86400
         for: 15m
         labels: {severity: warn}
         annotations:

@@ -91,6 +91,7 @@ class Bridge(Forwarder):
         self._outbound_rules = [rule for rule in section.rules() if not rule.inbound]
         selectors = [Selector(rule.topic_filter, rule.exclude) for rule in self._outbound_rules]
         super().__init__(broker, name, section, section.client_id or client_id, section.addresses, selectors)
+        self.period_s = section.longest_off_schedule_s()
         self._is_sent_out = is_sent_out or self.sends
         self._monitor = monitor
         self._alarms: AlarmComparison | None = None  # of the connection

@@ -12,7 +12,7 @@ read only to find mistakes early.
 import shlex
 import ssl
 from collections.abc import Iterable, Iterator
-from itertools import product
+from itertools import groupby, product
 from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
@@ -272,6 +272,13 @@ class BridgeSection(Section):
     def is_scheduled(self, now: str) -> bool:
         """Return whether the bridge should be connected at a time of the day, such as 23:59."""
         return not self.schedule or any(_is_within(now, *period.split("-")) for period in self.schedule)
+
+    def longest_off_schedule_s(self) -> int:
+        """Return the longest time between two connection windows, at most a day; 0 without a schedule."""
+        day = [f"{hour:02}:{minute:02}" for hour in range(24) for minute in range(60)]
+        runs = groupby(day + day, self.is_scheduled)  # two days, because a gap may include midnight
+        longest_minutes = max((len(list(minutes)) for is_scheduled, minutes in runs if not is_scheduled), default=0)
+        return 60 * min(longest_minutes, len(day))
 
 
 def _is_within(now: str, start: str, end: str) -> bool:

@@ -31,6 +31,7 @@ logger = logging.getLogger("highway.bridge")
 TICK_S = 1.0
 CLOSE_TIMEOUT_S = 1.0
 STEADY_S = 60.0  # a connection that lasted this long was no failed attempt
+TOLERATED_LAG_S = 60.0  # beyond the expected lag; messages are sent in batches, so a few seconds are normal
 MAX_FRUITLESS = 3  # connections in a row that deliver nothing, before the next address is tried
 MAX_SHOWN_RUNS = 1000  # of offsets that are set aside
 MAX_SHOWN_TOPICS = 100  # that wait
@@ -58,7 +59,7 @@ class Forwarder(ABC):
     """A bridge or a sink. It continues at stored positions, and its connection is kept up."""
 
     kind = "bridge"  # in messages
-    max_lag_s = 60.0  # more needs attention; messages are sent in batches, so a few seconds are normal
+    period_s = 0.0  # how long its own settings may hold a message back, such as until the next Parquet file
 
     def __init__(
         self,
@@ -324,6 +325,17 @@ class Forwarder(ABC):
         if self._oldest_ms is None or not self.lag_records:
             return 0.0
         return self._broker.core.storage.time.age_ms(self._oldest_ms) / 1000
+
+    @property
+    def expected_lag_s(self) -> float:
+        """Return the highest `lag_seconds` that the configuration explains: the period, plus the `delay` of a log."""
+        delay_ms = max((feed.delay_ms for feed in self.positions.logs), default=0)
+        return self.period_s + delay_ms / 1000
+
+    @property
+    def max_lag_s(self) -> float:
+        """Return the highest `lag_seconds` that needs no attention."""
+        return self.expected_lag_s + TOLERATED_LAG_S
 
     def results(self) -> dict[str, int]:
         """Return the number of messages by what happened to them."""

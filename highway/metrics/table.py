@@ -69,6 +69,10 @@ unsynced_bytes: gauge, bytes
     Data not yet synced to disk, which a power failure would lose.
 oldest_unsynced_age_seconds: gauge, seconds
     Age of the oldest unsynced message, or 0 if everything is synced.
+sync_interval_seconds: gauge, seconds
+    The longest `sync_interval` of all logs. Messages may stay unsynced for this long. In a cluster, the value is 0.
+log_delay_seconds{log}: gauge, seconds
+    The log's configured `delay`. Logs without a delay are omitted.
 subscribers{state}: gauge, positions
     Subscribers that are up to date (`live`), reading a backlog (`catchup`) or disconnected (`offline`). A connected
     session or `$share` group is counted once for each log that it reads.
@@ -147,6 +151,9 @@ bridge_lag_records{bridge}: gauge, records
     Records that a bridge or sink has not sent yet.
 bridge_lag_seconds{bridge}: gauge, seconds
     Age of the oldest record that a bridge or sink has not sent yet, or 0 if there is none.
+bridge_expected_lag_seconds{bridge}: gauge, seconds
+    How long the configuration may hold a record back: a Parquet sink's `period`, a `notify` sink's longest `pause`, or
+    the longest gap in a bridge's `schedule`. The longest `delay` of the forwarded logs is added.
 bridge_messages_total{bridge, result}: counter, messages
     Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped` (stopped by
     `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` counts conversion

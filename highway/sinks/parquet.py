@@ -69,7 +69,7 @@ class ParquetSink(Sink):
         super().__init__(broker, name, section, client_id, section.parquet.directory)
         self._directory = Path(section.parquet.directory)
         self._period_ms, self._time_format = _PERIODS[section.parquet.period]
-        self.max_lag_s += self._period_ms / 1000
+        self.period_s = self._period_ms / 1000
         # Always the same thread, because each one would keep the memory of a row group for itself.
         self._thread = ThreadPoolExecutor(1, f"sink {name}")
         self._covered: dict[tuple[str, str], list[range]] = {}  # offsets in existing files, by prefix and generation

@@ -133,6 +133,7 @@ def _storage(broker: Broker, free_bytes: int) -> dict[str, Any]:
 def _server(reloader: Reloader) -> dict[str, Any]:
     bridges, tasks = reloader.bridges.by_name, reloader.broker.core.tasks
     return {
+        **_configured_periods(reloader),
         "failing_tasks": len(tasks.failing()),
         "task_failures_total": tasks.totals(),
         "reload_success": int(reloader.failure is None),
@@ -143,9 +144,21 @@ def _server(reloader: Reloader) -> dict[str, Any]:
         "plugin_decision_seconds": reloader.plugin_seconds,
         "bridge_lag_records": {name: bridge.lag_records for name, bridge in bridges.items()},
         "bridge_lag_seconds": {name: bridge.lag_seconds for name, bridge in bridges.items()},
+        "bridge_expected_lag_seconds": {name: bridge.expected_lag_s for name, bridge in bridges.items()},
         "bridge_messages_total": {
             (name, result): count for name, bridge in bridges.items() for result, count in bridge.results().items()
         },
+    }
+
+
+def _configured_periods(reloader: Reloader) -> dict[str, Any]:
+    """Return the settings of the logs that alert rules add to their thresholds."""
+    logs = reloader.settings.logs
+    is_cluster = reloader.broker.core.storage.is_shared  # a node sends each message to the NATS servers at once
+    sync_interval_ms = 0 if is_cluster else max((log.sync_interval_ms for log in logs), default=0)
+    return {
+        "sync_interval_seconds": sync_interval_ms / 1000,
+        "log_delay_seconds": {log.name: log.delay_ms / 1000 for log in logs if log.delay_ms},
     }
 
 

@@ -49,7 +49,7 @@ class NotifySink(Sink):
         for topic_filter in self.positions.topic_filters:
             board.gateways.expect(topic_filter)  # so that reminders also have the alarms from before the sink
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
-        self.max_lag_s += section.notify.pause[1] / 1000
+        self.period_s = section.notify.pause[1] / 1000
         self._recipients: list[UrlRecipient] = []
         self._uncounted = 0  # messages that were read, and that `acknowledged` doesn't include yet
         self._marks_key = FORWARDING_REFUSALS + name.encode()
