@@ -146,6 +146,7 @@ highway sessions reset dashboard --to 2h
 highway sessions reset dashboard --to earliest
 highway sessions show dashboard
 highway sessions skip valve-7
+highway sessions skip valve-7 --offset 1042
 highway sink list
 highway sink pause archive
 highway sink resume archive

@@ -74,6 +74,7 @@ def show(client: str, data_dir: Path) -> None:
 
     \b
     stuck       the message that was unacknowledged at the end of three or more connections in a row
+    largest     the largest unacknowledged message of a stuck client, if that is another one
     waiting     the first ten messages that the client has yet to acknowledge, oldest first
     history     events of the client's current and earlier sessions, with the latest time of each event
     missed      offsets that were deleted or damaged before the session had read them, on any topic of the log
@@ -102,6 +103,8 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield "window full", _window(found)
     if stuck := found.get("stuck"):  # a broker of an earlier release reports neither
         yield "stuck", f"{stuck['connections']} connections in a row ended without acknowledging {stuck['text']}"
+        if largest := stuck.get("largest"):
+            yield "largest", largest["text"]
         yield "remedy", stuck["remedies"]
     for item in found.get("waiting", ()):
         yield "waiting", item["text"] + (", sent and unacknowledged" if item["sent"] else "")
@@ -203,15 +206,19 @@ def reset(client: str, to: str, data_dir: Path) -> None:
 
 @sessions.command()
 @click.argument("client")
+@click.option("--offset", type=click.IntRange(0), help="Skip the message with this offset, as `show` lists it.")
+@click.option("--log", help="The log of that offset, if the client reads several logs.")
+@click.option("--topic", help="Skip the largest message on this topic. Use it for a retained message.")
 @broker_options
 @json_option
-def skip(client: str, data_dir: Path) -> None:
-    """Drop the oldest unacknowledged message of CLIENT, such as one that is too large for the device.
+def skip(client: str, offset: int | None, log: str | None, topic: str | None, data_dir: Path) -> None:
+    """Drop an unacknowledged message of CLIENT, such as one that is too large for the device; by default the oldest.
 
     The client is disconnected. After reconnecting, the client receives its other messages and a notice of the gap. The
     message stays in the log for all other subscribers. Exit code 6 when there is nothing to skip.
     """
-    found = ask(data_dir, "POST", f"sessions/{in_path(client)}/skip")
+    choice = {"offset": None if offset is None else str(offset), "log": log, "topic": topic}
+    found = ask(data_dir, "POST", f"sessions/{in_path(client)}/skip", **choice)
     print_object(found, [f"{client}: skipped {found['text']}"])
 
 

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from highway.broker.operations import administration
-from highway.broker.operations.waiting import NothingToSkipError, skip_oldest, waiting_detail
+from highway.broker.operations.waiting import Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
 from highway.broker.sessions import stuck
 from highway.broker.sessions.waiting_message import WaitingMessage
 from highway.storage import Durability
@@ -46,8 +46,8 @@ def look_up(harness, *call):
     return results[0]
 
 
-def skip(harness, name="pump"):
-    return look_up(harness, skip_oldest, harness.broker, name)
+def skip(harness, name="pump", **choice):
+    return look_up(harness, skip_unacknowledged, harness.broker, name, Choice(**choice))
 
 
 def detail(harness, name="pump"):
@@ -55,7 +55,7 @@ def detail(harness, name="pump"):
 
 
 def listed(harness):
-    return {session.client_id: message for session, message in harness.broker.sessions.stuck.current().items()}
+    return {session.client_id: found.oldest for session, found in harness.broker.sessions.stuck.current().items()}
 
 
 @pytest.mark.parametrize("qos", [1, 2])
@@ -209,3 +209,67 @@ def test_a_refused_skip_leaves_the_client_connected(tmp_path, clean, topic_filte
     with pytest.raises(NothingToSkipError, match=why):
         skip(harness)
     assert not pump.link.closed
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("before", [0, 250])
+def test_the_largest_message_is_named_and_can_be_skipped_alone(tmp_path, qos, before):
+    harness = site(tmp_path, qos)
+    fail(harness, 3)
+    assert detail(harness)["stuck"]["largest"] is None
+    publish(harness, *[b"go"] * before, bytes(2000), b"last")
+    fail(harness)
+    image = WaitingMessage("commands", 2000, "other", 3 + before)
+    assert [*harness.broker.sessions.stuck.current().values()] == [(PLAN, image)]
+    assert detail(harness)["stuck"]["remedies"].endswith(f"skip pump --log other --offset {image.offset}")
+    assert skip(harness, log="other", offset=image.offset) == image
+    assert not listed(harness)
+    harness.kill()
+    got = [message.payload for message in harness.connect("pump", clean=False).drain() if message.topic == "commands"]
+    assert got == [b"." * 400, b"start", b"stop", *[b"go"] * before, b"last"]
+
+
+def test_a_retained_message_is_chosen_by_its_topic(tmp_path):
+    harness = site(tmp_path)
+    publish(harness, bytes(2000), topic="week plan", retain=True)
+    for _ in range(3):
+        harness.connect("pump", clean=False).send(packets.subscribe(1, ("week plan", 1))).drop()
+    assert detail(harness)["stuck"]["remedies"].endswith("skip pump --topic 'week plan'")
+    assert skip(harness, topic="week plan") == WaitingMessage("week plan", 2000)
+    assert [row["topic"] for row in detail(harness)["waiting"]] == ["commands"] * 3
+
+
+@pytest.mark.parametrize(
+    ("choice", "why"),
+    [
+        ({"offset": 0}, "in the logs other, urgent"),
+        ({"offset": 3}, "has not been sent 6 bytes"),
+        ({"offset": 1, "log": "urgent"}, "no unacknowledged message with log 'urgent' and offset 1"),
+    ],
+)
+def test_a_choice_that_names_no_single_sent_message_skips_nothing(tmp_path, choice, why):
+    entries = (b"commands/urgent", "urgent", Durability.SAFE), (b"#", "other", Durability.FAST)
+    harness = site(tmp_path, topic_filter="commands/#", entries=entries)
+    publish(harness, b"!", topic="commands/urgent")
+    fail(harness)
+    publish(harness, b"unsent")
+    with pytest.raises(NothingToSkipError, match=why):
+        skip(harness, **choice)
+    assert len(detail(harness)["waiting"]) == 5
+
+
+@pytest.mark.parametrize(
+    ("asked", "advice"),
+    [
+        ({}, "If the client gets too many messages at once, lower max_inflight of its listener. "),
+        ({"receive_maximum": 5000}, "If the client gets too many messages at once, lower the Receive Maximum"),
+        ({"receive_maximum": 1}, "If it can't take this message"),
+    ],
+)
+def test_the_advice_names_the_window_that_applies_to_the_client(tmp_path, asked, advice):
+    harness = site(tmp_path)
+    for _ in range(3):
+        harness.connect5("pump", clean_start=False, session_expiry_interval=600, **asked).drop()
+    for _ in range(2):
+        assert detail(harness)["stuck"]["remedies"].startswith(advice)
+        harness.restart()

@@ -1,9 +1,9 @@
-"""The first messages that wait for a session: list them, or skip the oldest one."""
+"""The first messages that wait for a session: list them, or skip one."""
 
 import logging
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from highway.broker.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
@@ -14,8 +14,8 @@ from highway.broker.sessions.inflight import RELEASED, SENT_1, STUCK_CONNECTIONS
 from highway.broker.sessions.notices import ANY_READER
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
-from highway.broker.sessions.stuck import remedies
-from highway.broker.sessions.waiting_message import WaitingMessage, content_of, describe_unacknowledged
+from highway.broker.sessions.stuck import diagnose
+from highway.broker.sessions.waiting_message import WaitingMessage, content_of, describe_all, describe_unacknowledged
 from highway.broker.turns import let_others_run
 from highway.coroutines import answer_to
 from highway.errors import HighwayError, StorageError
@@ -41,9 +41,13 @@ class NothingToSkipError(HighwayError):
 async def waiting_detail(session: Session) -> dict[str, Any]:
     """Return the fields `stuck` and `waiting` of a session, as a lookup (see `turns.Lookups`)."""
     inflight, stuck = session.inflight, None
-    if (entry := inflight.get(inflight.stuck_id)) is not None:
-        message = await describe_unacknowledged(session, entry)
-        stuck = {**message.as_json(), "connections": inflight.failed_connections, "remedies": remedies(session.name)}
+    if (diagnosis := await diagnose(session)) is not None:
+        stuck = {
+            **diagnosis.oldest.as_json(),
+            "connections": inflight.failed_connections,
+            "largest": None if diagnosis.largest is None else diagnosis.largest.as_json(),
+            "remedies": diagnosis.remedies(session),
+        }
 
     entries = list(islice(inflight.unacknowledged(), MAX_LISTED))
     sent = [await describe_unacknowledged(session, entry) for _, entry in entries]
@@ -94,13 +98,33 @@ async def _records_from(reader: SessionReader, feed: Feed, start: int, count: in
 # Skipping.
 
 
-async def skip_oldest(broker: Broker, client_id: str) -> WaitingMessage:
-    """Drop the oldest unacknowledged message of one session, and return it when that is durable.
+class Choice(NamedTuple):
+    """What an operator has said about the message to skip. If several match, it is the largest."""
+
+    topic: str | None = None
+    log: str | None = None
+    offset: int | None = None
+
+    def matches(self, message: WaitingMessage) -> bool:
+        return all(wanted in (None, getattr(message, name)) for name, wanted in self._asdict().items())
+
+    def __str__(self) -> str:
+        return " and ".join(f"{name} {wanted!r}" for name, wanted in self._asdict().items() if wanted is not None)
+
+
+OLDEST = Choice()
+
+
+async def skip_unacknowledged(broker: Broker, client_id: str, choice: Choice = OLDEST) -> WaitingMessage:
+    """Drop an unacknowledged message of one session, and return it when that is durable.
 
     This departs from [MQTT-4.4.0-1], which demands a resend. Raises HighwayError.
     """
     storage, session = broker.core.storage, session_of(broker, client_id)
-    packet_id, entry = _message_to_skip(session)
+    if not session.persistent:
+        why = f"the session of client {client_id!r} ends with its connection, so no message is ever resent"
+        raise NothingToSkipError(why)
+    packet_id, entry = _oldest(session) if choice == OLDEST else await _chosen(session, choice)
     message, content = await describe_unacknowledged(session, entry), await content_of(session, entry)
     if fault := storage.fault or storage.outage:
         raise StorageError(f"nothing was skipped, because the session can't be stored now: {fault}")
@@ -117,23 +141,42 @@ async def skip_oldest(broker: Broker, client_id: str) -> WaitingMessage:
     return message
 
 
-def _message_to_skip(session: Session) -> tuple[int, Entry]:
+def _oldest(session: Session) -> tuple[int, Entry]:
     """Return the message at which a session is stuck, or else its oldest unacknowledged one."""
     inflight, client = session.inflight, f"client {session.client_id!r}"
-    if not session.persistent:
-        raise NothingToSkipError(f"the session of {client} ends with its connection, so no message is ever resent")
     if (stuck := inflight.get(inflight.stuck_id)) is not None:
         return inflight.stuck_id, stuck
     for packet_id, entry in inflight.unacknowledged():
-        cursor, _, state = entry
-        if isinstance(cursor, GroupCursor) and state == SENT_1 and cursor.reader.has_cursor(cursor):
-            raise NothingToSkipError(
-                f"the oldest message of {client} belongs to {cursor.reader.name}, "
-                "which gives it to the next member when this client disconnects"
-            )
+        _refuse_if_shared(entry, f"the oldest message of {client}")
         return packet_id, entry
     pubrels = f"; a PUBREL can be skipped once it is unanswered after {STUCK_CONNECTIONS} connections"
     raise NothingToSkipError(f"{client} has no unacknowledged message{pubrels if inflight else ''}")
+
+
+async def _chosen(session: Session, choice: Choice) -> tuple[int, Entry]:
+    entries, client = dict(session.inflight.unacknowledged()), f"client {session.client_id!r}"
+    described = await describe_all(session, entries)
+    found = {packet_id: message for packet_id, message in described.items() if choice.matches(message)}
+    if not found:
+        for message in filter(choice.matches, await _first_unsent(session, MAX_LISTED)):
+            why = f"{client} has not been sent {message} yet, so that message doesn't block it"
+            raise NothingToSkipError(why, "skip it once it is sent, or move the session with `highway sessions reset`")
+        why = f"{client} has no unacknowledged message with {choice}"
+        raise NothingToSkipError(why, "`highway sessions show` lists the waiting messages")
+    logs = sorted({message.log or "" for message in found.values()})
+    if choice.offset is not None and len(logs) > 1:
+        raise NothingToSkipError(f"{client} waits for {choice} in the logs {', '.join(logs)}", "choose one with --log")
+    packet_id = max(found, key=lambda one: found[one].payload_bytes or 0)
+    _refuse_if_shared(entries[packet_id], f"this message of {client}")
+    return packet_id, entries[packet_id]
+
+
+def _refuse_if_shared(entry: Entry, name: str) -> None:
+    cursor, _, state = entry
+    if isinstance(cursor, GroupCursor) and state == SENT_1 and cursor.reader.has_cursor(cursor):
+        raise NothingToSkipError(
+            f"{name} belongs to {cursor.reader.name}, which gives it to the next member when this client disconnects"
+        )
 
 
 def _retained_copies(session: Session, content: tuple[bytes, bytes] | None) -> list[int]:
@@ -148,6 +191,7 @@ def _retained_copies(session: Session, content: tuple[bytes, bytes] | None) -> l
 def _drop(session: Session, packet_ids: list[int], entry: Entry, message: WaitingMessage) -> None:
     cursor, offset, state = entry
     core, inflight = session.core, session.inflight
+    inflight.forget_failures()
     if state == RELEASED:
         # The client has forgotten its QoS 2 exchanges, and would be stuck at each of them. No message is lost.
         session.note(logging.WARNING, "an operator skipped the unanswered PUBRELs, the first for %s", message)

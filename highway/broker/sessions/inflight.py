@@ -56,7 +56,6 @@ class Inflight:
         "_core",
         "_cursors",
         "_entries",
-        "_is_limit_configured",
         "_messages",
         "_slots",
         "_unanswered",
@@ -64,6 +63,7 @@ class Inflight:
         "full_since_ms",
         "limit",
         "next_id",
+        "receive_maximum",
         "resend",
         "stored",
         "unsynced_writes",
@@ -82,7 +82,7 @@ class Inflight:
         self.withheld: dict[int, None] = NO_ITEMS
         self.full_since_ms: int | None = None  # commit time; None while the window has room
         self.limit = 0  # the lower one of the client's Receive Maximum and `max_inflight`
-        self._is_limit_configured = True
+        self.receive_maximum = 0  # that the client has sent with its last CONNECT; 0 if it has sent none
         # The oldest sent message at the end of the last connection (see `_identity`), and of how many in a row.
         self._unanswered = 0, 0
         self.failed_connections = 0
@@ -118,9 +118,9 @@ class Inflight:
         withheld = sum(_size(self._messages.get(packet_id, NO_CONTENT)) for packet_id in self.withheld)
         return 2 * (self._copy_bytes + withheld + _size(further) - USUAL_BYTES)
 
-    def set_limit(self, max_inflight: int, receive_maximum: int = MAX_PACKET_ID) -> None:
-        self._is_limit_configured = max_inflight <= receive_maximum
-        self.limit = max_inflight if self._is_limit_configured else receive_maximum
+    def set_limit(self, max_inflight: int, receive_maximum: int = 0) -> None:
+        self.receive_maximum = receive_maximum
+        self.limit = min(max_inflight, receive_maximum) if receive_maximum else max_inflight
 
     def write_begun(self) -> None:
         """Note a write of packet ids or their states. Nothing is resent until `write_synced`."""
@@ -136,7 +136,7 @@ class Inflight:
         self.full_since_ms = self._core.time.now_ms()
         if self.quota > 0:
             self._core.counters.limited["share_ahead"] += 1
-        elif self._is_limit_configured:
+        elif not 0 < self.receive_maximum < self._core.settings.max_inflight:
             self._core.counters.limited["max_inflight"] += 1
 
     def __len__(self) -> int:
@@ -373,6 +373,10 @@ class Inflight:
         is_stuck = self.failed_connections >= STUCK_CONNECTIONS and self._identity(packet_id) == self._unanswered
         return packet_id if is_stuck else 0
 
+    def forget_failures(self) -> None:
+        """Count the failed connections from zero again, because an operator has removed their likely cause."""
+        self.failed_connections, self._unanswered = 0, (0, 0)
+
     def resent(self, packet_id: int) -> None:
         del self.resend[packet_id]
 
@@ -409,11 +413,12 @@ class Inflight:
             self.skip_id(last_id)
 
     def failures_to_store(self) -> list[int]:
-        """Return what `stuck_id` needs after a restart, or at the next node of a cluster."""
-        return [self.failed_connections, *self._unanswered]
+        """Return what the diagnosis of a stuck client needs after a restart, or at the next node of a cluster."""
+        return [self.failed_connections, *self._unanswered, self.receive_maximum]
 
-    def load_failures(self, count: int, packet_id: int, entry: int) -> None:
+    def load_failures(self, count: int, packet_id: int, entry: int, receive_maximum: int = 0) -> None:
         if self._entries:
+            self.receive_maximum = receive_maximum
             self.failed_connections, self._unanswered = count, (packet_id, entry)
 
     def puts(self, *, with_logged: bool = True) -> Puts:

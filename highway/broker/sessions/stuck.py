@@ -4,45 +4,82 @@ This is a diagnosis for operators. It changes no delivery.
 """
 
 import shlex
+from typing import NamedTuple
 
 from highway.coroutines import run
 
+from .inflight import RELEASED
 from .session import Session
-from .waiting_message import WaitingMessage, describe_unacknowledged
+from .waiting_message import WaitingMessage, describe_all, describe_unacknowledged
 
 MAX_LISTED = 100  # a further client is listed at the end of a later connection, if there is room then
 
 
-def remedies(client_id: str) -> str:
-    """Return the sentences that tell an operator how to free a stuck client."""
-    return (
-        "If the client gets too many messages at once, lower max_inflight of its listener. "
-        f"If it can't take this message, run: highway sessions skip {shlex.quote(client_id)}"
-    )
+class Diagnosis(NamedTuple):
+    """The messages that may block a stuck client.
+
+    Some clients process all that they have received before they acknowledge anything. Such a client leaves the oldest
+    message unacknowledged even if it fails at a later one, which is usually too large for it.
+    """
+
+    oldest: WaitingMessage
+    largest: WaitingMessage | None = None  # of the unacknowledged ones; None if that is the oldest
+
+    def remedies(self, session: Session) -> str:
+        """Return the sentences that tell an operator how to free the client."""
+        window = "max_inflight of its listener"
+        if receive_maximum := session.inflight.receive_maximum:
+            window = f"the Receive Maximum that it sends ({receive_maximum:,})"
+        text = "" if receive_maximum == 1 else f"If the client gets too many messages at once, lower {window}. "
+        which, command = "this", ["highway", "sessions", "skip", session.client_id]
+        if (largest := self.largest) is not None:
+            which = "the largest"
+            if largest.log is None:
+                command += ["--topic", str(largest.topic)]
+            else:
+                command += ["--log", largest.log, "--offset", str(largest.offset)]
+        return f"{text}If it can't take {which} message, run: {shlex.join(command)}"
+
+
+async def diagnose(session: Session) -> Diagnosis | None:
+    """Return the diagnosis of a session, or None if it isn't stuck. This may read logs."""
+    entry = session.inflight.get(session.inflight.stuck_id)
+    if entry is None:
+        return None
+    _, _, state = entry
+    oldest = await describe_unacknowledged(session, entry)
+    if state == RELEASED:  # the client has got that message, and doesn't answer the PUBREL
+        return Diagnosis(oldest)
+    others = await describe_all(session, dict(session.inflight.unacknowledged()))
+    largest = max([oldest, *others.values()], key=lambda message: message.payload_bytes or 0)
+    return Diagnosis(oldest, None if largest == oldest else largest)
 
 
 class StuckSessions:
     """A bounded list of the stuck sessions, so that a health check need not look at all sessions or read a log."""
 
     def __init__(self) -> None:
-        self._listed: dict[Session, WaitingMessage] = {}
+        self._listed: dict[Session, Diagnosis] = {}
+        self._reading: set[Session] = set()
 
     def review(self, session: Session) -> None:
         """List a session if it is stuck, or remove it from the list. Call it when it is loaded, or goes offline."""
         if not session.inflight.stuck_id:
             self._listed.pop(session, None)
-        elif session not in self._listed and len(self.current()) < MAX_LISTED:
-            run(self._add(session, session.inflight.stuck_id))
+        elif session not in self._reading and (session in self._listed or len(self.current()) < MAX_LISTED):
+            run(self._list(session))
 
-    async def _add(self, session: Session, packet_id: int) -> None:
-        entry = session.inflight.get(packet_id)
-        assert entry is not None
-        self._listed[session] = WaitingMessage()  # it takes its place during the read
-        message = await describe_unacknowledged(session, entry)
-        if session in self._listed:
-            self._listed[session] = message
+    async def _list(self, session: Session) -> None:
+        self._listed.setdefault(session, Diagnosis(WaitingMessage()))  # it takes its place during the read
+        self._reading.add(session)
+        try:
+            diagnosis = await diagnose(session)
+        finally:
+            self._reading.remove(session)
+        if diagnosis is not None and session in self._listed:
+            self._listed[session] = diagnosis
 
-    def current(self) -> dict[Session, WaitingMessage]:
-        """Return the listed sessions that are still stuck, each with its message."""
-        self._listed = {session: message for session, message in self._listed.items() if session.inflight.stuck_id}
+    def current(self) -> dict[Session, Diagnosis]:
+        """Return the listed sessions that are still stuck."""
+        self._listed = {session: found for session, found in self._listed.items() if session.inflight.stuck_id}
         return self._listed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,6 +15,8 @@ from highway.storage import Record, RecordBatch
 
 from .inflight import Entry
 from .session import Session
+
+_PER_TURN = 100  # messages to describe before other clients are served
 
 
 class WaitingMessage(NamedTuple):
@@ -46,6 +49,16 @@ async def describe_unacknowledged(session: Session, entry: Entry) -> WaitingMess
     if cursor is None or isinstance(where, Message):
         return found
     return found._replace(log=cursor.feed.log.name, offset=where)
+
+
+async def describe_all(session: Session, entries: Mapping[int, Entry]) -> dict[int, WaitingMessage]:
+    """Describe messages in flight, by packet id."""
+    found = {}
+    for packet_id, entry in entries.items():
+        found[packet_id] = await describe_unacknowledged(session, entry)
+        if len(found) % _PER_TURN == 0:
+            await session.core.sleep(0)
+    return found
 
 
 async def content_of(session: Session, entry: Entry) -> tuple[bytes, bytes] | None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from highway.broker import Broker
 from highway.broker.operations import administration
-from highway.broker.sessions.stuck import MAX_LISTED, remedies
+from highway.broker.sessions.stuck import MAX_LISTED
 from highway.log_lines import counted, printable
 
 from .finding import MAX_NAMED, Finding, short_name
@@ -40,12 +40,13 @@ def stuck(broker: Broker) -> Iterator[Finding]:
 
 def _failing_at_each_connection(broker: Broker) -> Iterator[Finding]:
     listed = broker.sessions.stuck.current()
-    for session, message in islice(listed.items(), MAX_NAMED):
+    for session, found in islice(listed.items(), MAX_NAMED):
+        largest = "" if found.largest is None else f"Its largest unacknowledged message is {found.largest}. "
         text = (
             f"Client {short_name(session.client_id)} is stuck: {session.inflight.failed_connections} connections in a "
-            f"row ended without acknowledging {message}. {remedies(session.client_id)}"
+            f"row ended without acknowledging {found.oldest}. {largest}{found.remedies(session)}"
         )
-        yield Finding(Kind.STUCK_CLIENT, printable(text), log=message.log)
+        yield Finding(Kind.STUCK_CLIENT, printable(text), log=found.oldest.log)
     if len(listed) > MAX_NAMED:
         more = f"{'at least ' if len(listed) == MAX_LISTED else ''}{len(listed) - MAX_NAMED}"
         yield Finding(Kind.STUCK_CLIENT, f"Further stuck clients: {more}; see UNACKED in: highway sessions list")

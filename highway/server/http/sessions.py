@@ -8,7 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from highway.broker.operations import administration
-from highway.broker.operations.waiting import NothingToSkipError, skip_oldest, waiting_detail
+from highway.broker.operations.waiting import Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.waiting_message import WaitingMessage
 from highway.callbacks import result_of, time_at
@@ -73,11 +73,20 @@ async def reset_session(api: Api, request: web.Request) -> web.Response:
     return web.json_response({"client": client, "positions": positions})
 
 
-@operation("post", "/api/v1/sessions/{client}/skip", json_of("SkippedMessage"))
+@operation(
+    "post",
+    "/api/v1/sessions/{client}/skip",
+    json_of("SkippedMessage"),
+    query("offset", "Skip the unacknowledged message with this offset", COUNT),
+    query("log", "The log of that offset, if the session reads several"),
+    query("topic", "Skip the largest unacknowledged message on this topic, such as a retained one"),
+)
 async def skip_message(api: Api, request: web.Request) -> web.Response:
-    """Disconnect a client, and drop its oldest unacknowledged message for this session only."""
+    """Disconnect a client, and drop one unacknowledged message for this session only; by default the oldest."""
     client = request.match_info["client"]
-    skip = partial(api.broker.core.lookups.run, "operator", partial(skip_oldest, api.broker, client))
+    offset = parse_number(request.query["offset"], "offset") if "offset" in request.query else None
+    choice = Choice(request.query.get("topic"), request.query.get("log"), offset)
+    skip = partial(api.broker.core.lookups.run, "operator", partial(skip_unacknowledged, api.broker, client, choice))
     try:
         message: WaitingMessage = await result_of(skip)
     except NothingToSkipError as error:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from logging.handlers import BufferingHandler
 
-from highway.broker.operations.waiting import skip_oldest
+from highway.broker.operations.waiting import skip_unacknowledged
 from highway.broker.settings import TopicEntry
 from tests.broker.model import fleet
 from tests.broker.model.access import Access
@@ -312,7 +312,7 @@ class Simulation:
         packet_id, (cursor, _, _) = next(inflight.unacknowledged(), (0, (None, None, None)))
         if cursor is None or cursor.reader.source.startswith(b"$share/") or inflight.stuck_id not in (0, packet_id):
             return
-        broker.core.lookups.run("operator", partial(skip_oldest, broker, name), results.append)
+        broker.core.lookups.run("operator", partial(skip_unacknowledged, broker, name), results.append)
         self.harness.run_until(lambda: results)
         self.ledger.skipped(self.ledger.subscribers[name], packet_id, *results)
 
