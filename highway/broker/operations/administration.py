@@ -171,6 +171,7 @@ def _position(cursor: Cursor, lag: Lag) -> dict[str, Any]:
         "replays": isinstance(cursor.reader, SessionReader) and bool(cursor.reader.source),
         "state": _state(cursor),
         "log_start_offset": cursor.feed.log.log_start_offset,
+        "lag_is_counted": not lag.unlisted,  # otherwise the lag is all that the log has stored since, on any topic
         **_progress(cursor, lag),
     }
 

@@ -28,13 +28,13 @@ class Health:
         self.disk = Disk(reloader.broker.core)
         self._reloader = reloader
         self._broker = reloader.broker
-        self._backlogs = subscribers.Backlogs(reloader.broker)
+        self.backlogs = subscribers.Backlogs(reloader.broker)
         self._roster: Roster | None = None
         self._timer: Regular | None = None
         # These sources pass all clients or sensors. Each yields one kind, and runs only when that kind is asked for.
         self._scans: dict[Kind, Callable[[], Iterator[Finding]]] = {
             Kind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
-            Kind.SUBSCRIBER_BEHIND: self._backlogs.findings,
+            Kind.SUBSCRIBER_BEHIND: self.backlogs.findings,
             Kind.OPEN_ALARM: lambda: sensors.open_alarms(monitor),
             Kind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor),
             Kind.UNCHECKED: lambda: sensors.unchecked(monitor, sparkplug.logs_awaiting_rebirth(reloader)),
@@ -59,13 +59,13 @@ class Health:
             self._timer.cancel()
 
     def _measure(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._backlogs.sample()
+        self.backlogs.sample()
         feeds = list(self._broker.logs.feeds.values())
         self._broker.core.tasks.watch(_MEASURING, loop.run_in_executor(None, self.disk.measure, feeds))
 
     def findings(self, readers: list[dict[str, Any]] | None = None) -> list[Finding]:
         """Return all that is wrong now, errors first. `readers` saves a pass over the sessions: see `Backlogs`."""
-        scans = self._scans | {Kind.SUBSCRIBER_BEHIND: lambda: self._backlogs.findings(readers)}
+        scans = self._scans | {Kind.SUBSCRIBER_BEHIND: lambda: self.backlogs.findings(readers)}
         found = chain(self._quick_findings(), *(scan() for scan in scans.values()))
         return sorted(found, key=lambda finding: finding.kind.row.level != "error")
 

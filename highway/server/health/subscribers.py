@@ -1,7 +1,10 @@
 """Findings about subscribers that have missed messages, are stuck, or stay far behind."""
 
+import asyncio
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -68,22 +71,33 @@ def _acknowledging_nothing(broker: Broker) -> Iterator[Finding]:
 
 
 class Backlogs:
-    """Finds the subscribers that are far behind, and haven't read the messages of a minute ago."""
+    """Finds the subscribers that are far behind, and haven't read the messages of a minute ago.
+
+    After a restart, the broker knows only how far a log has grown, and not how much of that is for a subscriber. So a
+    large lag first starts a pass over the log, which counts for all its subscribers.
+    """
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._ends: deque[dict[str, int]] = deque(maxlen=_SAMPLES)  # by log
+        self._counting: dict[str, asyncio.Event] = {}  # by log; set at the end of its pass
 
     def sample(self) -> None:
         """Note where the logs end. Call it every ten seconds."""
         feeds = self._broker.logs.feeds
         self._ends.append({name: feed.visible_end for name, feed in feeds.items()})
 
+    async def count(self, max_wait_s: float) -> None:
+        """Wait until the large lags are counted, so that `findings` is complete. A longer pass goes on afterwards."""
+        self._far_behind(None)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max_wait_s):
+                for ended in list(self._counting.values()):
+                    await ended.wait()
+
     def findings(self, readers: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
         """`readers` is the result of `administration.positions`, if the caller has it already."""
-        if readers is None:
-            readers = administration.positions(self._broker, _MAX_POSITIONS)
-        positions = list(filter(self._is_far_behind, readers))
+        positions = self._far_behind(readers)
         for position in positions[:MAX_NAMED]:
             away = ", and not connected" if position["state"] == "OFFLINE" else ""
             lag = f"{'up to ' if position['lag_is_upper_bound'] else ''}{position['lag']:,}"
@@ -91,6 +105,19 @@ class Backlogs:
             yield Finding(Kind.SUBSCRIBER_BEHIND, text + away, log=position["log"])
         if len(positions) > MAX_NAMED:
             yield Finding(Kind.SUBSCRIBER_BEHIND, "More subscribers are far behind")
+
+    def _far_behind(self, readers: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+        """Return the positions whose counted lag is large, and begin to count the lags that may be."""
+        if readers is None:
+            readers = administration.positions(self._broker, _MAX_POSITIONS)
+        positions = list(filter(self._is_far_behind, readers))
+        for log in {one["log"] for one in positions if not one["lag_is_counted"]} - self._counting.keys():
+            self._counting[log] = asyncio.Event()
+            self._broker.router.refills.refill(self._broker.logs.feeds[log], partial(self._counted, log))
+        return [one for one in positions if one["lag_is_counted"]]
+
+    def _counted(self, log: str) -> None:
+        self._counting.pop(log).set()
 
     def _is_far_behind(self, position: dict[str, Any]) -> bool:
         if position["replays"] and position["state"] == "CATCHUP":

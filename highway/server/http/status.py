@@ -22,6 +22,7 @@ from highway.callbacks import result_of
 
 from .api import Api, log_filter_in
 from .authorisation import AUTHORISED
+from .lags import MAX_WAIT_S
 from .openapi import FROM, PLAIN_TEXT, document, json_of, list_of, operation, query
 from .problems import Problem
 from .sampler import describe_log
@@ -58,6 +59,7 @@ async def readyz(api: Api, request: web.Request) -> web.Response:
 @operation("get", "/api/v1/status", json_of("Status"))
 async def status(api: Api, _: web.Request) -> web.Response:
     """Describe the broker as a whole."""
+    await api.sampler.health.backlogs.count(MAX_WAIT_S)
     found = {
         "configuration": _configuration(api),
         "speedups": {"in_use": speedups.IN_USE, "reason": speedups.REASON or None},

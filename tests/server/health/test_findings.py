@@ -149,6 +149,19 @@ def test_a_client_that_acknowledges_nothing_is_reported(harness: BrokerHarness) 
     stuck.drop()
 
 
+def test_after_a_restart_a_backlog_is_reported_only_once_it_is_counted(harness: BrokerHarness) -> None:
+    for name, topic_filter in {**{f"valve-{n}": f"a/valve-{n}" for n in range(50)}, "archive": "a/#"}.items():
+        harness.connect(name, clean=False).send(packets.subscribe(1, (topic_filter, 1))).drop()
+    publisher = harness.connect("publisher").send(packets.publish("a/valve-0", b"open"))
+    for _ in range(FAR_BEHIND // 100):
+        publisher.send(packets.publish("a/b", b"x") * 100)
+    harness.restart()
+    health = health_of(harness.broker, server())
+    assert health.as_json() == []
+    harness.settle()
+    assert [item["text"].split()[1] for item in health.as_json()] == ["archive"]
+
+
 def test_a_subscriber_that_stays_far_behind_is_reported(harness: BrokerHarness) -> None:
     health = health_of(harness.broker, server())
     health.start(Inline(harness))
