@@ -6,8 +6,8 @@ begins with line 1, so the producer names the file, too: by its name and its con
 """
 
 import sys
-import threading
 import time
+from concurrent.futures import Future, wait
 from hashlib import sha256
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 TOPIC, GATEWAY = "highway/A1/telemetry", "gateway-7"
+HEADER_BYTES = 150  # of a packet, with its topic and properties
 
 host, port = [*sys.argv[2:], *["127.0.0.1", "1883"][len(sys.argv) - 2 :]]
 path = Path(sys.argv[1])
@@ -38,13 +39,16 @@ def send_everything():
         mqtt.CallbackAPIVersion.VERSION2, client_id=GATEWAY, protocol=mqtt.MQTTv5, reconnect_on_failure=False
     )
     client.max_inflight_messages_set(500)
-    connected = threading.Event()
-    client.on_connect = lambda *_: connected.set()
+    granted = Future()  # the properties of the CONNACK
+    client.on_connect = lambda _client, _userdata, _flags, _code, properties: granted.set_result(properties)
     client.connect(host, int(port))
     client.loop_start()
     try:
-        if not connected.wait(10):
+        if not wait([granted], 10).done:
             raise ConnectionError("no answer to CONNECT")
+        limit = getattr(granted.result(), "MaximumPacketSize", 2**28) - HEADER_BYTES
+        if too_long := [number for number, line in enumerate(lines, 1) if len(line) > limit]:
+            sys.exit(f"line {too_long[0]} has more than {limit} bytes: shorten it, or raise limits.max_packet")
         sent = [client.publish(TOPIC, line, qos=1, properties=numbered(n)) for n, line in enumerate(lines, 1)]
         for message in sent:
             while not message.is_published():

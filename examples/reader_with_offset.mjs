@@ -2,7 +2,9 @@
 //
 // The subscription `$log/<start>/+/<filter>` starts at an offset, and messages arrive on `$log/<start>/<offset>/<topic>`.
 // Each line of the file begins with the offset of its message. So the last complete line tells where to continue.
+// Backslashes, line breaks and unprintable bytes are escaped, so that each message takes one line.
 
+import { isUtf8 } from "node:buffer";
 import fs from "node:fs";
 import mqtt from "mqtt";
 
@@ -11,10 +13,21 @@ const [path, host = "127.0.0.1", port = "1883", count = "0"] = process.argv.slic
 let left = Number(count) || Infinity;
 
 const file = fs.openSync(path, "a+");
-const whole = fs.readFileSync(path).toString("latin1").replace(/[^\n]*$/, ""); // a crash may have left an incomplete line
+const content = fs.readFileSync(path);
+const whole = content.subarray(0, content.lastIndexOf("\n") + 1); // a crash may have left an incomplete line
 fs.ftruncateSync(file, whole.length);
-const last = /(\d+) [^\n]*\n$/.exec(whole);
-let start = last ? BigInt(last[1]) + 1n : "earliest";
+// The topic tells the start of a message from the further lines of a payload, in a file that was written without escapes.
+const topicStart = FILTER.split(/\/?[+#]/)[0];
+const last = whole.toString().split("\n").findLast((line) => /^\d+ (.*)/.exec(line)?.[1].startsWith(topicStart));
+let start = last ? BigInt(last.split(" ", 1)[0]) + 1n : "earliest";
+
+const ESCAPES = { "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+const hex = (char, digits) => char.charCodeAt(0).toString(16).padStart(digits, "0");
+
+function escaped(data) {
+  if (isUtf8(data)) return data.toString().replace(/[\\\p{Cc}\u2028\u2029]/gu, (char) => ESCAPES[char] ?? `\\u${hex(char, 4)}`);
+  return data.toString("latin1").replace(/\\|[^ -~]/g, (char) => ESCAPES[char] ?? `\\x${hex(char, 2)}`);
+}
 
 const client = mqtt.connect({ host, port: Number(port), protocolVersion: 4, resubscribe: false });
 
@@ -34,7 +47,7 @@ client.on("message", (name, payload) => {
     return;
   }
   if (left === 0 || (start !== "earliest" && BigInt(offset) < start)) return; // sent twice
-  fs.writeSync(file, Buffer.concat([Buffer.from(`${offset} ${topic.join("/")} `), payload, Buffer.from("\n")]));
+  fs.writeSync(file, `${offset} ${escaped(Buffer.from(topic.join("/")))} ${escaped(payload)}\n`);
   start = BigInt(offset) + 1n; // the next connection starts there
   left -= 1;
   if (left === 0) {

@@ -2,9 +2,12 @@
 
 The subscription `$log/<start>/+/<filter>` starts at an offset, and messages arrive on `$log/<start>/<offset>/<topic>`.
 Each line of the file begins with the offset of its message. So the last complete line tells where to continue.
+Backslashes, line breaks and unprintable bytes are escaped, so that each message takes one line.
 """
 
+import json
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -19,8 +22,16 @@ left = int(count)  # 0: for ever
 path.touch()
 whole = path.read_bytes().rpartition(b"\n")[0]  # a crash may have left an incomplete line after it
 os.truncate(path, len(whole) + 1 if whole else 0)
-start = str(int(whole.rpartition(b"\n")[2].split(b" ", 1)[0]) + 1) if whole else "earliest"
+# The topic tells the start of a message from the further lines of a payload, in a file that was written without escapes.
+topic_start = re.split(rb"/?[+#]", FILTER.encode())[0]
+offsets = re.findall(rb"^(\d+) " + re.escape(topic_start), whole, re.MULTILINE)
+start = str(int(offsets[-1]) + 1) if offsets else "earliest"
 file = path.open("ab")
+
+
+def escaped(data):
+    text = data.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
 def on_connect(client, userdata, flags, reason_code, properties):
@@ -40,7 +51,7 @@ def on_message(client, userdata, message):
     _, _, offset, topic = message.topic.split("/", 3)
     if start != "earliest" and int(offset) < int(start):
         return  # sent twice
-    file.write(b"%b %b %b\n" % (offset.encode(), topic.encode(), message.payload))
+    file.write(f"{offset} {escaped(topic.encode())} {escaped(message.payload)}\n".encode())
     file.flush()
     start = str(int(offset) + 1)  # the next connection starts there
     left -= 1

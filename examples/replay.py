@@ -24,7 +24,7 @@ async def replay(topic_filter, start="earliest", host="127.0.0.1", port=1883):
                 async for message in client.messages:
                     told = dict(message.properties.UserProperty)
                     if "gap" in told:  # deleted or lost; `gap-reason` says which
-                        print("no messages at offsets", told["gap"], told["gap-reason"], file=sys.stderr)
+                        print("no messages at offsets", told["gap"], told.get("gap-reason"), file=sys.stderr)
                     start = int(told["offset"]) + 1
                     yield start - 1, message
         except aiomqtt.MqttError as error:
@@ -32,9 +32,14 @@ async def replay(topic_filter, start="earliest", host="127.0.0.1", port=1883):
             await asyncio.sleep(1)
 
 
+def printable(data):
+    """Return any bytes as one line, with escapes for line breaks, control characters and what isn't UTF-8."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in data.decode(errors="backslashreplace"))
+
+
 async def main(host="127.0.0.1", port="1883"):
     async for offset, message in replay("highway/+/telemetry", host=host, port=int(port)):
-        print(offset, message.topic, message.payload.decode(), flush=True)
+        print(offset, printable(message.topic.value.encode()), printable(message.payload), flush=True)
 
 
 if __name__ == "__main__":

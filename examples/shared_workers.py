@@ -14,6 +14,11 @@ host, port, count = [*sys.argv[2:], *["127.0.0.1", "1883", "0"][len(sys.argv) - 
 left = int(count)  # 0: for ever
 
 
+def printable(data):
+    """Return any bytes as one line, with escapes for line breaks, control characters and what isn't UTF-8."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in data.decode(errors="backslashreplace"))
+
+
 def on_connect(client, userdata, flags, reason_code, properties):
     client.subscribe("$share/workers/jobs/#", qos=1)
 
@@ -21,7 +26,7 @@ def on_connect(client, userdata, flags, reason_code, properties):
 def on_message(client, userdata, message):
     global left
     time.sleep(0.005)  # the work
-    print(name, message.payload.decode(), flush=True)
+    print(name, printable(message.payload), flush=True)
     client.ack(message.mid, message.qos)
     left -= 1
     if not left:

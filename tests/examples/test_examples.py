@@ -138,6 +138,57 @@ def test_a_reader_continues_at_the_end_of_its_file(
     assert offsets == sorted(set(offsets))
 
 
+# Payloads, and how a reader writes them.
+AWKWARD = {
+    b'{"lane": "north"}\n': r'{"lane": "north"}\n',
+    b"first\r\n999 highway/A1/telemetry second": r"first\r\n999 highway/A1/telemetry second",
+    b"\xff\xfe": r"\xff\xfe",
+    b"": "",
+    "21 °C \\n \x1b[2J\u2028".encode(): r"21 °C \\n \u001b[2J\u2028",
+}
+
+
+def test_a_reader_continues_after_any_payload(reader, start, broker, tmp_path):
+    path = tmp_path / "copy"
+    for payload in AWKWARD:
+        publish_all(broker.port, TOPIC, [payload])
+        start(reader, path, after=(1,)).finish()
+    assert path.read_text("utf-8").splitlines() == [f"{n} {TOPIC} {text}" for n, text in enumerate(AWKWARD.values())]
+
+
+def test_a_reader_continues_a_file_whose_payloads_are_not_escaped(reader, start, broker, tmp_path):
+    path, payload = tmp_path / "copy", b"speeds\n82 km/h\n\xff\n"
+    path.write_bytes(before := b"0 %b %b\n" % (TOPIC.encode(), payload))
+    publish_all(broker.port, TOPIC, [payload, b"next"])
+    start(reader, path, after=(1,)).finish()
+    assert path.read_bytes() == before + b"1 %b next\n" % TOPIC.encode()
+
+
+@pytest.mark.parametrize(("words", "topic"), [(["replay.py"], TOPIC), (["shared_workers.py", "one"], "jobs/all")])
+def test_any_payload_is_printed_as_one_line(start, broker, words, topic):
+    example = start(*words)
+    wait_until(lambda: subscriptions(broker) == 1, what="the subscription")
+    publish_all(broker.port, topic, [*AWKWARD, b"last"])
+    wait_until(lambda: any(line.endswith(" last") for line in example.lines()), what="the last line")
+    assert [line.isprintable() for line in example.lines()] == [True] * (len(AWKWARD) + 1)
+
+
+def test_the_gateway_names_a_line_that_the_broker_would_never_take(start, tmp_path):
+    (tmp_path / "lines").write_bytes(b"short\n" + b"x" * 20_000_000)
+    gateway = start("gateway.py", tmp_path / "lines")
+    assert gateway.process.wait(PATIENCE_S) == 1
+    assert gateway.errors().startswith("line 2 has more than")
+
+
+def test_the_csv_has_only_finite_numbers_and_no_formula(broker):
+    numbers = [b'{"a": %b}' % text for text in (b"NaN", b"Infinity", b"1e308", b"1e308", b"9" * 400)]
+    publish_all(broker.port, TOPIC, [*AWKWARD, *numbers, b"[" * 100_000, rb'{"=1+1": 1, "\ud800\n": 2}'])
+    url = next(line.split()[-1] for line in broker.lines("HTTP on"))
+    words = [sys.executable, str(EXAMPLES / "readings_to_csv.py"), url]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=True)
+    assert [row["field"] for row in csv.DictReader(io.StringIO(done.stdout))] == ["'=1+1", r"\ud800\n"]
+
+
 def test_an_asyncio_replay_yields_each_message_once_after_the_broker_was_killed(
     start: Callable[..., Example], broker: BrokerProcess
 ) -> None:
