@@ -59,11 +59,11 @@ class Inflight:
         "_messages",
         "_slots",
         "_unanswered",
+        "client_limit",
         "failed_connections",
         "full_since_ms",
         "limit",
         "next_id",
-        "receive_maximum",
         "resend",
         "stored",
         "unsynced_writes",
@@ -82,7 +82,7 @@ class Inflight:
         self.withheld: dict[int, None] = NO_ITEMS
         self.full_since_ms: int | None = None  # commit time; None while the window has room
         self.limit = 0  # the lower one of the client's Receive Maximum and `max_inflight`
-        self.receive_maximum = 0  # that the client has sent with its last CONNECT; 0 if it has sent none
+        self.client_limit = 0  # the Receive Maximum of the last CONNECT; 0 if it had none
         # The oldest sent message at the end of the last connection (see `_identity`), and of how many in a row.
         self._unanswered = 0, 0
         self.failed_connections = 0
@@ -119,7 +119,7 @@ class Inflight:
         return 2 * (self._copy_bytes + withheld + _size(further) - USUAL_BYTES)
 
     def set_limit(self, max_inflight: int, receive_maximum: int = 0) -> None:
-        self.receive_maximum = receive_maximum
+        self.client_limit = receive_maximum
         self.limit = min(max_inflight, receive_maximum) if receive_maximum else max_inflight
 
     def write_begun(self) -> None:
@@ -136,7 +136,7 @@ class Inflight:
         self.full_since_ms = self._core.time.now_ms()
         if self.quota > 0:
             self._core.counters.limited["share_ahead"] += 1
-        elif not 0 < self.receive_maximum < self._core.settings.max_inflight:
+        elif not 0 < self.client_limit < self._core.settings.max_inflight:
             self._core.counters.limited["max_inflight"] += 1
 
     def __len__(self) -> int:
@@ -414,11 +414,11 @@ class Inflight:
 
     def failures_to_store(self) -> list[int]:
         """Return what the diagnosis of a stuck client needs after a restart, or at the next node of a cluster."""
-        return [self.failed_connections, *self._unanswered, self.receive_maximum]
+        return [self.failed_connections, *self._unanswered, self.client_limit]
 
     def load_failures(self, count: int, packet_id: int, entry: int, receive_maximum: int = 0) -> None:
         if self._entries:
-            self.receive_maximum = receive_maximum
+            self.client_limit = receive_maximum
             self.failed_connections, self._unanswered = count, (packet_id, entry)
 
     def puts(self, *, with_logged: bool = True) -> Puts:

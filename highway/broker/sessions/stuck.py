@@ -28,7 +28,7 @@ class Diagnosis(NamedTuple):
     def remedies(self, session: Session) -> str:
         """Return the sentences that tell an operator how to free the client."""
         window = "max_inflight of its listener"
-        if receive_maximum := session.inflight.receive_maximum:
+        if receive_maximum := session.inflight.client_limit:
             window = f"the Receive Maximum that it sends ({receive_maximum:,})"
         text = "" if receive_maximum == 1 else f"If the client gets too many messages at once, lower {window}. "
         which, command = "this", ["highway", "sessions", "skip", session.client_id]

@@ -198,6 +198,8 @@ def test_a_replay_under_way_is_not_far_behind(harness: BrokerHarness) -> None:
     peer.send(packets.subscribe(1, ("$replay/earliest/a/#", 0)))
     assert health.as_json() == []
     peer.drop()
+    assert health.as_json() == [], "its lag is not counted yet"
+    harness.settle()
     (item,) = health.as_json()
     assert item["kind"] == "behind"
     health.close()
