@@ -264,8 +264,9 @@ def test_the_first_hour_leads_to_a_site_with_alarms_a_gateway_and_a_backup(tmp_p
             while page.waiting:
                 page.run("mosquitto_")
             for example in page.files:
-                server.write("example.yaml", example)
-                server.run("sudo highway config check example.yaml")
+                server.run("sudo mkdir -p example")  # away from conf.d, whose entries an example may replace
+                server.write("example/highway.yaml", example)
+                server.run("sudo highway config check example/highway.yaml")
         connect_a_gateway(guide("gateways"), gateway)
         choose_what_to_forward(guide("bridges"), gateway)
         forward_alarms(guide("bridges"), gateway, mail)
