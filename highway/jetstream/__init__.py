@@ -1,3 +1,3 @@
-"""The storage engine on NATS JetStream; see README.md."""
+"""The storage engine on NATS JetStream. README.md explains the design and the terms; start reading at `engine.py`."""
 
 from highway.jetstream.engine import JetStream

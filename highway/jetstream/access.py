@@ -15,15 +15,15 @@ from highway.tls import client_context
 
 _MAX_FILE_BYTES = 1 << 20
 _JWT = re.compile(rb"BEGIN NATS USER JWT-+\s+([\w.=-]+)")
-# Base32 of 2 bytes that say "seed of a user", the 32 bytes of an Ed25519 key, and a checksum of 2 bytes.
+# A seed is the Base32 encoding of a 2-byte type prefix, a 32-byte Ed25519 key, and a 2-byte checksum.
 _SEED = re.compile(rb"BEGIN USER NKEY SEED-+\s+(SU[A-Z2-7]{56})\b")
 
 
 def takes_anyone(server: Mapping[str, Any], *, took_no_login: bool = False) -> bool:
-    """Return whether a server accepts clients without a login or a certificate, by its INFO or its page `varz`.
+    """Return whether a server accepts unauthenticated clients, judging by its INFO message or its `/varz` page.
 
-    A server whose only users are in the system account says `auth_required`, and accepts such clients all the same.
-    `took_no_login` says that it has just done so.
+    A server whose only users are in the system account reports `auth_required`, but still accepts anonymous clients.
+    Pass `took_no_login` if the server has just accepted a connection without credentials.
     """
     needs_certificate = server.get("tls_required") and server.get("tls_verify")
     needs_login = server.get("auth_required") and not took_no_login
@@ -31,7 +31,7 @@ def takes_anyone(server: Mapping[str, Any], *, took_no_login: bool = False) -> b
 
 
 class Access(NamedTuple):
-    """The files with which a node and the servers identify each other. They are read again for each connection."""
+    """The paths of the TLS and credentials files. The files are read again for each connection."""
 
     cafile: str | None = None
     certfile: str | None = None
@@ -43,7 +43,7 @@ class Access(NamedTuple):
         return cls(settings.cafile, settings.certfile, settings.keyfile, settings.credentials)
 
     def tls_context(self) -> ssl.SSLContext | None:
-        """Return the context for these files, or None if there are none. Raises StorageError if one is unusable."""
+        """Return a TLS context, or None if no TLS file is configured. Raises StorageError if a file is unusable."""
         if self.cafile is None and self.certfile is None:
             return None
         try:

@@ -1,6 +1,7 @@
-"""A key-value bucket of JetStream, which `nats kv` can show.
+"""A JetStream key-value bucket, compatible with the `nats kv` command.
 
-The class of nats-py is tied to one connection, and may read from a stale replica. This one always asks the leader.
+The bucket class of nats-py is tied to one connection, and may read from a stale replica. `Bucket` survives reconnects,
+and its `get` always asks the stream leader.
 """
 
 from hashlib import blake2b
@@ -11,12 +12,12 @@ from .link import Link
 
 
 def hashed(name: bytes) -> str:
-    """Return a key for a name of any length and with any characters."""
+    """Hash an arbitrary name into a valid bucket key."""
     return blake2b(name, digest_size=16).hexdigest()
 
 
 class Bucket:
-    """Keys whose revision is the sequence of their last value. All methods raise StorageError."""
+    """One bucket. A key's revision is the stream sequence number of its latest value. All methods raise StorageError."""
 
     def __init__(self, link: Link, name: str) -> None:
         self._link = link
@@ -24,9 +25,9 @@ class Bucket:
         self._prefix = f"$KV.{name}."
 
     async def create(self, replicas: int, ttl_s: float = 0, republish: str = "") -> None:
-        """Create the bucket if it is missing. The servers delete a key that wasn't set for `ttl_s`, unless that is 0.
+        """Create the bucket if it is missing. Keys expire `ttl_s` after their last update; 0 means never.
 
-        With `republish`, they send each change to that subject, and single values can expire.
+        If `republish` is set, the servers publish each change on that subject, and allow a TTL per value.
         """
         config = {
             "name": self._stream,
@@ -47,7 +48,10 @@ class Bucket:
         return await self._link.read_leader(self._stream, last_by_subj=self._prefix + key)
 
     async def put(self, key: str, value: bytes, revision: int | None = None, ttl_s: int = 0) -> int:
-        """Set a key, and return its revision. Raises ConflictError if it has another `revision`; a missing key has 0."""
+        """Set a key, and return its new revision.
+
+        Raises ConflictError if `revision` is given and isn't the key's current revision. A missing key has revision 0.
+        """
         return await self._link.store(self._prefix + key, value, after_on_subject=revision, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> None:
@@ -61,7 +65,10 @@ class Bucket:
         return int((await self._link.describe(self._stream))["state"]["last_seq"])
 
     async def ends_at(self, revision: int) -> bool:
-        """Return whether a revision is the last one. This writes, because a former leader may still answer reads."""
+        """Return whether `revision` is the bucket's latest.
+
+        The check is a conditional write, because a former leader could answer a read with stale data.
+        """
         try:
             await self._link.store(self._prefix + "end", b"", after=revision)
         except ConflictError:
@@ -69,5 +76,5 @@ class Bucket:
         return True
 
     async def changes_after(self, revision: int) -> list[Stored]:
-        """Return some of the next values, from any replica."""
+        """Return a batch of the values stored after `revision`, read from any replica."""
         return await self._link.read(self._stream, seq=revision + 1, next_by_subj=">")

@@ -1,6 +1,6 @@
 """Requests from one node to another: compressed JSON on the subject `hw.node.<node>`.
 
-An answer that is larger than a message of the servers waits at its node, and is fetched in parts.
+If a reply exceeds the NATS message size limit, the replying node keeps it, and the caller fetches it in parts.
 """
 
 import asyncio
@@ -22,20 +22,20 @@ from .versions import FORMAT, other_version
 PING_S = 1.0
 _SUBJECT = "hw.node."
 _PING = "format"
-_PART = b"part "  # a request with this and a name gets a part of an answer
+_PART = b"part "  # prefix of a request for one part of a large reply; the part's name follows
 _PARTS_S = 30.0
 
 
 class Calls:
-    """The requests of this node, and its answers."""
+    """Sends requests to other nodes, and answers theirs. To answer, add a function to `handlers`, and call `listen`."""
 
     def __init__(self, link: Link, start: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-        """`start` runs a task."""
+        """`start` must run a coroutine as a background task."""
         self.handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}  # by the name of the request
         self._link = link
         self._start = start
         self._compressor, self._decompressor = ZstdCompressor(1), ZstdDecompressor()
-        self._parts: dict[bytes, bytes] = {}  # by name
+        self._parts: dict[bytes, bytes] = {}  # the parts of large replies that haven't been fetched yet, by name
 
     def _encode(self, content: object) -> bytes:
         return self._compressor.compress(json.dumps(content).encode())
@@ -54,15 +54,15 @@ class Calls:
     async def _answer(self, message: Msg) -> None:
         if message.data.startswith(_PART):
             answer = self._parts.pop(message.data.removeprefix(_PART), b"")
-        else:  # an empty request is the ping of 0.2.0, and an empty answer keeps that release from starting
+        else:  # release 0.2.0 pings with an empty request; an empty reply stops such a node from joining
             answer = self._encode(await self._handle(message.data)) if message.data else b""
         if len(answer) > self._link.max_message_bytes:
             answer = self._encode({"parts": self._keep_in_parts(answer)})
-        with suppress(StorageError):  # the other node notices that it gets no answer
+        with suppress(StorageError):  # the caller will time out
             await self._link.publish(message.reply, answer)
 
     def _keep_in_parts(self, answer: bytes) -> list[str]:
-        """Keep an answer for some time; return the names of its parts."""
+        """Split a large reply into parts, keep them for `_PARTS_S`, and return their names."""
         names, size = [], self._link.max_message_bytes
         for start in range(0, len(answer), size):
             name = secrets.token_hex(8)
@@ -83,7 +83,7 @@ class Calls:
             return {"error": str(error)}
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
-        """Return the result of a handler at another node. Raises StorageError if that fails or takes longer."""
+        """Call a handler at another node, and return its result. Raises StorageError on failure or after `seconds`."""
         data = await self._ask(node, self._encode([name, argument]), seconds)
         answer = self._decode(data) if data else {"error": "it has an earlier version"}
         if "parts" in answer:
@@ -100,7 +100,10 @@ class Calls:
             raise type(error)(f"node {node} doesn't answer") from error
 
     async def may_be_online(self, node: str) -> bool:
-        """Return False if a node isn't connected to the servers. Raises StorageError if it has another format."""
+        """Ping a node, and return False only if it is certainly disconnected from NATS.
+
+        Raises StorageError if the node runs a release with a different format.
+        """
         try:
             answer = await self._link.ask(_SUBJECT + node, self._encode([_PING, None]), PING_S)
         except NoResponderError:

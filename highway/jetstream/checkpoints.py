@@ -1,7 +1,8 @@
-"""Checkpoints: every few seconds a node copies the state, so that a start needn't read the whole streams.
+"""Checkpoint the state every few seconds, so that a starting node needn't replay whole streams.
 
-The state that all nodes share is copied by the first node that tries (`state_copy.py`). The keys of clients are copied by the
-node that has them (`client_copy.py`). Afterwards, the changes that the copies have can be deleted.
+Any node may checkpoint the shared state; the first to try wins (`state_copy.py`). Each node checkpoints the keys of its
+own clients (`client_copy.py`). Changes that the checkpoints cover can then be deleted from the streams. In names, a
+checkpoint is called a *copy*.
 """
 
 import asyncio
@@ -18,30 +19,30 @@ from .node import Node
 from .state_copy import StateCopy
 from .streams import STATE, Streams
 
-_FOLLOWED_S = 3600  # a node that was cut off from the servers for a shorter time misses no change of the state
+_FOLLOWED_S = 3600  # checkpointed state changes are kept this long, so that a disconnected node can catch up
 
 
 class Checkpoints:
-    """The copies that one node makes."""
+    """Writes one node's checkpoints, and deletes the changes that they cover. The engine calls `make` periodically."""
 
     def __init__(self, node: Node, streams: Streams, ask_each: Callable[[str, object], Awaitable[list[Any]]]) -> None:
-        """`ask_each` returns the results of a handler at all nodes."""
+        """`ask_each` must call a handler at every node, and return the results."""
         self.shared = StateCopy(node.link, node.meta, node.replicas)
         self.clients = ClientCopy(node, streams)
         self._node = node
         self._streams = streams
         self._ask_each = ask_each
         self._copying = asyncio.Lock()
-        # (monotonic time, message of the state stream) up to which the keys were copied
+        # For each checkpoint: its monotonic time, and the last sequence number of `HW_state` that it covers.
         self._copied: deque[tuple[float, int]] = deque()
 
     async def make(self) -> None:
-        """Copy the shared state, and then delete the changes of retained messages that the copy has."""
+        """Checkpoint the shared state, and then delete the retained-message changes and tombstones that it covers."""
         copied = []
         for log in list(self._streams.logs.values()):
             if last := log.retained_changes.last:
                 with suppress(StorageError):
-                    await log.refresh()  # now this node has the originals of all changes up to its last one
+                    await log.refresh()  # catch up, so that the log position covers every change up to `last`
                     copied.append((log, last, log.position.sequence))
         await self.copy_shared()
         for log, last, sequence in copied:
@@ -50,7 +51,7 @@ class Checkpoints:
         await self._forget_deleted()
 
     async def copy_shared(self) -> None:
-        """Copy the changes of the shared state, and delete old changes from the stream of the state."""
+        """Checkpoint the shared state, and purge old changes from `HW_state`."""
         async with self._copying:
             await self.shared.update(self._streams.positions, self._node.settle_all)
         sequence = self.shared.positions.get("", (0,))[0]
@@ -61,21 +62,21 @@ class Checkpoints:
             self._copied.popleft()
 
     async def _forget_deleted(self) -> None:
-        """Forget deleted keys when this node has their earlier values from all streams, or those would return."""
+        """Drop the tombstones of deleted keys, once no older value can still arrive and bring a key back."""
         meta = self._node.meta
         deleted = dict(meta.deleted)
         if len(deleted) <= 1:
             return
-        # An earlier value may still wait at any node, for example for space in its log.
+        # Any node may still have an older value waiting to be stored, for example because its log is full.
         last_number, _ = max(deleted.values())
         for keys in await self._ask_each("unstored", last_number):
             for key in keys:
                 deleted.pop(bytes.fromhex(key), None)
         await self._node.read_streams()
-        async with self._copying:  # a copy that has begun has earlier positions, so it needs the deletions
+        async with self._copying:  # a checkpoint in progress covers older positions, and still needs the tombstones
             meta.forget(deleted)
 
     async def unstored_keys(self, last_number: int) -> list[str]:
-        """Return, in hexadecimal, the shared keys of the appends up to `last_number` that aren't stored yet."""
+        """Return the shared keys, in hexadecimal, that this node's pending appends up to `last_number` will change."""
         appends = (append for stream in self._streams.values() for append in stream.unstored)
         return list({key.hex() for append in appends if append.number <= last_number for key, _ in append.changes})

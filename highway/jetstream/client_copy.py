@@ -1,12 +1,13 @@
-"""The stream `HW_sessions`: each node's copy of the keys of its clients, on a subject of its own.
+"""Checkpoints of each node's sessions and wills, in the stream `HW_sessions`. Each node has its own subject.
 
-A checkpoint is some messages with changed keys, encoded like the puts of an append, and then one with JSON:
+A checkpoint consists of messages with the changed keys, followed by a JSON message with these fields:
 
-    number      the copy has the puts of the node's appends up to this one, and of no later one
-    sequences   its later appends come after these messages of the streams
-    first       the copy begins at this message of `HW_sessions`; earlier ones are replaced
+    number      the last append of the node that the checkpoint includes
+    sequences   for each stream, the sequence number after which the node's later appends are found
+    first       where the latest full checkpoint starts in `HW_sessions`; earlier messages are obsolete
 
-No node follows this stream. `read_clients` reads it for a node that is gone, and adds the appends since its last checkpoint.
+No node follows this stream. When a node leaves the cluster, `read_clients` reads that node's checkpoint, and replays
+its later appends.
 """
 
 import asyncio
@@ -28,12 +29,12 @@ from .streams import STATE, Streams
 
 _STREAM = "HW_sessions"
 _SUBJECT = "hw.sessions."
-_SMALL_KEYS = 20_000  # so many old values are read so fast that they don't matter
+_SMALL_KEYS = 20_000  # up to this many outdated values load quickly, and don't justify a full checkpoint
 _FOREVER = 1 << 63
 
 
 def unfinished_key(client: bytes) -> bytes:
-    """Return the key that a client has while its node stores it in several appends."""
+    """Return the key that marks a client as incomplete while its keys are being stored in several appends."""
     return SESSION + client + b"\0"
 
 
@@ -44,21 +45,21 @@ class _End(NamedTuple):
 
 
 class ClientCopy:
-    """The copy of this node."""
+    """Writes the checkpoints of this node's clients. `update` must succeed once before the node accepts a client."""
 
     def __init__(self, node: Node, streams: Streams) -> None:
         self._node = node
         self._streams = streams
         self._subject = _SUBJECT + node.node
         self._lock = asyncio.Lock()
-        self._last = 0  # the sequence of the last message
-        self._end: _End | None = None  # of the last checkpoint
-        self._added = 0  # the number of keys that were added since the last whole copy
-        self._whole = 0  # the number of keys in that copy
+        self._last = 0  # the sequence number of this node's last message in `HW_sessions`
+        self._end: _End | None = None  # the closing message of the last checkpoint
+        self._added = 0  # the number of keys written since the last full checkpoint
+        self._whole = 0  # the number of keys in the last full checkpoint
 
     @property
     def exists(self) -> bool:
-        """Whether another node would find the clients of this one. Until then, this one must have none."""
+        """Whether a first checkpoint is stored. Without it, no other node could recover this node's clients."""
         return self._end is not None
 
     async def create(self) -> None:
@@ -66,7 +67,7 @@ class ClientCopy:
         await self._node.link.create_stream({**config, "num_replicas": self._node.replicas})
 
     async def update(self) -> None:
-        """Make a checkpoint, or a whole copy if most of the stored values are old. Raises StorageError."""
+        """Checkpoint the changed keys, or all keys if most stored values are outdated. Raises StorageError."""
         async with self._lock:
             clients = self._node.meta.clients
             changed, clients.uncopied = clients.uncopied, set()
@@ -86,7 +87,7 @@ class ClientCopy:
         is_whole = not first or self._added + len(puts) > self._whole + _SMALL_KEYS
         if is_whole:
             puts, first = list(node.meta.clients.starting_with(b"")), self._last + 1
-        await self._streams.wait_for(number)  # a value of an append that is lost must not survive
+        await self._streams.wait_for(number)  # never checkpoint a value whose append could still be lost
         for stream in self._streams.refused():
             if stream.fault is not None and any(append.of_clients for append in stream.unstored):
                 raise stream.fault.with_traceback(None)
@@ -103,21 +104,21 @@ class ClientCopy:
                 await node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": first})
 
     async def _append(self, data: bytes) -> None:
-        """Store a message. The servers refuse it if another node has taken over and deleted the copy."""
+        """Store one checkpoint message. This fails if another node has taken over and deleted the checkpoint."""
         link = self._node.link
         try:
             self._last = await link.store(self._subject, data, after_on_subject=self._last)
-        except ConflictError:  # or an answer was lost
+        except ConflictError:  # another node has taken over, or the reply to an earlier write was lost
             found = await link.read_leader(_STREAM, last_by_subj=self._subject)
-            await self._streams.refresh()  # this finds a fence
+            await self._streams.refresh()  # detects whether this node has been fenced
             self._last, self._whole = (0 if found is None else found.sequence), -_FOREVER
             raise
         except UnavailableError:
-            await self.create()  # it may have been deleted
+            await self.create()  # the stream may have been deleted
             raise
 
     async def first_needed(self) -> int:
-        """Return the first message of the state's stream that may be needed to read the clients of any node."""
+        """Return the first sequence number of `HW_state` that is still needed to recover any node's clients."""
         link, first = self._node.link, _FOREVER
         for node in await nodes_with_copy(link):
             found = await link.read_leader(_STREAM, last_by_subj=_SUBJECT + node)
@@ -127,16 +128,16 @@ class ClientCopy:
 
 
 async def nodes_with_copy(link: Link) -> set[str]:
-    """Return the nodes that have a copy, also those that are gone."""
+    """Return the nodes that have a client checkpoint, including former nodes."""
     try:
         state = (await link.describe(_STREAM, subjects_filter=">"))["state"]
-    except MissingStreamError:  # earlier versions had none
+    except MissingStreamError:  # early releases didn't have this stream
         return set()
     return {subject.removeprefix(_SUBJECT) for subject in state.get("subjects") or ()}
 
 
 async def delete_copy(link: Link, node: str) -> None:
-    """Delete the copy of a node that is gone."""
+    """Delete the client checkpoint of a former node."""
     await link.request(f"STREAM.PURGE.{_STREAM}", {"filter": _SUBJECT + node})
 
 
@@ -146,9 +147,10 @@ async def delete_copy(link: Link, node: str) -> None:
 async def read_clients(
     reader: Node, nodes: Iterable[str], read_streams: Callable[[], Awaitable[Mapping[str, int]]]
 ) -> dict[bytes, dict[bytes, bytes]]:
-    """Return the clients that some nodes had last, with their keys. `read_streams` returns where the streams end.
+    """Recover the clients of `nodes` from their checkpoints and later appends. Return the keys by client id.
 
-    The `reader` uses higher numbers than these nodes afterwards.
+    `read_streams` must return the last sequence number of each stream. The append number of `reader` is raised, so that
+    its future appends rank above everything that was recovered.
     """
     link = reader.link
     copies = {node: await _read_copy(link, node) for node in nodes}
@@ -166,7 +168,7 @@ async def read_clients(
                 clients.forget(client)
         for client, keys in clients.items():
             if unfinished_key(client) not in keys:
-                # While the nodes run, a log may have keys of a client whose arrival comes after `last`.
+                # Merge, because a client that moves between running nodes during this read can appear at both.
                 found[client] = found.get(client, {}) | keys
     return found
 
@@ -183,7 +185,7 @@ async def _read_copy(link: Link, node: str) -> tuple[ClientKeys, _End] | None:
     for message in messages:
         if message.sequence >= end.first and _end_of(message) is None:
             clients.put(_puts_of(message))
-            await asyncio.sleep(0)  # this node serves its own clients meanwhile
+            await asyncio.sleep(0)  # let this node serve its own clients meanwhile
     return clients, end
 
 
@@ -200,9 +202,11 @@ def _puts_of(message: Stored) -> Iterator[Put]:
 async def _changes_after(
     link: Link, node: str, end: _End, last: Mapping[str, int]
 ) -> AsyncIterator[tuple[int, list[Put], list[bytes]]]:
-    """Yield the number of each later append, its puts if it is the node's, and the clients that it has taken if not.
+    """Yield (append number, client key changes, departed clients) for the appends after a node's checkpoint.
 
-    A node that takes a client uses higher numbers than the node before it. So the numbers give the order for each client.
+    Key changes come from the node's own appends. Departures come from the appends of nodes that took a client over. A
+    client's new node always uses higher append numbers than its previous node, so sorting by number gives the true
+    order.
     """
     for stream, sequence in last.items():
         subject = f"hw.append.{stream}.{'*' if stream == STATE else node}"
@@ -226,6 +230,6 @@ async def _messages(link: Link, stream: str, subject: str, sequences: range) -> 
             for message in messages:
                 if message.sequence < sequences.stop:
                     yield message
-    except MissingStreamError:  # a server may also say so if it is behind
+    except MissingStreamError:  # a lagging server may report this wrongly, so check with the leader
         if stream in await link.stream_names(subject):
             raise

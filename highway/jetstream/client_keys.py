@@ -1,7 +1,7 @@
-"""The keys of clients: their sessions and wills. Only the node that has a client has its keys in memory.
+"""The state keys that hold a client's session and will. Only the node that owns the client keeps them in memory.
 
-`highway/broker/sessions/stored_format.py` describes the keys. Shared subscriptions are no keys of their client, because each
-node needs to know whether a group has members.
+`highway/broker/sessions/stored_format.py` describes the keys. Shared subscriptions are in the shared state instead,
+because every node must know whether a group has members.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -15,7 +15,7 @@ _KINDS = frozenset(prefixes_with(Trait.OF_CLIENT))
 
 
 def is_client_key(key: bytes) -> bool:
-    """Return whether a key moves with its client."""
+    """Return whether a key belongs to one client, and moves between nodes with that client."""
     kind = key[:2]
     return kind in _KINDS and (kind != SUBSCRIPTION or SHARE_PREFIX not in key)
 
@@ -26,7 +26,7 @@ def client_of(key: bytes) -> bytes:
 
 
 def split(puts: Iterable[Put]) -> tuple[list[Put], list[Put]]:
-    """Return the puts of shared keys, and those of clients."""
+    """Split state changes into two lists: changes to shared keys, and changes to client keys."""
     shared: list[Put] = []
     of_clients: list[Put] = []
     for put in puts:
@@ -35,7 +35,7 @@ def split(puts: Iterable[Put]) -> tuple[list[Put], list[Put]]:
 
 
 class ClientKeys(dict[bytes, dict[bytes, bytes]]):
-    """The keys and values of each client that has any, by its id. They have one writer, so they need no ranks."""
+    """Each client's keys and values, by client id. Only the owning node writes them, so writes never conflict."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,5 +72,5 @@ class ClientKeys(dict[bytes, dict[bytes, bytes]]):
             self.uncopied.add(key)
 
     def forget(self, client: bytes) -> None:
-        """Remove the keys of a client that another node has stored as its own."""
+        """Remove the keys of a client that has moved to another node."""
         self.uncopied.update(self.pop(client, ()))

@@ -1,18 +1,19 @@
-"""Exactly one node has each client: its connection, session and will. This module finds that node, and moves the client.
+"""Find the node that owns a client, and move the client to this node.
 
-A session stays at the node that had its last connection, so a client that returns there costs no request. For any other
-client, a node asks all others, with one request for the logins of a turn. Nothing on the servers lists the clients.
+Exactly one node owns each client's connection, session and will: the node of the last connection. Reconnecting there
+costs no request. The servers have no directory of clients, so for any other login, a node asks all other nodes.
+Concurrent logins share one request. The possible answers are:
 
-    the answer    means                                              then
-    keys          that node has closed the connection, and offers    this node stores the keys as its own, with a note
-                  the client to this node alone                      of the arrival. The other node forgets them then
-    NONE          that node has nothing of the client                if all say so, the client is this node's
-    AGAIN         that node is looking for it too, has offered it    the login tries again
-                  to a third one, or can't tell yet
-    FULL          the client can't move safely with a full store     the login is refused
+    KEYS      The owner has closed the old connection, and offers the client's keys to the asking node only.
+              The asking node stores the keys with an arrival record. The previous owner then drops them.
+    NONE      The node doesn't know the client. If all nodes answer NONE, the client is new.
+    AGAIN     The node is looking for the client too, has offered it to a third node, or can't tell yet. Retry.
+    FULL      The client can't move safely, because the store is full. The login is refused.
+    REFUSED   The owner keeps the client, and gives a reason. The login is refused.
 
-A node answers when all that it has received is stored, and says how far it has followed the streams. The asking node
-follows as far. So it knows each message of the client, and it notices a client that has moved between two answers.
+Before answering, a node stores everything that it has received. The answer includes that node's stream positions, and
+the asking node reads up to them. The asking node therefore sees all of the client's messages, and notices if the client
+has moved between two answers.
 """
 
 import asyncio
@@ -35,28 +36,28 @@ from .node import Node
 from .nodes import Nodes
 from .streams import Streams
 
-HAND_OVER_S = 6.0  # a node that leaves a silent server is connected to another one within this time
-ABSENT_S = 2.0  # the same for a node whose connection was closed; mostly its process has ended
-SETTLE_S = 1.0  # a node that needs longer to store says AGAIN, so that it isn't taken for dead
+HAND_OVER_S = 6.0  # a node is fenced after this long without an answer; enough time to switch NATS servers
+ABSENT_S = 2.0  # the shorter limit for a node that is disconnected from NATS, usually because it has exited
+SETTLE_S = 1.0  # if storing takes longer, a node answers AGAIN, so that it isn't presumed dead
 _RETRY_S = 0.2
-_AT_ONCE = 200  # closing so many connections must not block the other node for long
-_ANSWER_BYTES = 512 * 1024  # nor must large sessions, which also take long to load; the others get AGAIN
+_AT_ONCE = 200  # clients per request; limits how long the other node is busy closing connections
+_ANSWER_BYTES = 512 * 1024  # session data per reply; clients beyond this limit get the answer AGAIN
 
-# The answers. Two are lists: [_KEYS, the values by key] and [_REFUSED, why].
+# The answer codes. Two are sent with data: [_KEYS, values by key] and [_REFUSED, reason].
 _NONE, _AGAIN, _FULL, _KEYS, _REFUSED = range(5)
-_BYTES = "latin-1"  # JSON holds bytes as text
+_BYTES = "latin-1"  # maps each byte to one character, so that JSON can carry binary values
 
 
 @dataclass(eq=False)
 class _Search:
-    """One attempt to get a client."""
+    """One attempt to move a client to this node."""
 
     wish: Wish
     done: Callable[[Arrival], None]
     is_wanted: Callable[[], bool]
-    view: int  # see `Nodes.view`
+    view: int  # the membership revision when the search started; see `Nodes.view`
     unanswered: set[str]
-    is_in_doubt: bool = False  # another node may have the client, whatever the other answers are
+    is_in_doubt: bool = False  # another node may own the client, even if all remaining answers are NONE
 
 
 def _no_space() -> Arrival:
@@ -65,15 +66,18 @@ def _no_space() -> Arrival:
 
 
 class Clients:
-    """The clients that come to this node, or leave it."""
+    """Both sides of the handover protocol.
+
+    Set `member` before other nodes can take clients from this node. Run only one `take` per client id at a time.
+    """
 
     def __init__(
         self, node: Node, streams: Streams, nodes: Nodes, calls: Calls, settings_mark: Callable[[], int]
     ) -> None:
-        """`settings_mark` returns a number that differs between nodes with different topic entries."""
+        """`settings_mark` must return a checksum of the topic entries that this node has applied."""
         self.member: ClusterMember | None = None
-        self.offered: dict[bytes, tuple[str, float]] = {}  # to which node, and when
-        self.is_leaving = False  # then it stores no clients: the oldest node may read its appends before they are there
+        self.offered: dict[bytes, tuple[str, float]] = {}  # by client id: the node it was offered to, and when
+        self.is_leaving = False  # a stopping node accepts no clients, because the node that takes over could miss them
         self._node = node
         self._keys = node.meta.clients
         self._streams = streams
@@ -81,9 +85,10 @@ class Clients:
         self._calls = calls
         self._settings_mark = settings_mark
         self._searches: dict[bytes, _Search] = {}
-        self.asking: dict[str, list[_Search]] = {}  # by the node that has yet to answer
-        self._bound: set[bytes] = set()  # the clients that may have sent one of the appends that are refused
-        self._held: dict[str, tuple[int, float]] = {}  # by log: see `hold`; the time is monotonic
+        self.asking: dict[str, list[_Search]] = {}  # the queued searches, by the node to ask
+        # Clients that can't move, because their messages may be waiting here for disk space.
+        self._bound: set[bytes] = set()
+        self._held: dict[str, tuple[int, float]] = {}  # by log: the end offset and monotonic deadline set by `hold`
         calls.handlers |= {"clients": self._answer, "settled": self._has_settled}
 
     # Getting a client.
@@ -116,7 +121,7 @@ class Clients:
         return self._searches.get(search.wish.client_id.encode()) is search
 
     async def _ask(self, node: str) -> None:
-        """Ask a node for all clients that are wanted, many in one request."""
+        """Send the queued searches to a node, in batches."""
         waiting = self.asking[node]
         try:
             while waiting:
@@ -126,11 +131,11 @@ class Clients:
             del self.asking[node]
 
     async def _answers_of(self, node: str, searches: list[_Search]) -> list[tuple[_Search, Any]]:
-        """Return the answer of a node to each search. A node that gives none is expelled."""
+        """Return a node's answer to each search. A node that doesn't answer is expelled from the cluster."""
         answers: dict[_Search, Any] = {}
 
         async def request(seconds: float) -> None:
-            # A request for a login that is over could close a newer connection of its client.
+            # Skip finished and abandoned logins, whose requests could close a newer connection of the same client.
             if asked := [search for search in searches if self._is_open(search) and search.is_wanted()]:
                 answers.update(zip(asked, await self._request(node, asked, seconds), strict=False))
 
@@ -138,18 +143,19 @@ class Clients:
             await self._insist(node, request)
         except RefusedError:
             return [(search, _FULL) for search in searches]
-        except StorageError:  # the servers don't work, which isn't the fault of that node
+        except StorageError:  # the NATS servers are unavailable, so the searches get the answer AGAIN
             pass
-        if self.is_leaving:  # that node takes back what it has offered
+        if self.is_leaving:  # the other node will take back the clients that it has offered
             return [(search, _FULL) for search in searches]
-        if self._nodes.is_gone(node):  # the clients that it has offered go to the oldest node
+        if self._nodes.is_gone(node):  # ignore its offers, because the oldest node takes over all of its clients
             answers.clear()
         return [(search, answers.get(search, _AGAIN)) for search in searches]
 
     async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
-        """Repeat a request until it succeeds, or until its node is gone. Raises StorageError if that can't be fenced.
+        """Retry a request until it succeeds, and expel the other node if time runs out.
 
-        An attempt counts with its time limit at most. If it takes longer, this node or the servers were slow.
+        Each attempt counts for no more than its timeout, so that delays at this node or the servers aren't blamed on
+        the other node. Raises StorageError if the other node can't be fenced.
         """
         left_s = HAND_OVER_S
         while not self._nodes.is_gone(node):
@@ -170,7 +176,10 @@ class Clients:
             left_s -= min(time.monotonic() - begun, seconds + _RETRY_S)
 
     async def _request(self, node: str, searches: Sequence[_Search], seconds: float) -> Sequence[Any]:
-        """Return the answers of a node, once this one knows all that it knew; none if that fails."""
+        """Ask a node for clients, catch up to its stream positions, and return its answers.
+
+        Return no answers if catching up fails.
+        """
         view = min(search.view for search in searches)
         can_take = self._can_store and self._nodes.refusal is None and not self.is_leaving
         request = [self._node.node, view, can_take, [search.wish for search in searches]]
@@ -178,7 +187,7 @@ class Clients:
         self._node.number = max(self._node.number, number)
         try:
             if mark != self._settings_mark():
-                await self._node.read_streams()  # this fails if this node has the earlier entries
+                await self._node.read_streams()  # raises if this node's topic entries are the outdated ones
             await self._streams.follow_to(sequences)
         except StorageError:
             return ()
@@ -218,7 +227,7 @@ class Clients:
             self._end(search, Arrival(is_here=True))
 
     async def _try_again(self, search: _Search) -> None:
-        # Two nodes that want the same client must not ask each other in step.
+        # Wait a random time, so that two nodes that want the same client don't keep colliding.
         await asyncio.sleep(random.uniform(0, _RETRY_S))  # noqa: S311  no secret
         search.done(Arrival())
 
@@ -227,9 +236,9 @@ class Clients:
         search.done(arrival)
 
     def store(self, clients: Mapping[bytes, Mapping[bytes, bytes]]) -> None:
-        """Store clients of another node as those of this one. Each arrives with all of its keys, or not at all.
+        """Take ownership of clients by storing their keys. After a crash, a client has moved completely or not at all.
 
-        Raises StorageError if this node is leaving.
+        Raises StorageError if this node is stopping.
         """
         if clients and self.is_leaving:
             raise UnavailableError("this node is stopping")
@@ -246,7 +255,7 @@ class Clients:
             state.add(puts=last, arrived=[client])
 
     def note_arrivals(self, clients: Iterable[bytes]) -> None:
-        """Note that another node has stored some clients as its own."""
+        """Record that another node has taken ownership of these clients."""
         for client in clients:
             if client in self._searches:
                 self._searches[client].is_in_doubt = True
@@ -254,7 +263,7 @@ class Clients:
                 self._keys.forget(client)
 
     async def wait_for_arrivals(self) -> None:
-        """Wait until no node takes anything more from nodes that are gone, and all have stored what they took."""
+        """Wait until every node has seen the current membership, and has stored the clients that it took over."""
         while not await self._has_settled(self._nodes.revision):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
         for node in self._nodes.others():
@@ -266,7 +275,7 @@ class Clients:
             await self._insist(node, request)
 
     async def _has_settled(self, revision: int) -> bool:
-        """Answer `wait_for_arrivals`."""
+        """Return whether this node has seen membership `revision`, and has stored the clients that it took over."""
         if self._nodes.revision < revision:
             self._nodes.refresh_soon()
             return False
@@ -279,7 +288,7 @@ class Clients:
         return self._streams.state.fault is None
 
     def hold(self, log: str, end: int, seconds: float) -> None:
-        """Keep the sessions here for some time that may have to read a log below an offset."""
+        """For `seconds`, refuse to hand over sessions that may still need messages of `log` below offset `end`."""
         self._held[log] = end, time.monotonic() + seconds
 
     def _is_held(self, member: ClusterMember, client_id: str) -> bool:
@@ -290,12 +299,15 @@ class Clients:
         return member.may_read_below(client_id, {log: end for log, (end, _) in self._held.items()})
 
     def note_refusal(self) -> None:
-        """Note that the servers begin to refuse appends. These are stored later, so their senders must stay here."""
+        """Pin the connected clients to this node, because the servers have started to refuse appends.
+
+        Refused appends are retried here. If a client resent its messages at another node, they would be stored twice.
+        """
         if self.member is not None:
             self._bound.update(client_id.encode() for client_id in self.member.connected_clients())
 
     def _bound_clients(self) -> set[bytes]:
-        """Return the clients that can't move, because something of them waits for space at this node."""
+        """Return the clients that can't move, because their messages or keys are waiting here for disk space."""
         refused = [append for stream in self._streams.refused() for append in stream.unstored]
         if not any(append.batch.count for append in refused):
             self._bound.clear()
@@ -343,7 +355,7 @@ class Clients:
         return [_KEYS, {key.decode(_BYTES): value.decode(_BYTES) for key, value in puts if value is not None}]
 
     async def _settle(self) -> bool:
-        """Wait until the appends of this node are stored or refused; return False if that takes long."""
+        """Wait until this node's appends are stored or refused. Return False after `SETTLE_S`."""
         if not self._streams.storing():
             return True
         with suppress(TimeoutError):

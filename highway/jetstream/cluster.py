@@ -1,4 +1,8 @@
-"""What the nodes do together: hand over clients, choose one node for a task, and share their settings."""
+"""Coordinate the nodes: hand over clients, assign each task to one node, and share the settings.
+
+Task assignments and settings are in the bucket `HW_cluster`, and are updated by compare-and-set. Handovers are
+delegated to `clients.py`, and membership to `nodes.py`.
+"""
 
 import asyncio
 import time
@@ -31,7 +35,7 @@ def _key_of(task: str) -> str:
 
 
 class NatsCluster(ReleasedSteps):
-    """One node among the others. `storage.interface.Cluster` describes the methods without a docstring."""
+    """Implements `storage.interface.Cluster`, which describes the methods without a docstring. Call `open` first."""
 
     def __init__(self, node: Node, streams: Streams, owners: Owners, settle: Callable[[], Awaitable[None]]) -> None:
         """`settle` waits until this node's appends are stored."""
@@ -43,7 +47,7 @@ class NatsCluster(ReleasedSteps):
         self._bucket = Bucket(node.link, "HW_cluster")
         self._asking = asyncio.Lock()
         self._awaiting_current: list[Callable[[], None]] = []
-        self._known_settings: bytes | None = None  # as last read or stored; the caller has put them in force
+        self._known_settings: bytes | None = None  # the settings that this node last read or stored, and has applied
         self.agreed_ends: Mapping[str, int] = {}
         self.claims = owners
         self.nodes: Nodes = Nodes(node, self._calls, owners, self._fence)
@@ -58,14 +62,14 @@ class NatsCluster(ReleasedSteps):
         self.clients.member = member
 
     async def open(self, *, is_new: bool) -> None:
-        """Create the buckets. If the streams are new, forget the settings of earlier ones."""
+        """Create the buckets. If the cluster is new, delete any settings that an earlier cluster left behind."""
         await self._bucket.create(self._node.replicas)
         await self.claims.open()
         if is_new:
             await self._bucket.delete(_SETTINGS)
 
     async def ask_for_copy(self) -> None:
-        """Have a running node copy the state now: a short retention may have deleted changes since the last copy."""
+        """Ask a running node for a fresh checkpoint, because retention may have deleted changes since the last one."""
         for node in await self.nodes.online():
             with suppress(StorageError):
                 await self.call(node, "copy", None, COPY_S)
@@ -107,7 +111,7 @@ class NatsCluster(ReleasedSteps):
         ]
 
     async def ask_each(self, name: str, argument: object, seconds: float = 0) -> list[Any]:
-        """Return the results of a handler at all nodes, also this one. Raises StorageError if one doesn't answer."""
+        """Call a handler at every node, including this one. Raises StorageError if a node doesn't answer."""
         await self.claims.refresh()  # a node may have just joined
         calls = [self.call(node, name, argument, seconds or ABSENT_S) for node in self.others()]
         return await asyncio.gather(self.handlers[name](argument), *calls)
@@ -141,7 +145,7 @@ class NatsCluster(ReleasedSteps):
     # Catching up.
 
     async def refresh(self) -> None:
-        """Read what all nodes have stored, and which of them are gone."""
+        """Catch up with all streams and with the cluster membership."""
         await run_all([self._read_streams(), self.nodes.refresh()])
 
     def when_current(self, callback: Callable[[], None]) -> None:
@@ -151,7 +155,7 @@ class NatsCluster(ReleasedSteps):
             self._node.start(self._become_current())
 
     async def _become_current(self) -> None:
-        """Ask the servers once for all callbacks that came since the last question."""
+        """Catch up once for all queued callbacks, retrying until that succeeds, and then call them."""
         async with self._asking:
             callbacks, self._awaiting_current = self._awaiting_current, []
             while True:
@@ -163,7 +167,7 @@ class NatsCluster(ReleasedSteps):
             callback()
 
     async def _fence(self, node: str) -> None:
-        await self.check_settings()  # each log needs a fence
+        await self.check_settings()  # every log must be fenced, so this node must know the current list of logs
         await run_all(stream.fence(node) for stream in self._streams.values())
 
     # Clients.
@@ -192,7 +196,7 @@ class NatsCluster(ReleasedSteps):
             return False
         if holder and not self.nodes.is_gone(holder):
             await self.refresh()  # the holder may be new, or have just left
-        await self._read_streams()  # the positions of the last holder
+        await self._read_streams()  # get the positions that the task's previous holder stored
         if holder and not self.nodes.is_gone(holder):
             return holder == own
         try:

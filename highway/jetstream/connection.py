@@ -1,7 +1,8 @@
 """Stay connected to one of the NATS servers that have a quorum.
 
-Each connection has a new client of nats-py, whose own reconnecting is off. It gives up for good after most errors that
-a server reports, and before it leaves a silent server it waits until that server has read all buffered bytes.
+Each connection uses a new nats-py client, with automatic reconnection turned off for two reasons. nats-py gives up
+permanently after most server errors. It also tries to flush its buffer before leaving a server, which blocks if that
+server is unresponsive.
 """
 
 import asyncio
@@ -28,26 +29,26 @@ from .access import Access, takes_anyone
 from .errors import NoResponderError, RefusedError, UnavailableError
 
 MIN_VERSION = (2, 14)
-SILENT_S = 3  # a server that answers no ping or handshake in this time is left
+SILENT_S = 3  # switch servers if a ping or handshake gets no answer within this time
 _PING_S = 1.0
 _RETRY_S = 0.25
 
 _logger = logging.getLogger(__name__)
-# Because of the way in which nats-py begins TLS, asyncio has this harmless warning at the end of each such connection.
+# Hide a harmless warning that asyncio logs whenever a TLS connection of nats-py ends.
 logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
 
 
 class _Client(Client):
-    """The client of nats-py, with its default for TLS and two of its private methods changed."""
+    """The nats-py client, with Highway's TLS defaults and two private methods overridden."""
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
-        """The context for a server with TLS. The authorities of the system are slow to load, so that waits until now."""
+        """The TLS context. The default is created on demand, because loading the system's CA certificates is slow."""
         return self.options.get("tls") or client_context()
 
     @property
     def server_id(self) -> str:
-        """The name of the server's process."""
+        """The unique id of the connected server process."""
         return str(self._server_info.get("server_id"))
 
     @property
@@ -57,12 +58,12 @@ class _Client(Client):
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
-        """Don't check each character of the names, which is the largest cost of following another node."""
+        """Parse headers without validating their names, which would be the largest cost of following other nodes."""
         lines = (line.partition(":") for line in raw.decode(errors="replace").split("\r\n"))
         return {name: value.strip() for name, colon, value in lines if colon}
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:  # noqa: FBT001, FBT002  as in nats-py
-        """Drop unsent requests, because writing them to a broken socket would end the cleanup."""
+        """Drop unsent requests before closing, because writing them to a broken socket would abort the cleanup."""
         self._pending, self._pending_data_size = [], 0
         await super()._close(status, do_cbs)
 
@@ -74,31 +75,34 @@ async def _log_error(error: Exception) -> None:
 
 
 async def _close(client: Client) -> None:
-    with suppress(NatsError, OSError, RuntimeError):  # uvloop raises the last one for a closed socket
+    with suppress(NatsError, OSError, RuntimeError):  # uvloop raises RuntimeError for a closed socket
         async with asyncio.timeout(_PING_S):
             await client.close()
 
 
 class Connection:
-    """The current connection, and the subscriptions that each new one gets."""
+    """A NATS connection that fails over between servers, and restores its subscriptions.
+
+    Call `open` first, and `close` at the end. Requests in flight fail during a failover; the caller must retry them.
+    """
 
     def __init__(self, servers: Sequence[str], access: Access) -> None:
         self.reconnects = 0  # how often the connection was lost and made again
-        self.has_failed = False  # whether JetStream couldn't answer a request since the last check of the server
+        self.has_failed = False  # whether a JetStream request has failed since the last health check
         self.stored_at = time.monotonic()  # when the servers last stored or refused a message of this node
-        self.open_server = ""  # the name of the last server, if it accepts clients without a login
-        self._addresses = deque(random.sample(servers, len(servers)))  # the current one is the last
+        self.open_server = ""  # the connected server's name if it accepts unauthenticated clients, otherwise ""
+        self._addresses = deque(random.sample(servers, len(servers)))  # the address in use is at the end
         self._configured = set(servers)
         self._access = access
         self._client = _Client()
         self._subscriptions: dict[str, Callable[[Msg], Awaitable[None]]] = {}
-        self._deadlines: set[asyncio.Timeout] = set()  # of the requests without an answer
-        self._ended = asyncio.Event()  # of the current connection
+        self._deadlines: set[asyncio.Timeout] = set()  # the timeouts of the requests in flight
+        self._ended = asyncio.Event()  # set when the current connection ends
         self._keeper: asyncio.Task[None] | None = None
 
     @property
     def max_payload(self) -> int:
-        """The limit of the server for the headers and the data of a message together."""
+        """The server's size limit for a message, including its headers."""
         return self._client.max_payload
 
     async def open(self, tasks: Tasks) -> None:
@@ -146,7 +150,7 @@ class Connection:
                     error_cb=_log_error,
                     closed_cb=closed,
                     allow_reconnect=False,
-                    max_reconnect_attempts=1,  # with 0, it would try a closed port without end
+                    max_reconnect_attempts=1,  # with 0, nats-py would retry a closed port forever
                     reconnect_time_wait=0,
                     tls=self._access.tls_context(),
                     **self._access.login(),
@@ -177,7 +181,7 @@ class Connection:
             what = "leaving a NATS server that stores nothing" if better else "connection to a NATS server lost"
             _logger.warning("%s: %s", what, hide_credentials(self._addresses[-1]))
             self._ended.set()
-            for deadline in self._deadlines:  # these requests get no answer any more
+            for deadline in self._deadlines:  # fail the requests in flight now, because no reply can arrive
                 if not deadline.expired():
                     deadline.reschedule(0)
             self._add_advertised()
@@ -187,7 +191,7 @@ class Connection:
             await self._reconnect()
 
     async def _watch(self) -> str:
-        """Return "" when the connection doesn't work any more, or the address of a server that may work better."""
+        """Monitor the connection. Return "" when it fails, or a better server's address if writes stall."""
         with suppress(UnavailableError):
             while True:
                 with suppress(TimeoutError):
@@ -208,10 +212,10 @@ class Connection:
         return time.monotonic() - self.stored_at > SILENT_S
 
     async def _if_better(self, address: str) -> str:
-        """Return an address if another server is behind it, and that one reaches the leader of all servers; else "".
+        """Return `address` if it leads to a different server that can reach the JetStream leader, otherwise "".
 
-        The current address may be that of a load balancer. The current server's own answer would prove nothing: a
-        leader that is cut off gives it for up to 20 seconds.
+        Even the current address may lead to a different server, through a load balancer. The current server is never
+        trusted, because a partitioned leader keeps answering for up to 20 seconds.
         """
         probe = Connection([address], self._access)
         try:
@@ -227,7 +231,10 @@ class Connection:
             await probe.close()
 
     def _add_advertised(self) -> None:
-        """Add the other servers that the last one has named, with its scheme and login, in place of earlier ones."""
+        """Replace the discovered addresses with those that the current server advertises.
+
+        The new addresses use the scheme and credentials of the current address.
+        """
         scheme, slashes, rest = self._addresses[-1].rpartition("://")
         login, at, _ = rest.rpartition("@")
         if self._client.discovered_servers:
@@ -250,7 +257,7 @@ class Connection:
                 await asyncio.sleep(_RETRY_S)
             else:
                 self.reconnects += 1
-                self.has_failed, self.stored_at = False, time.monotonic()  # the new server gets its time
+                self.has_failed, self.stored_at = False, time.monotonic()  # restart the health check for the new server
                 return
 
     @asynccontextmanager
@@ -271,7 +278,7 @@ class Connection:
             raise UnavailableError(f"{what}: no answer from the NATS servers ({type(error).__name__})") from error
 
     async def subscribe(self, subject: str, take: Callable[[Msg], Awaitable[None]]) -> None:
-        """Call `take` with each message on a subject, also on later connections."""
+        """Call `take` with each message on a subject. The subscription survives reconnects."""
         self._subscriptions[subject] = take
         async with self.request(f"can't subscribe to {subject}", SILENT_S) as client:
             await client.subscribe(subject, cb=take)

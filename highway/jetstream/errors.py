@@ -7,9 +7,9 @@ from highway.errors import StorageError
 NO_MESSAGE = 10037
 STREAM_EXISTS = 10058
 _STREAM_NOT_FOUND = 10059
-# The servers are starting or stopping, have no quorum, are overloaded, or have not told all of them about a new stream yet.
+# Codes worth retrying: the servers are starting, stopping, overloaded, without a quorum, or still creating a stream.
 _TEMPORARY = {10004, 10005, 10008, 10009, 10076, 10118, 10167, 10202}
-# The second one says that another message with an expected sequence is being replicated.
+# 10164 means that another conditional write is still being replicated.
 _WRONG_SEQUENCE = {10071, 10164}
 NO_SPACE = "the store of a server is full: raise its max_file_store, lower retention_bytes, or trim a log"
 _HINTS = {
@@ -34,7 +34,7 @@ class NoResponderError(UnavailableError):
 
 
 class ConflictError(StorageError):
-    """The stream or subject doesn't end with the expected message."""
+    """A conditional write failed, because the stream or subject doesn't end at the expected sequence number."""
 
 
 class RefusedError(StorageError):
@@ -52,9 +52,9 @@ def error_of(what: str, error: dict[str, Any]) -> StorageError:
         return MissingStreamError(f"{what}: the NATS servers don't have this stream")
     if code in _WRONG_SEQUENCE:
         return ConflictError(f"{what}: {why}")
-    if "insufficient storage" in why:  # "no suitable peers" has the same code if servers are only offline
+    if "insufficient storage" in why:  # check the text, because the same code is also used when servers are offline
         return RefusedError(what, why, code, NO_SPACE)
-    # Errors of Raft, such as a change of the leader, have no code. A server that stops has closed its stores.
+    # Raft errors, such as a leader change, have no code. A stopping server reports that its store is "closed".
     if code in _TEMPORARY or not code or why.endswith("closed"):
         return UnavailableError(f"{what}: the NATS servers can't do it now ({why})")
     return RefusedError(what, why, code, _HINTS.get(code, ""))

@@ -1,7 +1,7 @@
 """Follow what all nodes append to one stream.
 
-The servers republish each stored message to all nodes. A node that misses one reads it from the stream. If it is deleted
-by then, the node has missed changes of the state, so it has to start again from the servers' copy.
+The servers republish each stored message to all nodes. A node that misses a message reads it from the stream. If
+retention has already deleted the message, the node may have missed state changes, and must restart from the checkpoint.
 """
 
 import asyncio
@@ -28,35 +28,38 @@ from .node import Node
 from .servers import holders_of, replicas_of
 from .start_offsets import position_before
 
-REPUBLISHED_S = 0.02  # a republished message arrives within this time after its acknowledgement, or it is read
+REPUBLISHED_S = 0.02  # how long to wait for a stored message to be republished, before reading it from the stream
 
 _logger = logging.getLogger(__name__)
 
 
 def _highest_end(known: Position, sequence: int) -> Position:
-    """Return the end of a later message if all messages up to it were full."""
+    """Return the highest position that the log could have reached at `sequence`, assuming full stream messages."""
     return Position(sequence, known.offset + (sequence - known.sequence) * MAX_RECORDS)
 
 
 class FollowedStream(ABC):
-    """One stream, as far as this node has read it."""
+    """Passes a stream's messages to the subclass's `_take`, in order.
+
+    The caller must pass republished messages to `follow`, and call `refresh` periodically to find missed ones.
+    """
 
     def __init__(self, node: Node, stream: str, position: Position) -> None:
-        """`position` is the end of the last message that this node knows."""
-        self.stream = stream  # its name, without the prefix
+        """`position` is where to start following: the end of the last message that is already applied."""
+        self.stream = stream  # the stream's name without the prefix `HW_`
         self.position = position
         self.gaps: list[Gap] = []
-        self.holders: dict[str, float] = {}  # see `holders_of`
-        self.absent: set[str] = set()  # the other servers that should have the stream
+        self.holders: dict[str, float] = {}  # the running servers that have a replica; see `holders_of`
+        self.absent: set[str] = set()  # the servers that should have a replica, but don't respond
         self._node = node
         self._end = position.sequence  # the last sequence that the stream is known to have
         self._deleted = 0  # the last sequence that is known to be deleted
-        self._refreshed_at = 0.0  # monotonic time up to which this node has all messages
-        self._is_new = True  # no message of this stream has changed the state yet
+        self._refreshed_at = 0.0  # this node has every message that was stored before this monotonic time
+        self._is_new = True  # True until the first refresh; until then, finding messages deleted is no error
         self._reading = asyncio.Lock()
 
     def follow(self, message: Stored) -> None:
-        """Take a message that the servers republished."""
+        """Apply a republished message. If earlier messages were missed, start reading them from the stream."""
         if message.sequence == self.position.sequence + 1:
             self._take([message])
         elif message.sequence > self._end:
@@ -70,7 +73,7 @@ class FollowedStream(ABC):
                 await self.read_to(self._end)
 
     async def refresh(self) -> None:
-        """Ask the servers what the stream has, and read what this node missed."""
+        """Fetch the stream's current state, and read any messages that this node has missed."""
         asked_at, known = time.monotonic(), self.position
         found = await self._node.link.describe(f"HW_{self.stream}")
         state, self.holders = found["state"], holders_of(found, asked_at)
@@ -82,10 +85,10 @@ class FollowedStream(ABC):
         await self._describe(state)
 
     async def _describe(self, state: dict[str, Any]) -> None:  # noqa: B027  only logs need it
-        """Update this object from the state of the stream that the servers have returned."""
+        """Hook for subclasses, called with the stream's `state` from STREAM.INFO after each refresh."""
 
     async def read_to(self, sequence: int) -> None:
-        """Read the messages up to `sequence` that this node hasn't taken yet."""
+        """Read and apply all messages up to `sequence`."""
         self._end = max(self._end, sequence)
         if self.position.sequence >= sequence:
             return
@@ -102,7 +105,11 @@ class FollowedStream(ABC):
                     await self._pass_deleted(messages[0].sequence if messages else 0)
 
     async def _pass_deleted(self, found: int) -> None:
-        """Continue after messages that were deleted before this node saw them; `found` is the next one, or 0."""
+        """Skip messages that were deleted before this node read them.
+
+        `found` is the sequence number of the next existing message, or 0. A running node that was already following the
+        stream stops instead, because it may have missed state changes.
+        """
         node, name, before = self._node, f"HW_{self.stream}", self.position
         state = (await node.link.describe(name))["state"]
         first, last = max(found, state["first_seq"]), state["last_seq"]
@@ -114,19 +121,20 @@ class FollowedStream(ABC):
         await self._recover(range(before.sequence + 1, first))
         start = await position_before(node.link, name, first, (), self.gaps)
         if start is None:
-            # The count is lost with the messages. The log continues above each offset that a client may have seen, and
-            # a message of the stream says so to all nodes.
+            # No remaining message tells the log's end offset. Continue above the highest offset that could have been
+            # used, and store a marker so that all nodes agree.
             end = _highest_end(before, last)
             await self._mark(end)
             start = await position_before(node.link, name, first, [end], self.gaps) or end
-        if start == _highest_end(before, start.sequence):  # even if another node wrote the mark
-            # Each deleted message counts as one record. Readers must not take the other offsets for lost ones.
+        if start == _highest_end(before, start.sequence):  # the log continues at a marker, written by any node
+            # Count one lost record per deleted message. Record the remaining offsets as a gap, so that they don't count
+            # as lost.
             counted_end = before.offset + start.sequence - before.sequence
             self.gaps = add_gap(self.gaps, Gap(counted_end, start.offset, UNCLEAN_STOP, node.time.now_ms()))
         self.position = max(self.position, start)
 
     async def _mark(self, end: Position) -> None:
-        """Store where the stream ends. Raises UnavailableError if it has a later message."""
+        """Append a marker that records the log's end offset. Raises UnavailableError if the stream has grown."""
         if not self._node.replicas:
             return
         try:
@@ -135,9 +143,10 @@ class FollowedStream(ABC):
             raise UnavailableError(f"stream HW_{self.stream} has changed meanwhile") from error
 
     async def _replace_lost_end(self, last: int, known: Position) -> None:
-        """Fill a stream that has lost its messages after `last` with empty ones, so that no offset is used again.
+        """Replace the messages that the stream has lost after `last` with markers, so that no offset is reused.
 
-        If only a former leader said so, the servers refuse the first one.
+        If the loss was only a stale report from a former leader, the first conditional write fails, and nothing
+        changes.
         """
         for sequence in range(last, known.sequence):
             await self._mark(Position(sequence, known.offset))
@@ -148,8 +157,8 @@ class FollowedStream(ABC):
 
     @abstractmethod
     def _take(self, messages: Sequence[Stored]) -> None:
-        """Take consecutive messages, of which the first is the next one or an earlier one."""
+        """Apply consecutive stream messages. The first few may already have been applied, and must then be ignored."""
 
     @abstractmethod
     async def _recover(self, sequences: range) -> None:
-        """Take what is left of deleted messages."""
+        """Recover the state changes of deleted messages, as far as they are stored elsewhere."""

@@ -1,4 +1,4 @@
-"""What a message of a stream holds: the records and puts of one or more appends.
+"""The encoding of a stream message, which holds the records and state changes (puts) of one or more appends.
 
       0   1        9        17       25       33       41       49       57      61
      +---+--------+--------+--------+--------+--------+--------+--------+-------+------+------+---------+
@@ -6,29 +6,28 @@
      |u8 |  u64   |  u64   |  u64   |  u64   |  u64   | ms u64 | ms u64 |  u32  |length|      |         |
      +---+--------+--------+--------+--------+--------+--------+--------+-------+------+------+---------+
 
-The node compresses the puts and the records together if they have 8 KiB or more. Compressed data begins with
-the magic number of Zstandard, other data with 0.
+Compression. The puts and records are compressed together if they total 8 KiB or more. A compressed body starts with the
+Zstandard magic number, and an uncompressed body with 0. Records are encoded as in `highway/storage/segment/records.py`.
 
-A stream numbers its messages, and a log its records. When the writer published the message, the log ended at offset
-`end` after message `after` of the stream. So a reader can begin anywhere: it reads on from `after` and counts. Only the
-messages that several writers sent at the same time lie between `after` and the message itself.
+Offsets. JetStream numbers stream messages, but a log numbers records. Each message therefore has a reference point:
+after stream message `after`, the log ended at offset `end`. A reader can start at any reference point, and count
+records from there. Only concurrent messages of other nodes lie between `after` and the message itself. A message's
+records start where the previous message ended, or at `floor` if that is higher.
 
-The records begin at the end of the message before, or at `floor` if that is higher. They are encoded as in segments (see
-`highway/storage/segment/records.py`). Their commit time is the time of the message, and `first` and `last` are 0.
+Times. Normally, `first` and `last` are 0, and the commit time is the time at which the servers stored the message.
+Records copied by `highway migrate` keep their times (`first` to `last`) and their offsets (from `floor`). If the log
+already has those offsets, the message is a duplicate from an interrupted migration, and its records are ignored.
 
-Records that `highway migrate` has moved here keep their times, from `first` to `last`, and their offsets, from `floor`
-on. If the log has these offsets already, the message is a repetition: its writer was killed while it sent the same one.
+Puts. A key can be changed through several streams, so puts carry their append number, and the highest number wins. An
+append has up to three sections. Each starts with the append number (u64), the kind (2 bits) and the length (30 bits):
 
-The puts of each append follow its number, because the puts of a key are in several streams: the highest number is the
-last value. They are in up to three sections, each with the number (u64), and its kind and length (2 and 30 bits):
+    0   changes to the shared state. In version 3 of this encoding, all puts are in this section
+    1   changes to the keys of the writer's clients, which other nodes skip
+    2   the ids of clients that have moved to the writer, as keys without values: see `clients.py`
 
-    0   puts of the state that all nodes follow. Messages of format 3 have all puts here
-    1   puts of the keys of the writer's clients, which other nodes skip
-    2   clients that have arrived from another node, as keys without values: see `clients.py`
+A key with the prefix `PLACED` (see `highway/storage/interface.py`) ends with the index of a record in the message.
 
-A key with `PLACED` (see `highway/storage/interface.py`) ends with the index of a record in the message.
-
-A message with number 0 is a mark: it only names a position. If it has a writer, it is a fence for that node.
+A message with number 0 is a marker, which holds only a reference point. A marker with a `writer` fences that node.
 """
 
 import struct
@@ -51,14 +50,14 @@ _HEAD = struct.Struct(">BQQQQQQQII")
 _PUTS = struct.Struct(">QI")  # number of the append; kind and length of the section
 _LENGTH_BITS = 30
 _CHUNK_BYTES = 256 * 1024
-_PUT_BYTES = 32  # more than a put takes beside its key and value
+_PUT_BYTES = 32  # upper bound on the encoding overhead of one state change
 
 HEAD_BYTES = _HEAD.size
-MAX_RECORDS = 1 << 16  # appends are joined to a message up to this number
+MAX_RECORDS = 1 << 16  # the most records for which appends are combined into one stream message
 
 
 class Section(IntEnum):
-    """The kinds of puts."""
+    """The sections into which the state changes of an append are divided."""
 
     SHARED = 0
     CLIENTS = 1
@@ -66,7 +65,7 @@ class Section(IntEnum):
 
 
 class Position(NamedTuple):
-    """A position in a log: the message after `sequence` begins at `offset`, or higher if it has a higher floor."""
+    """A point between two stream messages: after message `sequence`, the log ended at `offset`."""
 
     sequence: int
     offset: int
@@ -81,7 +80,7 @@ class Stored(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The content of one message."""
+    """A decoded stream message. The module docstring describes the fields."""
 
     writer: int
     number: int
@@ -89,10 +88,10 @@ class Entry(NamedTuple):
     floor: int
     first_ms: int
     last_ms: int
-    records: int  # their number
+    records: int  # the number of records
     puts: bytes
-    data: bytes  # the records
-    topics: Collection[bytes] | None = None  # of the records, if this node has encoded them
+    data: bytes  # the encoded records
+    topics: Collection[bytes] | None = None  # the records' topics; known only if this node wrote the message
     is_packed: bool = False  # whether `data` is still compressed
 
 
@@ -105,7 +104,7 @@ class PackedBatch(RecordBatch):
 
     @property
     def data(self) -> bytes:
-        stored = self._stored  # read once, because threads use it too
+        stored = self._stored  # read the attribute once, because another thread may replace it
         if stored.startswith(FRAME_HEADER):
             stored = self._stored = _decompress(stored, f"batch of offset {self.base_offset}")
         return stored
@@ -121,7 +120,7 @@ class PackedBatch(RecordBatch):
 
 
 def size_of(batch: RecordBatch) -> int:
-    """Return the bytes of some records, without decompressing them."""
+    """Return a batch's uncompressed size in bytes, without decompressing it."""
     return batch.size if isinstance(batch, PackedBatch) else len(batch.data)
 
 
@@ -133,13 +132,13 @@ def _decompress(body: bytes, where: str) -> bytes:
 
 
 def encode_puts(number: int, puts: Iterable[Put], section: Section = Section.SHARED) -> bytes:
-    """Return a section of append `number`."""
+    """Encode state changes as one section of append `number`. Without changes, the result is empty."""
     encoded = b"".join([encode_put(key, value) for key, value in puts])
     return _PUTS.pack(number, section << _LENGTH_BITS | len(encoded)) + encoded if encoded else b""
 
 
 def decode_puts(data: bytes, section: Section = Section.SHARED) -> Iterator[tuple[int, list[Put]]]:
-    """Yield the number and the puts of each append that has a section."""
+    """Yield (append number, state changes) for each section of the given kind."""
     end = 0
     while end < len(data):
         number, kind_and_length = _PUTS.unpack_from(data, end)
@@ -155,13 +154,13 @@ def decode_puts(data: bytes, section: Section = Section.SHARED) -> Iterator[tupl
 
 
 def decode_arrivals(data: bytes) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield the number and the clients of each append with which clients have arrived at its node."""
+    """Yield (append number, client ids) for the clients that have moved to the message's writer."""
     for number, puts in decode_puts(data, Section.ARRIVALS):
         yield number, [client for client, _ in puts]
 
 
 def in_chunks(puts: Iterable[Put], max_bytes: int) -> Iterator[list[Put]]:
-    """Yield some puts at a time that fit into a message. A large one comes alone."""
+    """Split state changes into chunks that fit into a stream message. An oversized change gets its own chunk."""
     chunk: list[Put] = []
     size, limit = 0, min(max_bytes, _CHUNK_BYTES)
     for key, value in puts:
@@ -176,7 +175,7 @@ def in_chunks(puts: Iterable[Put], max_bytes: int) -> Iterator[list[Put]]:
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """Return the message with this content."""
+    """Encode a stream message, and compress its body if that is worthwhile."""
     writer, number, after, *numbers, puts, data, _, _ = entry
     body = puts + data
     if len(body) >= _MIN_COMPRESSED_BYTES:
@@ -185,18 +184,18 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def encode_mark(after: Position, fenced: int = 0) -> bytes:
-    """Return a message without content; `fenced` is the writer whose appends it ends."""
+    """Encode a marker: a stream message that holds only a position. `fenced` is the id of a node to fence, or 0."""
     return encode_entry(Entry(fenced, 0, after, 0, 0, 0, 0, b"", b""))
 
 
 def decode_entry(data: bytes, where: str) -> Entry:
-    """Return the content of a message; raises CorruptionError, with `where`, if it isn't one of this format."""
+    """Decode a stream message. Raises CorruptionError, which names `where`, if the format is unknown."""
     if len(data) < HEAD_BYTES or data[0] not in _READABLE:
         raise CorruptionError(where, 0, f"a message of {len(data)} B isn't one of Highway, or of a newer version")
     _, writer, number, sequence, offset, floor, first_ms, last_ms, records, length = _HEAD.unpack_from(data)
     body = data[HEAD_BYTES:]
     is_packed = body.startswith(FRAME_HEADER)
-    if is_packed and length:  # every node needs the puts
+    if is_packed and length:  # decompress now, because every node must apply the state changes
         body, is_packed = _decompress(body, where), False
     after = Position(sequence, offset)
     return Entry(
@@ -207,7 +206,7 @@ def decode_entry(data: bytes, where: str) -> Entry:
 def first_offset(message: Stored, entry: Entry, before: Position | None) -> int | None:
     """Return the offset of the first record in a message, or None if it can't be determined.
 
-    That needs the end of the message directly before: either `before`, or the end that the writer of `message` knew.
+    The end of the preceding message must be known, either from `before` or from the message's own reference point.
     """
     known = [one.offset for one in (entry.after, before) if one is not None and one.sequence + 1 == message.sequence]
     return max(entry.after.offset, entry.floor, *known) if known else None
@@ -216,9 +215,9 @@ def first_offset(message: Stored, entry: Entry, before: Position | None) -> int 
 def batches(
     messages: Sequence[Stored], before: Position | None, where: str, sent: tuple[bytes, Entry | None] = (b"", None)
 ) -> Iterator[tuple[Entry, RecordBatch, Position]]:
-    """Yield the content, the records and the end of each message whose offset is known; see `first_offset`.
+    """Decode stream messages, and yield (entry, records, end position) for each whose offset can be determined.
 
-    `sent` is the last message of this node with its content, which needn't be decoded.
+    `sent` is this node's last message, both encoded and decoded, which saves decoding that message again.
     """
     for message in messages:
         entry = sent[1] if message.data == sent[0] else None
@@ -228,7 +227,8 @@ def batches(
         if offset is None:
             continue
         is_repetition = entry.last_ms and offset > entry.floor
-        # A writer that knew later messages wrote to a stream that had lost its end, and acknowledged nothing.
+        # A reference point at or after the message itself means that the stream had lost its end. The writer didn't
+        # acknowledge such records, so ignore them.
         if is_repetition or entry.after.sequence >= message.sequence:
             entry = entry._replace(records=0, data=b"", topics=None)
         first_ms, last_ms = entry.first_ms or message.time_ms, entry.last_ms or message.time_ms

@@ -1,23 +1,24 @@
-"""The topic index of a log: which messages of its stream have which topics, for readers of few topics.
+"""A log's topic index, which lets a reader of a few topics skip most of the stream.
 
-The stream `HW_index-<log>` has a block for each 4 MiB of records or 4,096 messages. A block divides them into groups of
-64 KiB or 17 messages, and lists the topics of each group. It is stored as 32 messages, and each topic belongs to one of
-them. So a reader of one topic gets a 32nd of the lists, and then those groups of the log that have its topic.
+The stream `HW_index-log-<name>` has one *block* per 4 MiB of records or 4,096 stream messages. A block divides those
+messages into *groups* of 64 KiB or 17 messages, and lists each group's topics. The block is split by topic hash into 32
+*parts*, each stored as one message. A reader of one topic fetches one part, and then only the groups with that topic.
 
-The log is authoritative. The broker reads it where a block is missing or damaged, and for the newest records, which
-have no block yet. Any node may add a block. The servers store it whole or not at all, and only after the last
-block that the node has seen, so nodes that add one at the same time can't disturb each other.
+The log is authoritative. Readers fall back to the log if a block is missing or damaged, and for records that aren't
+indexed yet. Any node may add a block. The write is atomic and conditional, so concurrent writers can't corrupt the
+index.
 
-A message is compressed, and has a checksum:
+Each part is compressed, and has a checksum:
 
      +---+--------+-------------------------------------------+-------------------------------+
      | 3 | groups | positions: a sequence of the stream and   | topics: a u32 for each topic  |
      |u8 |   u8   | an offset, i64 each, where a group begins | of each group, ascending      |
      +---+--------+-------------------------------------------+-------------------------------+
 
-The last position is the end of the block. A topic is 22 bits of its CRC-32, followed by the number of the group.
-Each level of a topic is listed like a topic, too. A filter with wildcards can match only in the groups that have all its
-other levels. Version 2 has no levels.
+The last position is the end of the block. A topic is stored as 22 bits of its CRC-32, followed by the group number.
+
+Each topic level is also listed separately, except in version 2. A wildcard filter can match only in groups that have
+all of its literal levels.
 """
 
 import asyncio
@@ -48,29 +49,29 @@ from .format import Position, Stored, size_of
 from .node import Node
 
 PARTS = 32
-BLOCK_BYTES = 4 << 20  # of records; those without a block are in memory, too
+BLOCK_BYTES = 4 << 20  # bytes of records per index block; records that aren't indexed yet stay in memory
 BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
-_GROUP_MESSAGES = 17  # with fewer, a block could have more groups than its head can count
-_MAX_READ_PARTS = 8  # for topics in more parts, reading the log is as fast
+_GROUP_MESSAGES = 17  # the smallest size at which a block's group count still fits into one byte
+_MAX_READ_PARTS = 8  # if a search needs more parts of each block, reading the log directly is just as fast
 _REMEMBERED_BLOCKS = 4
 MAX_FILTERS = 64
-_READ_BLOCKS = 32  # at a time
-_READ_GROUPS = 16  # at a time
+_READ_BLOCKS = 32  # index blocks per read request
+_READ_GROUPS = 16  # message groups that are read concurrently
 
 _VERSION = 3
-_WITHOUT_LEVELS = 2  # the version before
+_WITHOUT_LEVELS = 2  # the previous index version, which doesn't list topic levels
 _HEAD = struct.Struct(">BB")
 _POSITION_BYTES = 16
 _TOPIC_BITS = 0x3FFF_FF00  # Python sorts integers below 2^30 fastest
-_MAX_GROUPS = 256  # in a block: the number of a group is the last 8 bits of a topic
+_MAX_GROUPS = 256  # per block, because the group number is the low 8 bits of an index entry
 _PART_SHIFT = 25
 
 _logger = logging.getLogger(__name__)
 
 
 def weight_of(batch: RecordBatch) -> int:
-    """Return the bytes that a message counts as. A small one costs more time and memory than its records do."""
+    """Return a batch's size in bytes, but at least 1 KiB, to account for the overhead of each stream message."""
     return max(size_of(batch), BLOCK_BYTES // BLOCK_MESSAGES)
 
 
@@ -78,18 +79,18 @@ class IndexedLog(Log, Protocol):
     """What the index needs of its log."""
 
     def chunks(self, start: Position, last: int | None = None) -> AsyncIterator[Sequence[tuple[RecordBatch, Position]]]:
-        """Yield the records and the end of some messages at a time, from a position up to the message `last`."""
+        """Read from `start` up to sequence number `last`, and yield lists of (records, end position)."""
 
 
 class _Group(NamedTuple):
-    """Adjacent messages of the log."""
+    """A range of consecutive stream messages whose topics are indexed together."""
 
     start: Position
     end: Position
 
 
 class _Found(NamedTuple):
-    """The groups that may have records on some topics, in the offsets [start, end)."""
+    """A search result: the message groups within the offsets [start, end) that may contain the wanted topics."""
 
     start: int
     end: int
@@ -97,7 +98,7 @@ class _Found(NamedTuple):
 
 
 class TopicIndex:
-    """The topic index of one log."""
+    """Writes and searches one log's topic index. The log must pass every new batch to `follow`."""
 
     def __init__(self, log: IndexedLog, stream: str, node: Node) -> None:
         """`stream` is the name of the log's stream."""
@@ -105,20 +106,20 @@ class TopicIndex:
         self._node = node
         self._stream = f"HW_index-{stream}"
         self._subject = f"hw.index.{stream}"
-        self._new_bytes = 0  # of records without a block
-        # The topics of this node's batches by offset, for each of the last blocks.
+        self._new_bytes = 0  # the size of the records that aren't indexed yet
+        # The topics of this node's recent batches, by offset. Each dict covers about one index block.
         self._own: deque[dict[int, Collection[bytes]]] = deque([{}], maxlen=_REMEMBERED_BLOCKS)
-        self._own_bytes = 0  # of the records of all nodes since the last of these began
+        self._own_bytes = 0  # bytes appended by all nodes since the newest dict in `_own` was started
         self._is_adding = False
-        self._has_turn = False  # no other node was adding blocks when this one began
+        self._has_turn = False  # whether the other nodes have left it to this node to add blocks
         self._wide: WeakSet[frozenset[bytes]] = WeakSet()  # filters that match most groups; reading the log is faster
-        self._blocks = 0  # their number, when this node last asked for it
-        self._ends: dict[int, Position] = {}  # the end of each block that a search has looked at
+        self._blocks = 0  # the number of index blocks at the last check
+        self._ends: dict[int, Position] = {}  # cache: the end position of each block, by block number
 
     # Writing.
 
     def follow(self, batch: RecordBatch, *, own: bool) -> None:
-        """Note new records. When there are enough for a block, the node that stored the last ones adds it."""
+        """Count a new batch. If the batch fills an index block and this node wrote it, start adding the block."""
         size = weight_of(batch)
         self._new_bytes += size
         self._own_bytes += size
@@ -139,7 +140,7 @@ class TopicIndex:
         return [(offset, join_names(topics).decode("latin-1")) for offset, topics in batches if start <= offset < end]
 
     async def _known_topics(self, found: list[tuple[RecordBatch, Position]]) -> dict[int, Collection[bytes]]:
-        """Return the topics that the writers remember, by offset. Decoding them would cost as much as receiving them."""
+        """Return each batch's topics by offset, as remembered by the node that wrote it. This saves decoding."""
         known = {offset: topics for block in self._own for offset, topics in block.items()}
         if any(batch.count and batch.base_offset not in known for batch, _ in found):
             request = self._log.name, found[0][0].base_offset, found[-1][1].offset
@@ -148,7 +149,7 @@ class TopicIndex:
         return known
 
     def adds_blocks(self, other: str) -> bool:
-        """Return whether another node should leave the next block to this one. If both ask, the lower name adds it."""
+        """Return whether node `other` should leave indexing to this node. In a tie, the lower node name wins."""
         return self._is_adding and (self._has_turn or self._node.node < other)
 
     async def _add_blocks(self) -> None:
@@ -196,7 +197,7 @@ class TopicIndex:
         return state["first_seq"], state["last_seq"]
 
     async def _end_of(self, block: int) -> Position:
-        """Return the end of a block; if it was deleted, that of a later one."""
+        """Return a block's end position. If the block was deleted, return the end of a later block."""
         last = (block + 1) * PARTS
         for sequence in range(last, last - PARTS, -1):
             for message in await self._node.link.read(self._stream, 1, seq=sequence):
@@ -207,7 +208,7 @@ class TopicIndex:
         raise StorageError(why, "delete this stream: the broker creates it again")
 
     async def end(self) -> Position:
-        """Return the end of the last block; the start of the stream if there is none, or if it can't be read now."""
+        """Return where the indexed part of the log ends, or the stream's start if the index is empty or unreadable."""
         with suppress(StorageError):
             first, last = await self._sequences()
             if first <= last:
@@ -215,7 +216,10 @@ class TopicIndex:
         return Position(0, 0)
 
     async def without_block(self, last: int) -> list[tuple[RecordBatch, Position]]:
-        """Return the messages after the last block, up to the message `last`. If they are many, add blocks first."""
+        """Return the unindexed messages up to sequence number `last`.
+
+        If there are too many, index them first. If there are still too many, return an empty list.
+        """
         found = await self._read_few(last)
         if found is None and not self._is_adding:
             self._is_adding = True
@@ -237,7 +241,7 @@ class TopicIndex:
 
     async def shorten(self) -> None:
         """Delete the blocks whose records are all deleted from the log."""
-        with suppress(StorageError):  # the next time that the log deletes something, this tries again
+        with suppress(StorageError):  # retried after the log's next deletion
             first = await self._block_at(self._log.log_start_offset) * PARTS + 1
             await self._node.link.request(f"STREAM.PURGE.{self._stream}", {"seq": first})
 
@@ -248,7 +252,7 @@ class TopicIndex:
     # Reading.
 
     async def _block_at(self, offset: int) -> int:
-        """Return the number of the block with `offset`; the number of blocks if there is none yet."""
+        """Return the number of the block that covers `offset`, or the block count if `offset` isn't indexed yet."""
         if self._blocks - 1 not in self._ends or offset >= self._ends[self._blocks - 1].offset:
             self._blocks = (await self._sequences())[1] // PARTS
         low, high = 0, self._blocks
@@ -263,7 +267,10 @@ class TopicIndex:
         return low
 
     async def read(self, offset: int, topics: frozenset[bytes]) -> RecordBatch | int:
-        """Return the next records on `topics` from `offset` on, or the offset from which the log must be read."""
+        """Return the next records on `topics` from `offset` on.
+
+        If the index finds none, return the offset at which the caller must continue by reading the log.
+        """
         end = offset
         while self._log.read(end) is None and (found := await self._find(end, topics)):
             groups = [group for group in found.groups if group.end.offset > end]
@@ -277,7 +284,10 @@ class TopicIndex:
         return end
 
     async def read_before(self, offset: int, topics: frozenset[bytes]) -> RecordBatch | int:
-        """Return the last records on `topics` below `offset`, or the offset below which the log must be read."""
+        """Return the last records on `topics` below `offset`.
+
+        If the index finds none, return the offset below which the caller must continue by reading the log.
+        """
         end, log_start = offset, self._log.log_start_offset
         while end > log_start and (
             found := await self._find(end - 1, topics, back=_READ_BLOCKS - 1) or await self._find(end - 1, topics)
@@ -293,9 +303,10 @@ class TopicIndex:
         return end
 
     async def _find(self, offset: int, topics: frozenset[bytes], back: int = 0) -> _Found | None:
-        """Return the groups with `topics` in some blocks, beginning `back` blocks before that with `offset`.
+        """Search a run of index blocks for the message groups that may contain `topics`.
 
-        Returns None if the log must be read at `offset`.
+        The run starts `back` blocks before the block that covers `offset`. Return None if the index can't help at
+        `offset`.
         """
         needed = [set(map(_number_of, _words_of(topic))) for topic in islice(topics, MAX_FILTERS + 1)]
         numbers: set[int] = set().union(*needed)
@@ -313,7 +324,7 @@ class TopicIndex:
                 for part in parts
             ]
             messages = dict(zip(parts, await asyncio.gather(*reads), strict=True))
-        except StorageError:  # the log has all records
+        except StorageError:  # the caller falls back to reading the log
             return None
         joined = {number: _join(messages[number >> _PART_SHIFT], [number], version) for number in numbers}
         start, end = max(one.start for one in joined.values()), min(one.end for one in joined.values())
@@ -333,7 +344,7 @@ class TopicIndex:
     async def _records(
         self, groups: Iterable[_Group], topics: frozenset[bytes], start: int, end: int
     ) -> list[Record] | None:
-        """Return the records on `topics` in some groups and in [start, end); None if they can't be read."""
+        """Read `groups`, and return their records on `topics` within [start, end). Return None if reading fails."""
 
         async def read(group: _Group) -> list[RecordBatch]:
             chunks = self._log.chunks(group.start, group.end.sequence)
@@ -347,7 +358,7 @@ class TopicIndex:
 
 
 class _FoundBatch(SparseBatch):
-    """The records on some topics in the offsets [start, end)."""
+    """The records that an index search has found within the offsets [start, end)."""
 
     __slots__ = ()
 
@@ -361,7 +372,7 @@ def _select(batches: Iterable[RecordBatch], topics: Collection[bytes], start: in
     needed = list(map(_words_of, topics))
     is_wanted = FilterSet(topics).may_match if any(map(has_wildcard, topics)) else topics.__contains__
     for batch in batches:
-        # Most groups have several messages, and only one with a topic.
+        # Search the raw bytes before decoding, because most messages in a group don't contain the topic.
         if any(all(word in batch.data for word in words) for words in needed):
             columns = batch.columns()
             chosen = [index for index, topic in enumerate(columns.topics) if is_wanted(topic)]
@@ -369,7 +380,7 @@ def _select(batches: Iterable[RecordBatch], topics: Collection[bytes], start: in
 
 
 def _words_of(topic_filter: bytes) -> list[bytes]:
-    """Return what the index lists for every topic that matches a filter."""
+    """Return the terms to look up for a filter: the whole topic, or the literal levels of a wildcard filter."""
     if not has_wildcard(topic_filter):
         return [topic_filter]
     return [level for level in topic_filter.split(b"/") if not has_wildcard(level)]
@@ -382,10 +393,10 @@ def _number_of(topic: bytes) -> int:
 def _encode_block(
     start: Position, messages: Iterable[tuple[RecordBatch, Position]], known: Mapping[int, Collection[bytes]]
 ) -> list[bytes]:
-    """Return the messages of a block for the records and the end of each message of the log after `start`.
+    """Encode the index block for `messages`, which follow position `start`, and return its parts.
 
-    `known` has the topics of batches by their offset. No Python code runs for each record, because a node does this for
-    all that it stores.
+    `known` has the topics of batches by offset. Every stored record is indexed, so this avoids a Python loop per
+    record.
     """
     positions = [start]
     groups: list[set[bytes]] = [set()]
@@ -413,7 +424,7 @@ def _encode_block(
 
 
 def _decode(message: bytes, min_version: int = _WITHOUT_LEVELS) -> tuple[list[Position], Sequence[int]] | None:
-    """Return the positions and the topics in a message; None if it is damaged or of another version."""
+    """Decode one part of a block into positions and topic hashes. Return None if it is damaged or unsupported."""
     try:
         data = ZstdDecompressor().decompress(message)
     except ZstdError:
@@ -427,7 +438,7 @@ def _decode(message: bytes, min_version: int = _WITHOUT_LEVELS) -> tuple[list[Po
 
 
 def _join(messages: Iterable[Stored], wanted: Collection[int], min_version: int = _WITHOUT_LEVELS) -> _Found:
-    """Join the groups with one of the topics `wanted` in adjacent blocks; stop where one is missing or damaged."""
+    """Collect the groups with a `wanted` topic hash from consecutive blocks. Stop at a missing or damaged block."""
     found = _Found(0, 0, [])
     for message in messages:
         block = _decode(message.data, min_version)

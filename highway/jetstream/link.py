@@ -1,4 +1,8 @@
-"""Requests to the NATS servers, and through them to other nodes."""
+"""The JetStream API calls that the engine uses, and plain NATS requests for reaching other nodes.
+
+`Link` turns error replies into the exceptions of `errors.py`. Callers decide whether to retry. After an
+UnavailableError, a write may or may not have been stored, so a write that must not be repeated has to be conditional.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +29,14 @@ from .format import Stored
 from .replica_read import ReplicaRead
 from .versions import FORMAT, MARKED_STREAM, format_of
 
-ANSWER_S = 3.0  # the servers answer a request within this time, or it failed
+ANSWER_S = 3.0  # timeout for a request to the servers
 READ_MESSAGES = 1024
 READ_BYTES = 1 << 20
 _READ_S = 10.0
 # The headers count towards `max_payload`, and a server closes the connection after a larger message.
 _HEADER_BYTES = 512
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_LIMITS = ("max_age", "max_bytes")  # of a stream; one below 1 is no limit
+_LIMITS = ("max_age", "max_bytes")  # a stream's retention limits; 0 or -1 means unlimited
 
 _logger = logging.getLogger(__name__)
 
@@ -48,7 +52,10 @@ def _stored(message: Msg) -> Stored:
 
 
 def _to_restore(wanted: dict[str, Any], found: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings that a stream has lost. A higher limit stays, because it may be that of new topic entries."""
+    """Return the `wanted` stream settings that differ in `found`.
+
+    A raised retention limit is left out, because it may come from new topic entries.
+    """
     lost = {key: value for key, value in wanted.items() if found.get(key) != value}
     return {key: value for key, value in lost.items() if key not in _LIMITS or _is_lower(found.get(key, 0), value)}
 
@@ -62,9 +69,10 @@ class Link:
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
-        self.changed_streams: set[str] = set()  # `describe` has found other settings than this node has given them
-        self._configs: dict[str, dict[str, Any]] = {}  # those settings, by the name of the stream
-        self._changing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # likewise
+        self.changed_streams: set[str] = set()  # streams whose settings differ from those that this node applied
+        self._configs: dict[str, dict[str, Any]] = {}  # the settings that this node applied, by stream name
+        # Serialises changes to each stream's settings.
+        self._changing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @classmethod
     async def open(cls, servers: Sequence[str], access: Access = NO_FILES, tasks: Tasks | None = None) -> Link:
@@ -83,7 +91,7 @@ class Link:
             raise RefusedError(what, why, hint="raise max_payload in the configuration of all servers")
 
     async def publish(self, subject: str, data: bytes, headers: dict[str, str] | None = None) -> None:
-        """Send a message that gets no answer."""
+        """Publish a message without waiting for a reply."""
         self._check_size(subject, data)
         async with self.connection.request(subject, ANSWER_S) as client:
             await client.publish(subject, data, headers=headers)
@@ -111,16 +119,17 @@ class Link:
         return await self._ask(name, f"$JS.API.{name}", json.dumps(body or {}).encode())
 
     async def describe(self, stream: str, **options: str) -> dict[str, Any]:
-        """Return what the leader of a stream says about it."""
+        """Return a stream's configuration and state, as reported by its leader."""
         found = await self.request(f"STREAM.INFO.{stream}", options)
-        if "cluster" in found and not found["cluster"].get("leader"):  # then any replica answers, also a stale one
+        if "cluster" in found and not found["cluster"].get("leader"):
+            # Without a leader, the reply may come from a stale replica.
             raise UnavailableError(f"stream {stream} has no leader")
         if _to_restore(self._configs.get(stream, {}), found["config"]):
             self.changed_streams.add(stream)
         return found
 
     async def stream_names(self, subject: str) -> list[str]:
-        """Return the streams that have a matching subject, as the leader of the servers knows them."""
+        """Return the names of the streams with a matching subject, as reported by the JetStream leader."""
         found: list[str] = []
         total = 1
         while len(found) < total:
@@ -130,16 +139,16 @@ class Link:
         return found
 
     async def stored_format(self) -> int:
-        """Return the format of the streams, or this version's if there are none. A later one is an error."""
+        """Return the streams' format number, or `FORMAT` for a new cluster. Raises StorageError for a newer format."""
         try:
             return format_of((await self.request(f"STREAM.INFO.{MARKED_STREAM}"))["config"])
         except MissingStreamError:
             return FORMAT
 
     async def create_stream(self, config: dict[str, Any], first_sequence: int = 1) -> dict[str, Any]:
-        """Create a stream, or change its settings, but never to fewer replicas.
+        """Create a stream, or update its settings. The number of replicas is never reduced.
 
-        The answer has `did_create` if the stream didn't exist.
+        The reply contains `did_create` if the stream didn't exist.
         """
         name = config["name"]
         async with self._changing[name]:
@@ -165,11 +174,11 @@ class Link:
         return await self._update(config)
 
     async def _update(self, config: dict[str, Any]) -> dict[str, Any]:
-        await self.stored_format()  # the settings of a later version must stay
+        await self.stored_format()  # raises if a newer release owns the streams, whose settings must not be overwritten
         return await self.request(f"STREAM.UPDATE.{config['name']}", config)
 
     async def restore_streams(self) -> None:
-        """Give `changed_streams` the settings of this node again."""
+        """Reapply this node's settings to the streams in `changed_streams`."""
         while self.changed_streams:
             name = self.changed_streams.pop()  # after an error, the next `describe` adds it again
             async with self._changing[name]:
@@ -190,10 +199,10 @@ class Link:
         after_on_subject: int | None = None,
         ttl_s: int = 0,
     ) -> int:
-        """Store a message, and return its sequence.
+        """Store a message, and return its sequence number. The message expires after `ttl_s`; 0 means never.
 
-        Raises ConflictError unless `after` is the last sequence of the stream, and `after_on_subject` that of the
-        subject, or 0 if the stream has no message on it. The servers delete the message after `ttl_s`, unless that is 0.
+        `after` and `after_on_subject` make the write conditional on the last sequence number of the stream and of the
+        subject. An empty subject has the number 0. Raises ConflictError on a mismatch.
         """
         headers = {"Nats-TTL": str(ttl_s)} if ttl_s else {}
         if after is not None:
@@ -202,14 +211,14 @@ class Link:
             headers["Nats-Expected-Last-Subject-Sequence"] = str(after_on_subject)
         try:
             stored = await self._ask(f"a message on {subject}", subject, data, headers or None)
-        except RefusedError:  # another server would refuse it, too
+        except RefusedError:  # a refusal shows that the server works, so switching servers wouldn't help
             self.connection.stored_at = time.monotonic()
             raise
         self.connection.stored_at = time.monotonic()
         return int(stored["seq"])
 
     async def store_together(self, messages: Sequence[tuple[str, bytes]], last: int) -> None:
-        """Store (subject, data) pairs in one stream whose last message is `last`, or none of them if it isn't."""
+        """Store (subject, data) pairs atomically, provided that the stream's last sequence number is `last`."""
         headers = {"Nats-Expected-Last-Sequence": str(last)}
         batch_id = secrets.token_hex(8)
         for number, (subject, data) in enumerate(messages, 1):
@@ -223,10 +232,10 @@ class Link:
     # Reading.
 
     async def read(self, stream: str, limit: int = READ_MESSAGES, **start: int | str) -> list[Stored]:
-        """Return up to `limit` messages; `start` is `seq` (a sequence) or `start_time`.
+        """Return up to `limit` messages, starting at sequence number `seq` or at `start_time`.
 
-        `start` can also have `next_by_subj`, the subject of the messages; without it, their sequences are consecutive.
-        Any replica answers, but only the leader may say that there is no message, or that the first one was deleted.
+        Pass `next_by_subj` to read only one subject. Otherwise, the returned messages are consecutive. Any replica may
+        answer, but a missing first message is confirmed with the leader, because the replica may be lagging.
         """
         query = {"next_by_subj": ">", **start}
         found = await self._read_replica(stream, {"batch": limit, "max_bytes": READ_BYTES, **query})

@@ -1,6 +1,8 @@
-"""One log: the records of a stream, with offsets.
+"""A log on top of a JetStream stream: translates between record offsets and stream sequence numbers.
 
-The newest records are in memory: see `tail.py`. For older ones, `_marks` has positions to start reading from; a search in the stream adds more.
+The newest records are in memory (`tail.py`). To read older records, the log starts from a sparse list of known
+positions (`_marks`), and narrows the range by searching the stream. Readers of a few topics use the topic index
+(`index.py`).
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -43,19 +45,22 @@ from .time_search import TimeSearch
 from .writers import Writers
 
 MAX_TAIL_BYTES = 8 << 20
-_MARK_DISTANCE = 128  # messages between two marks
-_NEAR = 8  # messages that a read may have to pass before it finds its offset
+_MARK_DISTANCE = 128  # stream messages between two remembered positions in `_marks`
+_NEAR = 8  # a search for an offset stops once it is within this many stream messages
 _MAX_ENDS = 1024
-_FIRST_READ = 2 * _NEAR  # messages; a reader that continues where it has stopped gets more each time
+_FIRST_READ = 2 * _NEAR  # stream messages in a reader's first request; sequential reads then grow
 _LOADED_BATCHES = 4
-_FEW_RECORDS = 4  # in a message
-_AGE_STEPS = 32  # the nodes delete by age this often within the retention time
+_FEW_RECORDS = 4  # a log with at most this many records per stream message counts as quick to search
+_AGE_STEPS = 32  # age-based deletion runs in steps of 1/32 of the retention time
 _MAX_AGE_STEP_MS = 3_600_000
 _MIN_AGE_MS = 100  # the servers accept no shorter retention
 
 
 class StreamLog(EntryStream):
-    """One log. `storage.interface.Log` describes the methods without a docstring."""
+    """Implements `storage.interface.Log`, which describes the methods without a docstring.
+
+    An append gets its offsets only once the servers have stored it. A caller that needs the offset must pass `placed`.
+    """
 
     def __init__(self, node: Node, settings: LogSettings, position: Position, gaps: Sequence[Gap]) -> None:
         super().__init__(node, f"log-{settings.name}", position)
@@ -71,16 +76,18 @@ class StreamLog(EntryStream):
         self.stored_bytes = 0
         self.kept_from = 0  # see `Engine.keep_from`
         self._tail = Tail()
-        self._is_filled = False  # whether the tail was asked to get the messages from before this node's start
-        self._loaded: deque[RecordBatch] = deque(maxlen=_LOADED_BATCHES)  # for readers that take one record at a time
+        self._is_filled = False  # whether loading the newest records into memory has been started
+        # Cache of recent reads, for readers that take one record at a time.
+        self._loaded: deque[RecordBatch] = deque(maxlen=_LOADED_BATCHES)
         self._marks = [position]
         self._writers = Writers(position.offset)
         self.writers = self._writers.runs
-        self._first = 0  # the first message that the stream still has; 0 if that isn't known
-        self._was_empty = False  # that message didn't exist yet when this node looked for it
-        self._moved_ms = 0  # its last commit time, if `highway migrate` has stored it
+        self._first = 0  # the sequence number of the oldest stream message; 0 if unknown
+        self._was_empty = False  # whether the stream was empty when `_first` was set
+        self._moved_ms = 0  # the oldest stream message's last commit time if `highway migrate` wrote it, otherwise 0
         self._oldest_ms: int | None = None  # the commit time of the first record, once it is known
-        # The ends of recent reads by their offset, because most readers continue there, and the size of the next read.
+        # Lets sequential readers skip the search: maps a recent read's end offset to its position and the next read
+        # size.
         self._ends: dict[int, tuple[Position, int]] = {}
         self._sizes = Sizes(node.link, f"HW_{self.stream}")
         self._times = TimeSearch(node.link, self.stream)
@@ -109,7 +116,7 @@ class StreamLog(EntryStream):
         return LogTotals(1, count, self.stored_bytes, self.stored_bytes, self._oldest_ms, self.high_watermark)
 
     def _count(self, from_offset: int, to_offset: int) -> int:
-        """Return the number of records in a range. A restore leaves millions of offsets unused."""
+        """Return the number of records in an offset range, excluding gaps such as those left by a restore."""
         return sum(end - start for start, end in subtract([(from_offset, to_offset)], self.gaps))
 
     def _bytes_of(self, records: int) -> int:
@@ -117,7 +124,7 @@ class StreamLog(EntryStream):
         return self.stored_bytes * records // max(1, self.totals().records)
 
     def _offset_after(self, records: int) -> int:
-        """Return the offset that follows so many of the oldest records."""
+        """Return the offset at which the log would start if its oldest `records` records were deleted."""
         for start, end in subtract([(self.log_start_offset, self.high_watermark)], self.gaps):
             if records <= end - start:
                 return start + records
@@ -134,7 +141,7 @@ class StreamLog(EntryStream):
         return self.settings.retention_is_built_in or self.settings.is_held or self.name.startswith(HISTORY_LOG_PREFIX)
 
     def change(self, settings: LogSettings) -> None:
-        """Use other settings. The stream gets them with the next refresh."""
+        """Change the log's settings. The next refresh applies them to the stream."""
         if not self.settings.is_held:
             self.kept_from = 0
         self.settings = settings
@@ -150,18 +157,19 @@ class StreamLog(EntryStream):
         end = (await self._index.end()).offset
         if end > self.high_watermark:
             await self.refresh()  # another node may have added the block since
-        if end > self.high_watermark:  # the servers have lost the end of the log, so other records will get its offsets
+        if end > self.high_watermark:
+            # The index describes records that the servers have lost, and their offsets will be reused.
             await self._index.delete()
         if not self._is_filled and self.log_start_offset < self.high_watermark:
             self._node.start(self._fill_tail())
         self._is_filled = True
 
     async def _fill_tail(self) -> None:
-        """Read the messages that the index has no block for. Otherwise each returning session would read them all."""
+        """Load the unindexed messages into memory, so that reconnecting sessions needn't each fetch them."""
         tail = self._tail
         last = tail.messages[0][1].sequence - 1 if tail.messages else self.position.sequence
         dropped = tail.dropped
-        with suppress(StorageError):  # readers find them in the stream
+        with suppress(StorageError):  # only an optimisation: readers fall back to the stream
             found = await self._index.without_block(last) if last else []
             if tail.dropped == dropped and tail.weight + sum(weight_of(batch) for batch, _ in found) <= MAX_TAIL_BYTES:
                 tail.prepend(
@@ -169,7 +177,7 @@ class StreamLog(EntryStream):
                 )
 
     async def _begin(self) -> None:
-        await self._index.delete()  # it may be that of an older stream, whose offsets had other records
+        await self._index.delete()  # an index left by an earlier stream of this name would describe other records
 
     # Appending.
 
@@ -220,12 +228,13 @@ class StreamLog(EntryStream):
                 self.last_ms = batch.last_ms
             self._index.follow(batch, own=entry.writer == self._node.writer)
         super()._extend(found)
-        # First, because the broker takes the retained messages from the tail.
+        # Notify the broker before trimming the tail, because the broker reads new retained messages from there.
         if self.on_visible is not None:
             self.on_visible()
         if self._tail.weight > MAX_TAIL_BYTES:
             tail = self._tail.messages
-            self._tail.drop_below(tail[max(1, len(tail) // 4) - 1][1].offset)  # the topic index needs the others
+            # Drop only the oldest quarter, because newer messages may not be indexed yet.
+            self._tail.drop_below(tail[max(1, len(tail) // 4) - 1][1].offset)
 
     def _reason_of_gap(self, entry: Entry) -> str:
         """Return why the offsets between the end of the log and a new entry have no records."""
@@ -238,20 +247,21 @@ class StreamLog(EntryStream):
         if not self.last_ms and not self._first:
             found_ms = await self._times.newest_ms(state["first_seq"], state["last_seq"])
             self.last_ms = max(self.last_ms, found_ms)
-        self.high_watermark = self.position.offset  # it has moved if all messages were deleted unseen
+        # The position jumps if messages were deleted before this node read them.
+        self.high_watermark = self.position.offset
         if state["first_seq"] > self._first or (self._was_empty and state["messages"]):
             await self._begin_after(state["first_seq"])
         age_ms = self._node.time.age_ms(self._moved_ms)
         retention_ms = None if self._nodes_expire else self.settings.retention_ms
         if self._moved_ms and retention_ms is not None and age_ms > retention_ms:
-            # The servers only know the time of the migration, not the commit time.
+            # Expire migrated records here, because the servers count their age from the migration.
             await self._trim(await self._retained_from(self.settings), dry_run=False)
         if self._oldest_ms is None and self.totals().records:
-            with suppress(StorageError):  # it is only shown; the next refresh tries again
+            with suppress(StorageError):  # not urgent; the next refresh tries again
                 await self._find_oldest()
 
     async def _find_oldest(self) -> None:
-        """Read the time of the first record, after a trim or if fences come before it."""
+        """Read the oldest record's commit time, which is unknown after a trim or if the stream starts with markers."""
         start = self._marks[0]
         found_ms = await self._times.oldest_ms(start.sequence + 1)
         if found_ms is not None and start == self._marks[0]:
@@ -266,19 +276,20 @@ class StreamLog(EntryStream):
             for entry, batch, end in batches([message], start, self.stream):
                 start, moved_ms = Position(end.sequence - 1, batch.base_offset), entry.last_ms
                 oldest_ms = (entry.first_ms or message.time_ms) if batch.count else None
-        if self._first <= start.sequence + 1 and start.sequence <= self.position.sequence:  # others may be faster
+        if self._first <= start.sequence + 1 and start.sequence <= self.position.sequence:
+            # A concurrent call may have moved the start further already.
             self._first, self._moved_ms = start.sequence + 1, moved_ms
             self._begin_at(start)
             self._oldest_ms = oldest_ms
 
     async def _notice_deletions(self) -> None:
-        """Update the start of the log now. Readers learn from it that a read has passed over deleted messages."""
+        """Update the log's start offset from the servers, so that readers can tell that messages were deleted."""
         state = (await self._node.link.describe(f"HW_{self.stream}"))["state"]
         if state["first_seq"] > self._first:
             await self._begin_after(state["first_seq"])
 
     async def _position_before(self, first: int) -> Position:
-        """Return the position before the first message that the stream has from `first` on."""
+        """Return the position just before stream message `first`, or before the oldest message if `first` is deleted."""
         found = await position_before(self._node.link, f"HW_{self.stream}", max(first, 1), [self.position], self.gaps)
         if found is None:
             raise UnavailableError(f"log {self.name}: the NATS servers have just deleted message {first}")
@@ -297,12 +308,12 @@ class StreamLog(EntryStream):
             self.gaps = add_gap(self.gaps, Gap(end, known.offset, UNCLEAN_STOP, self._node.time.now_ms()))
 
     def _begin_at(self, start: Position) -> None:
-        """Forget what the servers have deleted."""
+        """Move the log's start to `start`, and drop cached data about the deleted messages."""
         if start.offset > self.log_start_offset and self._node.replicas:
             self._node.start(self._index.shorten())
         self.log_start_offset = start.offset
         self._oldest_ms = None
-        # Below the start, all offsets outside of gaps count as deleted.
+        # Retention gaps below the start are redundant, because offsets there count as deleted by default.
         needed = [gap for gap in self.gaps if gap.reason != RETENTION or gap.to_offset > start.offset]
         self.gaps = pass_gaps(needed, start.offset)
         self._marks = [start, *(mark for mark in self._marks if mark.sequence > start.sequence)]
@@ -351,7 +362,7 @@ class StreamLog(EntryStream):
         return await self._batch_at(found) if isinstance(found, int) else found
 
     def _answer(self, result: Awaitable[Any], done: Callable[[Any], None]) -> None:
-        """Call `done` with a result or its StorageError."""
+        """Await `result` in the background, and call `done` with its value or its StorageError."""
 
         async def answer() -> None:
             try:
@@ -365,7 +376,7 @@ class StreamLog(EntryStream):
         self._node.start(answer())
 
     async def _batch_at(self, offset: int) -> RecordBatch:
-        """Return the first records that end after `offset`."""
+        """Return the batch that contains `offset`, or the next batch if no record has that offset."""
         batch = self.read(offset)
         if batch is not None:
             return batch
@@ -390,7 +401,7 @@ class StreamLog(EntryStream):
     async def chunks(
         self, start: Position, last: int | None = None, at_once: int = READ_MESSAGES
     ) -> AsyncIterator[list[tuple[RecordBatch, Position]]]:
-        """Yield the records and the end of some messages at a time, from a position up to the message `last`."""
+        """Read from `start` up to sequence number `last`, and yield lists of (records, end position)."""
         if self._first:
             start = max(start, self._marks[0])
         while (missing := (last or self.position.sequence) - start.sequence) > 0:
@@ -412,12 +423,12 @@ class StreamLog(EntryStream):
             start = chunk[-1][1]
 
     async def _find(self, offset: int) -> Position:
-        """Return a position at or before `offset`, with few messages between."""
+        """Search the stream for a position at or shortly before `offset`."""
         marks = self._marks
         index = max(bisect_right(marks, offset, key=lambda one: one.offset), 1)
         low = marks[index - 1]
         high = marks[index] if index < len(marks) else self.position
-        may_guess = True  # every other step halves the distance, because messages may differ much in their size
+        may_guess = True  # alternate interpolation with bisection, because messages can differ greatly in size
         while (distance := high.sequence - low.sequence) > _NEAR and offset - low.offset > _NEAR:
             share = (offset - low.offset) / max(1, high.offset - low.offset) if may_guess else 0.5
             middle = low.sequence + min(max(int(distance * share), _NEAR // 2), distance - 1)
@@ -439,7 +450,7 @@ class StreamLog(EntryStream):
         return low
 
     def _entry_position(self, message: Stored) -> Position:
-        """Return the last position that the writer of a message knew."""
+        """Return a stream message's reference point: the end of the log as its writer knew it."""
         return decode_entry(message.data, self.stream).after
 
     def read_before(self, offset: int) -> RecordBatch | None:
@@ -483,14 +494,17 @@ class StreamLog(EntryStream):
         self._answer(self._start_at(self._node.time.now_ms() - age_ms + 1), done)
 
     async def _start_at(self, wall_ms: int) -> int:
-        """Like `_offset_at`, and every record that this node still has below the result is older."""
+        """Return the first offset stored at or after `wall_ms`.
+
+        Also update the log's start, so that deleted records aren't mistaken for records from before `wall_ms`.
+        """
         offset = await self._offset_at(wall_ms)
         if offset > self.log_start_offset:
             await self._notice_deletions()
         return max(offset, self.log_start_offset)
 
     async def _offset_at(self, wall_ms: int) -> int:
-        end_offset = self.high_watermark  # the answer of the servers says nothing about later messages
+        end_offset = self.high_watermark  # read this first, because the search may miss messages stored while it runs
         found = await self._times.first_since(wall_ms, self.position.sequence)
         if found is None:
             return end_offset
@@ -507,15 +521,18 @@ class StreamLog(EntryStream):
 
     @property
     def expirable_end(self) -> int:
-        """The offset below which retention may delete by age. Only deleting frees a full store, so then nothing is held."""
+        """The offset below which retention may delete by age.
+
+        Messages that the history writer needs are protected, unless the store is full and only deleting can free it.
+        """
         if not self.settings.is_held or isinstance(self._node.fault, DiskFullError):
             return self.high_watermark
-        # The leading node writes the history, so only it knows what an unfinished span needs.
+        # Only the oldest node writes the history, so other nodes don't know which messages are still needed.
         return min(self.kept_from, self.high_watermark) if self._node.leads else 0
 
     @property
     def is_beyond_limits(self) -> bool:
-        """Whether the nodes have to delete messages."""
+        """Whether the log exceeds a retention limit that the nodes enforce, rather than the servers."""
         limit, retention_ms = self.settings.retention_bytes, self.settings.retention_ms
         if limit and self.stored_bytes > limit:
             return True
@@ -526,14 +543,14 @@ class StreamLog(EntryStream):
         return is_old and self.log_start_offset < self.expirable_end
 
     async def end_of_excess(self) -> tuple[Position, str]:
-        """Return the end of the messages that the nodes have to delete, and the reason."""
+        """Return the position up to which retention must delete, and the reason: AGE or SIZE."""
         found = await self._node.link.describe(f"HW_{self.stream}")
         await self.refresh()
         end, settings = self._marks[0], self.settings
         if (first := await self._sizes.first_to_keep(found["state"], settings)) > end.sequence + 1:
             end = await self._position_before(first)
         if self._nodes_expire and settings.retention_ms is not None:
-            # By the clock of the servers, which has dated the messages.
+            # Use the servers' clock, which also set the messages' timestamps.
             young = await self._offset_at(time_ms(found["ts"]) - settings.retention_ms)
             kept = min(young, self.expirable_end)
             if kept > end.offset:
@@ -541,7 +558,7 @@ class StreamLog(EntryStream):
         return end, SIZE
 
     async def plan(self, settings: LogSettings, *, only_new: bool) -> Deletion | None:
-        """Return about what the servers would delete with other settings; see `storage.interface.Engine`."""
+        """Estimate what retention would delete under `settings`. See `storage.interface.Engine.plan_retention`."""
         start = self.log_start_offset
         if only_new:
             start = max(start, await self._retained_from(self.settings))
@@ -552,7 +569,7 @@ class StreamLog(EntryStream):
         return Deletion(self.name, 1, records, self._bytes_of(records), start, end)
 
     async def _retained_from(self, settings: LogSettings) -> int:
-        """Return the first offset that settings would keep."""
+        """Return the first offset that retention would keep under `settings`."""
         start = self.log_start_offset
         if settings.retention_bytes is not None and self.stored_bytes > settings.retention_bytes:
             excess = self.stored_bytes - settings.retention_bytes
@@ -566,9 +583,9 @@ class StreamLog(EntryStream):
         self._answer(self._trim(offset, dry_run=dry_run, is_order=True), done)
 
     async def _trim(self, offset: int, *, dry_run: bool, is_order: bool = False) -> Deletion | None:
-        """Delete the whole messages of the stream below `offset`."""
+        """Delete the stream messages whose records are all below `offset`."""
         if is_order:
-            await self.refresh()  # the answer has a size, and that of the stream may be a second old
+            await self.refresh()  # the result reports a size, and the cached stream size may be a second old
         start, from_offset = self._marks[0], self.log_start_offset
         before = await self._end_below(offset)
         if before == start:
@@ -582,7 +599,7 @@ class StreamLog(EntryStream):
         return Deletion(self.name, messages, records, size, from_offset, before.offset)
 
     async def _end_below(self, offset: int) -> Position:
-        """Return the end of the last message that has no record from `offset` on."""
+        """Return the end of the last stream message whose records are all below `offset`."""
         before = await self._find(offset)
         async for chunk in self.chunks(before):
             before = max([before, *(end for _, end in chunk if end.offset <= offset)])
@@ -594,6 +611,6 @@ class StreamLog(EntryStream):
         """Delete the messages of the stream before a position."""
         if start.sequence > self._marks[0].sequence:
             await self._node.link.request(f"STREAM.PURGE.HW_{self.stream}", {"seq": start.sequence + 1})
-        if start.sequence > self._marks[0].sequence:  # a refresh may have been faster
+        if start.sequence > self._marks[0].sequence:  # a concurrent refresh may have moved the start already
             self._begin_at(start)
             self._first = start.sequence + 1

@@ -1,10 +1,11 @@
-"""Which nodes belong to the cluster, and which of them are online.
+"""Cluster membership and failure detection.
 
-Each node renews a lease, a key that the servers delete after some time. Leases only say when to take over. What makes
-that safe is the fence: afterwards the servers store nothing more from the old node, whatever its clock says.
+Each node keeps renewing a lease: a key that expires on the servers. An expired lease only tells other nodes when to
+take over. Fencing makes the takeover safe: the servers reject all further appends of the old node, regardless of any
+clock.
 
-One key of `HW_owners` lists the members of the cluster, the oldest first. A node adds itself before it stores anything,
-and is removed when it has stopped or is fenced. The oldest member keeps what former ones have stored: see `orphans.py`.
+One key in `HW_owners` lists the members, oldest first. A node adds itself before storing anything. It is removed when
+it stops or is fenced, and is then called *gone*. The oldest member takes over its clients (`orphans.py`).
 """
 
 import asyncio
@@ -32,51 +33,49 @@ _logger = logging.getLogger(__name__)
 
 
 class Nodes:
-    """All nodes that have stored something, as one of them sees them."""
+    """One node's view of the membership. Call `join` once, and then `renew`, `refresh` and `check` periodically."""
 
     def __init__(self, node: Node, calls: Calls, owners: Owners, fence: Callable[[str], Awaitable[None]]) -> None:
         self._node = node
         self._own = node.node
         self._calls = calls
-        self.prepare: Callable[[], Awaitable[None]] | None = (
-            None  # what this node does after each change of the members
-        )
+        self.prepare: Callable[[], Awaitable[None]] | None = None  # called after each membership change
         self.on_prepared: Callable[[], None] = lambda: None
-        self.refusal: StorageError | None = None  # why a full store keeps this node from getting clients
+        self.refusal: StorageError | None = None  # set while a full store prevents this node from taking over clients
         self._owners = owners
         self._has_joined = False
         self._gone: set[str] = set()  # former members; this node has read all that they have stored
         self._seen: set[str] = set()  # all other nodes that this one has heard of
         self._oldest = ""
-        self.revision = 0  # of the list of members that these three follow
-        self._prepared = 0  # the revision for which `prepare` has ended
+        self.revision = 0  # the membership revision that `_gone`, `_seen` and `_oldest` reflect
+        self._prepared = 0  # the last membership revision for which `prepare` has finished
         self._is_preparing = self._is_refreshing = False
         self._fence = fence
         self._leases = Bucket(node.link, LEASES)
         self._renewed_at = math.inf  # monotonic time at which the last successful renewal was sent
-        self._steady_since = math.inf  # no renewal has failed since then
+        self._steady_since = math.inf  # monotonic time since which every lease renewal has succeeded
 
     def is_gone(self, node: str) -> bool:
-        """Return whether a node stores nothing more. An unknown one may be new: the next `refresh` finds that out."""
+        """Return whether a node has left the cluster. An unknown node counts as present until the next `refresh`."""
         if node not in self._gone:
             self._seen.add(node)
         return node in self._gone
 
     async def gone_among(self, nodes: set[str]) -> set[str]:
-        """Return those of some nodes that are gone. They all must have joined before this call."""
+        """Return those of `nodes` that have left the cluster. All of them must have joined before this call."""
         self._seen |= nodes
         await self.refresh()
         return nodes & self._gone
 
     def keeper(self, node: str) -> str:
-        """Return the node that keeps what a node has stored; "" if there is none."""
+        """Return who is responsible for a node's data: the node itself, or the oldest member if the node has left."""
         return self._oldest if self.is_gone(node) else node
 
     def _members(self) -> list[str]:
         return (self._owners.get(_MEMBERS) or b"").decode().split()
 
     def others(self) -> list[str]:
-        """Return the other nodes that aren't known to be gone."""
+        """Return the other members of the cluster, as last seen by this node."""
         return [node for node in self._members() if node != self._own]
 
     @property
@@ -89,7 +88,7 @@ class Nodes:
         return self.revision != self._owners.revision(_MEMBERS)
 
     def view(self) -> int:
-        """Return the revision of the list of members; 0 while this node may not have all clients that it should have."""
+        """Return the membership revision, or 0 while this node is still joining or handling a membership change."""
         if self.is_changing:
             self.refresh_soon()
             return 0
@@ -106,7 +105,7 @@ class Nodes:
             self._node.start(refresh())
 
     async def refresh(self) -> None:
-        """Find out which nodes are gone, and begin to take over from them."""
+        """Read the membership, and start taking over from nodes that have left."""
         await self._read_members()
         if self._node.has_started and self._prepared != self.revision and not self._is_preparing:
             self._node.start(self._try_to_prepare())
@@ -133,7 +132,7 @@ class Nodes:
         self.refusal = DiskFullError(f"this node can't take clients: {error.detail}", error.hint)
 
     async def _read_members(self) -> None:
-        seen = self._seen - {self._own}  # these had joined before the list is read
+        seen = self._seen - {self._own}  # copy first, so that a node that joins during the read isn't considered gone
         await self._owners.refresh()
         members, revision = self._members(), self._owners.revision(_MEMBERS)
         gone = seen.difference(members)
@@ -142,7 +141,7 @@ class Nodes:
         if self._has_joined and self._own not in members:
             self._node.expelled("another node has taken over from this one")
         await self._node.read_streams()
-        if revision >= self.revision:  # otherwise a later call was faster
+        if revision >= self.revision:  # don't overwrite the newer result of a concurrent call
             self.revision, self._oldest = revision, next(iter(members), "")
             self._gone = (self._gone | gone).difference(members)
             self._seen = (self._seen - gone).union(members)
@@ -151,12 +150,13 @@ class Nodes:
         while True:
             before = self._members()
             members = [node for node in dict.fromkeys([*before, *added]) if node not in removed]
-            value = " ".join(members).encode() + b"\n"  # an empty one would delete the key
+            # The newline prevents an empty value, which would delete the key.
+            value = " ".join(members).encode() + b"\n"
             if members == before or await self._owners.put(_MEMBERS, value, self._owners.revision(_MEMBERS)):
                 return
 
     async def online(self) -> list[str]:
-        """Return the other nodes that may be connected to the servers, also before the state is read."""
+        """Return the other nodes that may be connected to NATS. This works even before the state is loaded."""
         nodes = earlier_nodes(self._node.meta).union(self.others())
         with suppress(MissingStreamError):
             nodes |= await self._leases.keys() - {self._own}
@@ -164,7 +164,7 @@ class Nodes:
         return [node for node, is_online in zip(nodes, answers, strict=True) if is_online]
 
     async def join(self) -> None:
-        """Make this node known, and take over from the others at once if none of them is online."""
+        """Join the cluster. If no other member is online, take over from all of them at once."""
         await self._calls.listen(self._own)
         await self._leases.create(self._node.replicas, LEASE_S)
         await self.renew()
@@ -173,7 +173,7 @@ class Nodes:
         try:
             for node in dead:
                 await self._fence(node)
-        except RefusedError:  # the node starts, so that the operator can trim a log
+        except RefusedError:  # the store is full; start anyway, so that the operator can trim a log
             dead = []
         await self._enter(dead)
         self._seen |= self._node.meta.writers().union(known)
@@ -189,7 +189,7 @@ class Nodes:
             self._has_joined = True
 
     async def leave(self) -> None:
-        """Let the other nodes take over at once. Everything else of this node must be stored."""
+        """Leave the cluster, so that other nodes can take over at once. All appends must be stored first."""
         self._has_joined = False
         self._node.is_closed = True
         await self._change_members([self._own])
@@ -204,11 +204,11 @@ class Nodes:
         since = min(now, self._steady_since) if self.has_lease else now
         try:
             await self._leases.put(self._own, b"online")
-        except RefusedError:  # with a full store no node has a lease, and readers are still served
+        except RefusedError:  # a full store refuses every node's lease; keep serving subscribers, and expel nobody
             since = math.inf
         except StorageError:
             self._steady_since = math.inf
-            await self._leases.create(self._node.replicas, LEASE_S)  # it may have been deleted
+            await self._leases.create(self._node.replicas, LEASE_S)  # the bucket may have been deleted
             raise
         self._renewed_at, self._steady_since = now, since
 
@@ -216,7 +216,8 @@ class Nodes:
         """Take over from the nodes whose lease has expired."""
         if not self._has_joined and not self._node.is_closed:
             await self._enter()
-        others = self.others()  # before the leases are read, because a node gets its lease before it is known
+        # List the members before the leases, so that a node that joins in between isn't expelled.
+        others = self.others()
         if others and self.has_lease and time.monotonic() - self._steady_since >= _STEADY_S:
             leased = await self._leases.keys()
             for node in others:

@@ -1,7 +1,8 @@
-"""The clients of nodes that are gone. The oldest member of the cluster reads their keys, and stores them as its own.
+"""Take over the clients of nodes that have left the cluster.
 
-It stays the oldest one until it is gone itself, so no two nodes do this. Until it is done, it can't tell another node that
-a client is new. `highway/broker/cluster/session_shares.py` spreads the sessions over the nodes afterwards.
+Only the oldest member does this. It remains the oldest until it leaves, so two nodes never take over at once. Until the
+takeover has finished, logins of unknown clients must retry, because their sessions may still be loading.
+`highway/broker/cluster/session_shares.py` rebalances the sessions afterwards.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ _AT_ONCE = 500  # clients that are stored in one turn of the event loop
 
 
 class Orphans:
-    """What a node does after the members of the cluster have changed, before it may get new clients."""
+    """Runs the takeover. After each membership change, `adopt` must finish before the node accepts new clients."""
 
     def __init__(self, node: Node, streams: Streams, nodes: Nodes, clients: Clients, copy: ClientCopy) -> None:
         self._node = node
@@ -32,7 +33,7 @@ class Orphans:
         self._copy = copy
 
     async def adopt(self) -> None:
-        """Take the clients of all nodes that are gone, if this node is the oldest. Raises StorageError."""
+        """Take over the clients of all former nodes, if this node is the oldest. Raises StorageError."""
         if not self._copy.exists:
             await self._copy.update()
         if not self._nodes.is_oldest:
@@ -59,7 +60,10 @@ class Orphans:
         return self._streams.sequences()
 
     async def _delete_copies(self, nodes: set[str], number: int) -> None:
-        """Delete the copies of some nodes once an append is stored. One that stays has no clients when it is read again."""
+        """Delete the client checkpoints of former nodes, once the takeover (append `number`) is stored.
+
+        A failure is harmless: whoever reads such a checkpoint later also sees that its clients have moved.
+        """
         await self._streams.state.wait_for(number)
         with suppress(StorageError):
             for node in nodes:

@@ -1,10 +1,10 @@
-"""The bucket `HW_owners`: which nodes belong to the cluster, and which of them has which messages of a group.
+"""The bucket `HW_owners`, which holds the cluster membership and the claims of shared subscriptions.
 
-Each node has its values in memory, and the servers republish each change. A value there may be old, but then the servers
-refuse a change that is based on it, because it names another revision.
+Each node caches all values, and the servers republish each change. A cached value may be stale. That is safe, because
+every update is a compare-and-set on the key's revision.
 
-The keys of a bucket allow few characters. So they are hashes, and a message is: key length u32, key, value. A deleted
-key has an empty value until all nodes have seen that.
+Bucket keys allow only a few characters, so each key is stored under its hash. The stored message consists of the key
+length (u32), the key and the value. A deleted key keeps an empty value for an hour, so that all nodes see the deletion.
 """
 
 import asyncio
@@ -29,18 +29,21 @@ _MISSING = 0, b""
 
 
 class Owners:
-    """The bucket, as far as this node has followed it. See `storage.interface.RevisedValues`."""
+    """One node's cache of the bucket; implements `storage.interface.RevisedValues`.
+
+    Call `open` first, and `refresh` periodically to find missed changes.
+    """
 
     def __init__(self, node: Node, state_stored: Callable[[int], Awaitable[None]]) -> None:
-        """`state_stored` waits until the puts up to the append with some number are stored."""
-        self.unstored: set[int] = set()  # the changes on their way, which are numbered like appends
+        """`state_stored(number)` must wait until the state changes up to that append number are stored."""
+        self.unstored: set[int] = set()  # the append numbers of the updates in flight
         self._node = node
         self._state_stored = state_stored
         self._bucket = Bucket(node.link, "HW_owners")
-        self._values: dict[bytes, tuple[int, bytes]] = {}  # with their revisions
-        self._deleted: deque[tuple[int, bytes, int]] = deque()  # time, key and revision
+        self._values: dict[bytes, tuple[int, bytes]] = {}  # (revision, value) by key
+        self._deleted: deque[tuple[int, bytes, int]] = deque()  # (time in ms, key, revision) of each recent deletion
         self._changed = asyncio.Event()
-        self._sequence = 0  # this node has all changes up to this one
+        self._sequence = 0  # the cache includes all changes up to this sequence number
 
     async def open(self) -> None:
         """Create the bucket if it is missing, and follow it."""
@@ -63,7 +66,7 @@ class Owners:
         return iter([(key, value) for key, (_, value) in self._values.items() if value and key.startswith(prefix)])
 
     def assume(self, key: bytes, value: bytes) -> None:
-        """Give a key that the bucket doesn't have a value in memory."""
+        """Set a value in the cache only, unless the key already exists."""
         self._values.setdefault(key, (0, value))
 
     def _follow(self, _subject: str, message: Stored) -> None:
@@ -110,7 +113,7 @@ class Owners:
     # Changing.
 
     async def put(self, key: bytes, value: bytes | None, revision: int) -> bool:
-        """Change a key that has `revision`. If it has another one, read that and return False. Raises StorageError."""
+        """Compare-and-set a key. On a conflict, cache the current value and return False. Raises StorageError."""
         name, data = hashed(key), _LENGTH.pack(len(key)) + key + (value or b"")
         while self.revision(key) == revision:
             with suppress(ConflictError):
@@ -126,7 +129,7 @@ class Owners:
         return False
 
     async def _is_republished(self, key: bytes, revision: int) -> bool:
-        """Wait briefly for the change after a revision. The servers refuse others while they still replicate it."""
+        """Wait briefly for the update that caused a conflict to be republished, and return whether it has arrived."""
         with suppress(TimeoutError):
             async with asyncio.timeout(REPUBLISHED_S):
                 while self.revision(key) == revision:
@@ -151,7 +154,7 @@ class Owners:
             try:
                 is_changed = await self.put(key, value, revision)
                 break
-            except RefusedError:  # the group waits for space, but nothing else waits for the group
+            except RefusedError:  # the store is full: keep retrying, but don't hold up unrelated acknowledgements
                 self._end(number)
             except StorageError as error:
                 self._node.unavailable(error)

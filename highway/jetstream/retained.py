@@ -1,10 +1,11 @@
-"""The stream `HW_retained`: the changes of retained messages that the copy of the state may not have yet.
+"""The stream `HW_retained`, which protects retained messages until the next checkpoint.
 
-They are stored with their messages, but retention may delete those first, for example while all nodes are down. So their
-node stores them here too, before it acknowledges them. No node follows this stream. It is read only by one that starts
-and finds messages of a log deleted.
+A change to a retained message is stored in its log. Retention could delete it before a checkpoint includes it, for
+example while all nodes are down. A node therefore also stores the change here, before acknowledging the message. This
+stream is read only by a starting node that finds log messages deleted.
 
-A message is an entry without records. `after` is the end of the original, and the puts have their final ranks.
+Each message is an `Entry` without records. Its `after` field is the end position of the original message in the log,
+and its state changes carry their final ranks.
 """
 
 import asyncio
@@ -23,28 +24,28 @@ _RETRY_S = 0.5
 
 
 async def create_retained_stream(node: Node) -> None:
-    """Create the stream for all logs if it is missing."""
+    """Create `HW_retained`, which all logs share, if it is missing."""
     config = {"name": _STREAM, "subjects": ["hw.retained.*"], "storage": "file", "allow_direct": True}
     await node.link.create_stream({**config, "num_replicas": node.replicas})
 
 
 class RetainedChanges:
-    """The part of the stream that belongs to one log."""
+    """One log's subject in `HW_retained`. After `add`, await `store` before acknowledging the message."""
 
     def __init__(self, node: Node, stream: str) -> None:
-        self.last = 0  # the sequence of this node's last message, until that is deleted
+        self.last = 0  # the sequence number of this node's last message here; 0 once it is purged
         self._node = node
         self._subject = f"hw.retained.{stream}"
         self._puts: list[bytes] = []
         self._end = Position(0, 0)
 
     def add(self, rank: int, puts: Sequence[Put], end: Position) -> None:
-        """Note changes in the message that this node has just stored in the log."""
+        """Queue the retained-message changes of a stream message that this node has just stored in the log."""
         self._puts.append(encode_puts(rank, puts))
         self._end = end
 
     async def store(self) -> None:
-        """Store what was added; wait until the servers answer. A repetition does no harm."""
+        """Store the queued changes, retrying until the servers answer. Duplicates are harmless."""
         if not self._puts:
             return
         node = self._node
@@ -53,7 +54,7 @@ class RetainedChanges:
         while True:
             try:
                 self.last = await node.link.store(self._subject, data)
-            except RefusedError:  # the store has just become full; the log has the changes
+            except RefusedError:  # the store has just become full; rely on the original in the log
                 return
             except StorageError as error:
                 node.unavailable(error)
@@ -61,14 +62,14 @@ class RetainedChanges:
                 return
             await asyncio.sleep(_RETRY_S)
             with suppress(StorageError):
-                await create_retained_stream(node)  # it may have been deleted
+                await create_retained_stream(node)  # the stream may have been deleted
 
     async def read(self, sequences: range) -> AsyncIterator[tuple[Rank, list[Put]]]:
-        """Yield the changes in some messages of the log."""
+        """Yield the retained-message changes that were in the log's stream messages `sequences`."""
         link, start = self._node.link, 1
         try:
             await link.describe(_STREAM)
-        except MissingStreamError:  # version 0.1.0 had none
+        except MissingStreamError:  # release 0.1.0 didn't have this stream
             return
         while messages := await link.read(_STREAM, seq=start, next_by_subj=self._subject):
             start = messages[-1].sequence + 1
@@ -79,7 +80,7 @@ class RetainedChanges:
                         yield (number, entry.writer), puts
 
     async def delete_to(self, last: int) -> None:
-        """Delete the messages of all nodes up to a sequence."""
+        """Purge this log's changes up to sequence number `last`, whichever node wrote them."""
         await self._node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": last + 1})
         if self.last == last:
             self.last = 0

@@ -1,13 +1,16 @@
-"""Retention that the nodes apply, because the servers would delete unannounced. The streams don't have these limits:
+"""The retention limits that the nodes enforce, because the NATS servers would delete without warning.
 
-- size limits and built-in ages, which must not take the commands of sleeping sensors;
-- the age in a log with a history, which waits for the history writer (`Engine.keep_from`);
-- the age of a history, which a node may have to hold at its previous value.
+    size limits and built-in ages      messages that offline sessions wait for must be copied first
+    the age of a log with a history    deletion waits for the history writer (`Engine.keep_from`)
+    the age of a history               a node may have to keep the previous limit in force
 
-The leading node has each node call `before_retention` for its own sessions, and then deletes the messages.
+The oldest node runs each deletion in three steps:
 
-No session may go from a node that hasn't looked yet to one that has. So all nodes are told first, and each then holds the
-sessions that may need the messages until it has looked.
+    1. It tells all nodes to stop handing over the sessions that may need the messages.
+    2. Each node calls `before_retention` for its own sessions, and then allows handovers again.
+    3. The oldest node purges the stream.
+
+Without step 1, a session could escape the check by moving to a node that has already finished step 2.
 """
 
 import asyncio
@@ -27,17 +30,18 @@ from .cluster import NatsCluster
 from .log import StreamLog
 from .node import Node, called_back
 
-PATIENCE_S = 45.0  # with a node that doesn't answer; another one has taken over long before, unless the store is full
+# How long a deletion waits for an unresponsive node. Unless the store is full, that node is expelled much sooner.
+PATIENCE_S = 45.0
 _CHECK_S = 1.0
-_ANSWER_S = 1.0  # a node that needs longer says so, and is asked again
+_ANSWER_S = 1.0  # a node that needs longer to prepare answers False, and is asked again
 _RETRY_S = 0.5
-_HOLD_S = 10.0  # after the last request; the node that sent it may be gone
+_HOLD_S = 10.0  # handovers resume this long after the last request, in case the deleting node has died
 
 _logger = logging.getLogger(__name__)
 
 
 class StreamReaper:
-    """The part of one node in the retention of all logs."""
+    """Runs deletions, and prepares this node for those of other nodes. Call `start` after joining the cluster."""
 
     def __init__(
         self, node: Node, cluster: NatsCluster, logs: Mapping[str, StreamLog], settle: Callable[[], Awaitable[None]]
@@ -48,8 +52,10 @@ class StreamReaper:
         self._logs = logs
         self._settle = settle
         self._reaping: set[str] = set()  # the logs in which this node is deleting
-        self._due_since: dict[str, float] = {}  # by log: monotonic time since which no node is seen to delete there
-        self._preparing: dict[str, tuple[list[Any], asyncio.Event]] = {}  # by log: the last request, and its end
+        # By log: the monotonic time since which a deletion is due, but unannounced.
+        self._due_since: dict[str, float] = {}
+        # By log: the latest deletion request, and an event that is set once this node is prepared.
+        self._preparing: dict[str, tuple[list[Any], asyncio.Event]] = {}
 
     def start(self) -> None:
         self._cluster.handlers |= {"hold": self._hold, "retention": self._answer}
@@ -61,7 +67,7 @@ class StreamReaper:
             self.check()
 
     def check(self) -> None:
-        """Begin to delete in the logs that are beyond a limit, if that is up to this node."""
+        """Start deleting in logs that exceed a limit. The oldest node does so at once, and others after `PATIENCE_S`."""
         now = time.monotonic()
         due = [name for name, log in self._logs.items() if log.is_beyond_limits]
         self._due_since = {name: self._due_since.get(name, now) for name in due}
@@ -78,11 +84,11 @@ class StreamReaper:
                 request = [log.name, end.offset, reason]
                 is_complete = await self._announce(request)
                 await self._cluster.refresh()
-                # For an age that the operator has chosen, no node looks for the sessions that lose messages.
+                # With a configured age limit, the nodes don't check which sessions lose messages.
                 all_have_looked = is_complete and (reason != AGE or settings.retention_is_built_in)
                 if all_have_looked and (announced := self._cluster.handlers.get("announced")) is not None:
                     await announced((log.name, end.offset))
-            # Changed time keys make the history writer need older messages again.
+            # The history writer may need these messages again if the topic's timestamp settings have changed meanwhile.
             is_needed_again = reason == AGE and end.offset > log.expirable_end
             if log.settings == settings and not is_needed_again:
                 await log.delete_before(end)
@@ -107,14 +113,14 @@ class StreamReaper:
             except StorageError as error:
                 answers = [False]
                 if time.monotonic() - answered_at > PATIENCE_S:
-                    await cluster.refresh()  # it raises if the servers are at fault
+                    await cluster.refresh()  # raises if the NATS servers are down, rather than the node
                     what = "retention deletes messages that the sessions of a node may wait for: %s"
                     _logger.warning(what, error, extra=about(log=request[0]))
                     while not await self._answer([*request, token]):
                         pass
                     return False
                 await asyncio.sleep(_RETRY_S)
-            if cluster.others() != others:  # the nodes that have answered may have further sessions now
+            if cluster.others() != others:  # start again, because a membership change moves sessions between nodes
                 token, others = "", cluster.others()
             elif all(answers):
                 return True
@@ -124,7 +130,7 @@ class StreamReaper:
         self._cluster.clients.hold(name, end, _HOLD_S)
 
     async def _answer(self, request: list[Any]) -> bool:
-        """Return whether this node is prepared for a deletion."""
+        """Start preparing for a deletion if necessary, and return whether this node is ready."""
         name, end, reason, _ = request
         self._due_since.pop(name, None)
         last, ended = self._preparing.get(name, (None, None))
@@ -143,7 +149,8 @@ class StreamReaper:
             await called_back(self._cluster.when_current)
             if self._node.before_retention is not None:
                 await called_back(partial(self._node.before_retention, name, end, reason))
-            with suppress(StorageError):  # only deleting frees a full store, and the puts follow then
+            with suppress(StorageError):
+                # If the store is full, delete anyway; the copies are stored once there is space.
                 await self._settle()
         finally:
             self._cluster.clients.hold(name, 0, 0)

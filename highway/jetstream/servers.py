@@ -19,9 +19,9 @@ from .access import takes_anyone
 from .errors import UnavailableError
 
 _ANSWER_S = 3.0
-_RUNNING_S = 5.0  # a replica that runs answers its leader each second
-_RESERVE_BYTES = 256 << 20  # of each store, but at most an eighth
-_UNKNOWN_BYTES = 1 << 62  # so much free space never causes a warning
+_RUNNING_S = 5.0  # a replica counts as down after this long; a healthy one answers its leader every second
+_RESERVE_BYTES = 256 << 20  # space that logs leave free on each server, capped at an eighth of its store
+_UNKNOWN_BYTES = 1 << 62  # stands for unknown free space; large enough never to cause a warning
 _OPEN = (
     "NATS server %s takes clients without a login, so anyone who reaches it can read and delete all messages; "
     "docs/cluster.md shows how to close it"
@@ -31,7 +31,7 @@ _logger = logging.getLogger(__name__)
 
 
 def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
-    """Return what a server says about its storage, or None if it doesn't answer. It blocks the thread."""
+    """Fetch a server's storage settings and usage, or None if it doesn't answer. This call blocks."""
 
     def get(path: str) -> Any:
         with urllib.request.urlopen(f"{monitor}/{path}", timeout=_ANSWER_S, context=tls) as answer:  # noqa: S310  the operator set it
@@ -40,7 +40,7 @@ def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
     try:
         found = get("varz")
         stats = found["jetstream"]["stats"]
-        # nats-server 2.15.1 never shows the settings here if this page was first read before JetStream had started.
+        # Fall back to `/jsz`: nats-server 2.15.1 omits the settings if `/varz` was first read before JetStream started.
         config = found["jetstream"].get("config") or get("jsz")["config"]
         answer = {"name": found["server_name"], "config": config, "stats": stats, "is_open": takes_anyone(found)}
         return answer if config.get("max_storage") else None
@@ -49,9 +49,9 @@ def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
 
 
 def holders_of(stream: Mapping[str, Any], asked_at: float) -> dict[str, float]:
-    """Return the names of the running servers that have a stream, each with a monotonic time after which it still ran.
+    """Map each running server with a replica of a stream to the monotonic time at which it was last known to run.
 
-    `stream` is what its leader answered to a request that was sent at `asked_at`.
+    `stream` is the reply to a STREAM.INFO request that was sent at `asked_at`.
     """
     cluster = stream.get("cluster", {})
     # `active` is the time since a replica's last answer, or 0 if it has given none.
@@ -68,18 +68,19 @@ def replicas_of(stream: Mapping[str, Any]) -> set[str]:
 
 
 class Servers:
-    """The servers with their last answers."""
+    """The latest monitoring data of each server. Call `ask` periodically; the other methods use its cached results."""
 
     def __init__(self, monitors: Sequence[str], tls: ssl.SSLContext | None) -> None:
         needs_tls = any(monitor.lower().startswith("https:") for monitor in monitors)
         self._tls = tls or (client_context() if needs_tls else None)
-        # By the name of each server that has said that it syncs: the monotonic time since when it doesn't say so.
+        # By server name: the monotonic time until which the server is known to have synced every write.
         self._synced_until: dict[str, float] = {}
         self._answers: dict[str, dict[str, Any]] = {}
-        self._silent: dict[str, float] = {}  # monotonic time since when a server doesn't answer
-        self._absent: dict[str, float] = {}  # the same for replicas, by name
+        self._silent: dict[str, float] = {}  # by monitoring URL: the monotonic time at which it stopped answering
+        self._absent: dict[str, float] = {}  # by server name: the monotonic time at which its replica went missing
         self._open: set[str] = set()  # the names of the servers that accept clients without a login
-        self._monitors = {hide_credentials(monitor): monitor for monitor in monitors}  # by the name that is shown
+        # The monitoring URLs, keyed by their form without credentials.
+        self._monitors = {hide_credentials(monitor): monitor for monitor in monitors}
 
     async def ask(self) -> None:
         """Ask all servers, and log which ones don't answer any more, or answer again."""
@@ -101,7 +102,10 @@ class Servers:
             self._synced_until[answer["name"]] = math.inf if answer["config"].get("sync_always") else -math.inf
 
     def check_logins(self, open_server: str) -> None:
-        """Log the servers that are newly found to take anyone. `open_server` is that of the node's connection."""
+        """Warn once about each server that accepts unauthenticated clients.
+
+        `open_server` is the connected server's name if that server accepts such clients, otherwise "".
+        """
         found = {answer["name"] for answer in self._answers.values() if answer["is_open"]}
         if open_server:
             found.add(open_server)
@@ -112,8 +116,10 @@ class Servers:
     def check_sync(self, holders: Iterable[tuple[str, float]]) -> None:
         """Raise StorageError if a server acknowledges messages before it syncs them.
 
-        `holders` are items of `holders_of` from before the last `ask`. A server that ran after its monitor fell silent
-        may have started with other settings. Raises UnavailableError if half of the monitors or more don't answer.
+        `holders` are items of `holders_of`, collected before the last `ask`. A server that runs while its monitoring
+        endpoint is down counts as unsafe, because it may have restarted with other settings.
+
+        Raises UnavailableError if at least half of the monitoring endpoints don't answer.
         """
         for monitor, answer in self._answers.items():
             if not answer["config"].get("sync_always"):
@@ -129,19 +135,20 @@ class Servers:
     def silent(self, absent_replicas: Iterable[str]) -> dict[str, str]:
         """Return the servers that don't answer, each with its warning.
 
-        Monitors are optional, and one may answer although its server is cut off from the others. So the replicas that a
-        stream's leader misses count too, unless a silent monitor may stand for the same server.
+        Monitoring endpoints are optional, and a partitioned server's endpoint may still answer. Replicas that their
+        leader can't reach are therefore reported too. They are left out while an endpoint is down, to avoid listing a
+        server twice.
         """
         now = time.monotonic()
         absent = () if self._silent else absent_replicas
         self._absent = {name: self._absent.get(name, now) for name in absent}
-        # A new leader has yet to hear from its replicas.
+        # Allow a grace period, because a newly elected leader hasn't heard from its replicas yet.
         silent = self._silent | {name: since for name, since in self._absent.items() if now - since >= _RUNNING_S}
         return {name: f"NATS server {name} has not answered for {now - since:.0f} s" for name, since in silent.items()}
 
     @property
     def warnings(self) -> list[str]:
-        """A sentence about each server that takes anyone."""
+        """A warning for each server that accepts unauthenticated clients."""
         return [_OPEN % name for name in sorted(self._open)]
 
     @property
@@ -157,9 +164,10 @@ class Servers:
 
     @property
     def room_bytes(self) -> int:
-        """The space that logs may still take.
+        """The bytes that logs may still use on the fullest server, after subtracting a reserve.
 
-        A full server takes part in no election, so a log could not even be trimmed. The reserve also lets sessions go on.
+        The reserve leaves space for sessions. It also keeps trimming possible, because a full server can't elect a
+        leader.
         """
         sizes = [(one["config"]["max_storage"], one["stats"]["storage"]) for one in self._answers.values()]
         return min((size - min(size // 8, _RESERVE_BYTES) - used for size, used in sizes), default=_UNKNOWN_BYTES)

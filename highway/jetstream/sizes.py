@@ -1,4 +1,7 @@
-"""Where a stream must begin to be within a size limit. The servers tell only the size of the whole stream."""
+"""Work out how many stream messages to delete to meet a size limit.
+
+The servers report only a stream's total size, so each node adds up the sizes of the messages that it sees.
+"""
 
 from collections import deque
 from collections.abc import Iterable
@@ -9,10 +12,10 @@ from highway.storage import LogSettings
 from .format import Stored
 from .link import READ_MESSAGES, Link
 
-_STEPS = 8  # a log that reaches its limit loses at most this share of it, or `segment_bytes`
-_RUNS = 4  # in one step
-_MESSAGE_BYTES = 120  # about what the servers count for the subject, headers and frame of a message
-_MAX_READ_BYTES = 256 << 20  # for one deletion
+_STEPS = 8  # a deletion frees extra space: an eighth of the limit, or `segment_bytes` if that is less
+_RUNS = 4  # sizes are tracked in runs of messages, each a quarter of the extra space that a deletion frees
+_MESSAGE_BYTES = 120  # the approximate storage overhead of one stream message: subject, headers and framing
+_MAX_READ_BYTES = 256 << 20  # the most data to read from the stream while planning one deletion
 
 
 def _step_of(settings: LogSettings) -> int:
@@ -20,16 +23,16 @@ def _step_of(settings: LogSettings) -> int:
 
 
 class Sizes:
-    """The sizes of the messages that this node has followed. Older ones are read from the stream."""
+    """Tracks the sizes of a stream's messages. Pass each new message to `add`; older messages are read on demand."""
 
     def __init__(self, link: Link, stream: str) -> None:
         self._link = link
         self._stream = stream
         self._step = 0
-        self._runs: deque[list[int]] = deque()  # the first sequence and the bytes of adjacent messages
+        self._runs: deque[list[int]] = deque()  # [first sequence number, total bytes] for each run of messages
 
     def add(self, messages: Iterable[Stored], settings: LogSettings) -> None:
-        """Count the next messages."""
+        """Record the sizes of new stream messages."""
         runs = self._runs_for(settings)
         for message in messages if self._step else ():
             if not runs or runs[-1][1] * _RUNS >= self._step:
@@ -47,7 +50,10 @@ class Sizes:
             self._runs.popleft()
 
     async def first_to_keep(self, state: dict[str, int], settings: LogSettings) -> int:
-        """Return the first message of a stream in some state that its limit keeps. The last one always stays."""
+        """Return the first sequence number to keep under the size limit. The newest message is always kept.
+
+        `state` is the stream's state from STREAM.INFO.
+        """
         sequence, last, limit = state["first_seq"], state["last_seq"], settings.retention_bytes
         if not limit or state["bytes"] <= limit:
             return sequence

@@ -1,4 +1,9 @@
-"""The broker's state in memory: the keys that all nodes share, and those of this node's clients."""
+"""The broker's state in memory: the keys that all nodes share, and those of this node's clients.
+
+Changes to a shared key can arrive through different streams, in any order. Each value therefore has a *rank*, and the
+highest rank wins at every node. A deleted key keeps its rank as a tombstone, so that a late older value can't restore
+it.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -7,17 +12,17 @@ from typing import TypeAlias
 from .client_keys import ClientKeys, is_client_key
 from .format import Put
 
-# The number and the writer of an append: unique, also if two nodes use the same number.
+# Orders the changes to a key: (append number, writer id). The writer id breaks ties between nodes.
 Rank: TypeAlias = tuple[int, int]
 # The rank of the append that set a key, and its value: None if the key is deleted.
 Value: TypeAlias = "tuple[Rank, bytes | None]"
 
 _NO_VALUE: Value = ((0, 0), None)
-_HEAD_BYTES = 24  # of a key and its value in a message
+_HEAD_BYTES = 24  # the encoding overhead of each key in a checkpoint
 
 
 def _set(values: dict[bytes, Value], rank: Rank, puts: Iterable[Put]) -> list[Put]:
-    """Set the keys that no append of a higher rank has set; return those puts."""
+    """Apply the changes, except to keys that already have a higher rank. Return the changes that were applied."""
     newest = [put for put in puts if rank >= values.get(put[0], _NO_VALUE)[0]]
     for key, value in newest:
         values[key] = rank, value
@@ -25,15 +30,19 @@ def _set(values: dict[bytes, Value], rank: Rank, puts: Iterable[Put]) -> list[Pu
 
 
 class State:
-    """The last value of each key. `interface.KeyValues` describes `get` and `items`; the rest concerns shared keys."""
+    """The current value of each key.
+
+    `get` and `items` implement `storage.interface.KeyValues`, and cover all keys. The other methods cover only shared
+    keys. This class stores nothing durably: to change a key, use `EntryStream.add`.
+    """
 
     def __init__(self) -> None:
         self.clients = ClientKeys()
         self._values: dict[bytes, Value] = {}
-        self.uncopied: dict[bytes, Value] = {}  # the last stored values that the servers' copy lacks
-        # Deletions that the copy has. They are still needed while an older value may come through another stream.
+        self.uncopied: dict[bytes, Value] = {}  # values that are stored in a stream, but not yet checkpointed
+        # Checkpointed tombstones. They are needed for as long as an older value could arrive through another stream.
         self.deleted: dict[bytes, Rank] = {}
-        # The keys by what is before their first NUL, because each client has some of its own.
+        # Keys grouped by the part before their first NUL, so that `items` finds one client's keys without a full scan.
         self._keys: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
 
     def get(self, key: bytes) -> bytes | None:
@@ -44,7 +53,7 @@ class State:
         return f"{self._values.get(key, _NO_VALUE)[0][1]:x}"
 
     def writers(self) -> set[str]:
-        """Return the nodes that have changed the last value of any key."""
+        """Return the nodes that wrote the current value of at least one key."""
         return {f"{writer:x}" for (_, writer), _ in self._values.values()}
 
     def items(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
@@ -58,13 +67,13 @@ class State:
         self._set(puts, rank)
 
     def put_copied(self, copied: Iterable[tuple[bytes, Value]]) -> None:
-        """Set keys to values from the servers' copy of the state."""
+        """Load values from a checkpoint."""
         for key, (rank, value) in copied:
             if self._set([(key, value)], rank) and value is None:
                 self.deleted[key] = rank
 
     def put_stored(self, rank: Rank, puts: Sequence[Put]) -> list[Put]:
-        """Set keys for an append of any node that is stored in a stream; return the puts that took effect."""
+        """Apply the changes of a stored append, from any node. Return the changes that took effect."""
         newest = self._set(puts, rank)
         if len(newest) < len(puts):
             puts = [put for put in puts if rank >= self.deleted.get(put[0], rank)]
@@ -80,7 +89,7 @@ class State:
         return newest
 
     def note_copied(self, copied: Iterable[tuple[bytes, Value]]) -> None:
-        """Note values that the servers' copy has."""
+        """Record that these values are now in a checkpoint."""
         for key, found in copied:
             if self.uncopied.get(key, _NO_VALUE)[0] <= found[0]:
                 self.uncopied.pop(key, None)
@@ -88,7 +97,7 @@ class State:
                 self.deleted[key] = found[0]
 
     def forget(self, deleted: Mapping[bytes, Rank]) -> None:
-        """Forget some of the deletions. The newest one stays, so that a node that starts uses higher numbers."""
+        """Drop the given tombstones, except the newest, from which a starting node learns the highest append number."""
         newest = max(deleted, key=deleted.__getitem__, default=None)
         for key, rank in deleted.items():
             if key == newest or self.deleted.get(key) != rank:
@@ -103,13 +112,13 @@ class State:
                         del self._keys[head]
 
     def values(self) -> Iterator[tuple[bytes, Value]]:
-        """Yield the keys with their values, also deleted ones that aren't forgotten. The state may change meanwhile."""
+        """Yield each shared key with its rank and value, including tombstones. The state may change during iteration."""
         for key in list(self._values):
             if (found := self._values.get(key)) is not None:
                 yield key, found
 
     def size(self) -> int:
-        """Return about the number of bytes that all values need."""
+        """Estimate the size of a full checkpoint in bytes."""
         return sum(len(key) + len(value or b"") + _HEAD_BYTES for key, (_, value) in self._values.items())
 
     def last_number(self) -> int:

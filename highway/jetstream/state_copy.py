@@ -1,14 +1,14 @@
-"""The copy of the broker's state on the servers, so that a start needn't read all streams from their beginning.
+"""The checkpoint of the shared state, in the stream `HW_keys`.
 
-Each message of the stream `HW_keys` has the last values of many keys. After them comes a message with the position of
-each stream: the copy has all changes up to there. A start reads the copy, and then the streams from these positions on.
+A checkpoint consists of messages with changed values, followed by a JSON message with the stream positions that it
+covers. A starting node loads the checkpoint, and replays the streams from those positions.
 
     value: rank (number and writer, u64 each), key length u32, value length i32 (-1: deleted), key, value
 
-All nodes could copy a change, and the first one does. The servers refuse a message of a node that doesn't know the last
-one. And a node that hasn't followed the streams as far as the last copy waits, because its values may be old.
+Any node may write a checkpoint. Writes are conditional, so only one of several concurrent writers succeeds. A node that
+lags behind the last checkpoint writes nothing, because its values may be stale.
 
-When most of the copy is old, a node adds the whole state, and deletes what is before that.
+Once most stored values are outdated, a node writes the full state, and purges everything before it.
 """
 
 import json
@@ -23,12 +23,12 @@ from .versions import MARK
 
 _STREAM = "HW_keys"
 _VALUE = struct.Struct(">QQIi")
-_MESSAGE_BYTES = 256 * 1024  # of many small values; a large one has a message of its own
-_SMALL_BYTES = 4 << 20  # a copy of this size is read so fast that old values in it don't matter
+_MESSAGE_BYTES = 256 * 1024  # target size of a checkpoint message; a larger value gets its own message
+_SMALL_BYTES = 4 << 20  # this much outdated data loads quickly, and doesn't justify a full checkpoint
 
 
 def _encode(values: Iterable[tuple[bytes, Value]], max_bytes: int) -> Iterator[tuple[dict[bytes, Value], bytes]]:
-    """Yield some values at a time, and the message that has them."""
+    """Split values into checkpoint messages, and yield (values, encoded message) for each."""
     chunk: dict[bytes, Value] = {}
     parts: list[bytes] = []
     size = 0
@@ -56,21 +56,21 @@ def _decode(data: bytes) -> Iterator[tuple[bytes, Value]]:
 
 
 class StateCopy:
-    """The copy, as far as this node knows it."""
+    """Reads and writes the checkpoint. Call `open` first, and never run two calls of `update` concurrently."""
 
     def __init__(self, link: Link, state: State, replicas: int) -> None:
-        self.positions: dict[str, Any] = {}  # of each stream, in the last complete copy; see `JetStream._positions`
+        self.positions: dict[str, Any] = {}  # what the last complete checkpoint covers; see `Streams.positions`
         self._link = link
         self._state = state
         self.replicas = replicas
-        self._sequence = 0  # of the last known message
-        self._is_complete = True  # whether it ended a copy
-        self._state_bytes = 0  # about the size of a copy without old values, when this node last made or read one
+        self._sequence = 0  # the last sequence number of `HW_keys` that this node has read or written
+        self._is_complete = True  # whether the last known message completed a checkpoint
+        self._state_bytes = 0  # the estimated size of a full checkpoint, when this node last wrote or loaded one
 
     async def open(self, *, create: bool = True) -> str:
-        """Read the state; return the time at which the stream was created.
+        """Load the checkpoint into the state, and return the creation time of `HW_keys`.
 
-        Without `create`, raise MissingStreamError if there is none.
+        Raises MissingStreamError if the stream is missing and `create` is False.
         """
         config: dict[str, Any] = {"name": _STREAM, **MARK, "storage": "file", "compression": "none"}
         config |= {"num_replicas": self.replicas, "allow_direct": True}
@@ -82,21 +82,20 @@ class StateCopy:
         return str(found["created"])
 
     async def _read(self, take: Callable[[Iterable[tuple[bytes, Value]]], None]) -> None:
-        """Read the messages that this node doesn't know, and call `take` with their values."""
+        """Read the new checkpoint messages, and call `take` with their values."""
         while messages := await self._link.read(_STREAM, seq=self._sequence + 1):
             self._sequence = messages[-1].sequence
             for _, _, data in messages:
-                self._is_complete = data.startswith(b"{")  # the first byte of a rank is always 0
+                self._is_complete = data.startswith(b"{")  # a message with values always starts with a zero byte
                 if self._is_complete:
                     self.positions = json.loads(data)
                 else:
                     take(_decode(data))
 
     async def update(self, followed: Callable[[], Mapping[str, Any]], settle: Callable[[], Awaitable[None]]) -> None:
-        """Copy what has changed, unless another node does that.
+        """Checkpoint the changed values, unless another node is doing so.
 
-        `followed` returns the positions up to which this node has followed the streams. `settle` waits until everything
-        that was appended is stored.
+        `followed` must return this node's stream positions. `settle` must wait until this node's appends are stored.
         """
         known, state = self._sequence, self._state
         try:
@@ -109,7 +108,7 @@ class StateCopy:
             self._sequence = 0
         await self._read(state.note_copied)
         if self._sequence > known and not self._is_complete:
-            return  # another node is copying
+            return  # another node is writing a checkpoint
         positions = {**self.positions, **followed()}  # this node may not know a new log yet
         if any(positions[name][0] < copied[0] for name, copied in self.positions.items() if name in positions):
             return
@@ -122,24 +121,24 @@ class StateCopy:
             if is_new or found["bytes"] > 2 * self._state_bytes + _SMALL_BYTES:
                 await self._renew(settle)
         except ConflictError:
-            return  # another node is copying
+            return  # another node is writing a checkpoint
 
     async def _append(self, data: bytes) -> None:
         self._sequence = await self._link.store("hw.keys", data, after=self._sequence)
         self._is_complete = False
 
     async def _end(self, positions: Mapping[str, Any]) -> None:
-        """End a copy that has all changes up to `positions`."""
+        """Complete a checkpoint by storing the stream positions that it covers."""
         await self._append(json.dumps(positions).encode())
         self.positions, self._is_complete = dict(positions), True
 
     async def _renew(self, settle: Callable[[], Awaitable[None]]) -> None:
-        """Copy the whole state, and delete what was copied before."""
+        """Write a full checkpoint, and purge the earlier ones."""
         self._state_bytes = self._state.size()
         first = self._sequence + 1
         for _, data in _encode(self._state.values(), self._link.max_message_bytes):
-            await settle()  # a value of an append that is lost must not survive
+            await settle()  # never checkpoint a value whose append could still be lost
             await self._append(data)
-        await settle()  # nor must such an append delete a key
+        await settle()  # pending deletions must be stored too, before the old values are purged
         await self._end(self.positions)
         await self._link.request(f"STREAM.PURGE.{_STREAM}", {"seq": first})

@@ -1,4 +1,4 @@
-"""The streams that a node appends to and follows: one for each log, and one for changes of the state alone."""
+"""The streams that a node uses: one per log, and `HW_state` for state changes that belong to no message."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -11,12 +11,12 @@ from .log import StreamLog
 from .node import Node, run_all
 from .stream import EntryStream
 
-STATE = "state"  # the stream for puts without messages
-_LOG = "HW_log-"  # and the name of the log: its stream
+STATE = "state"  # the stream for state changes that belong to no message
+_LOG = "HW_log-"  # prefix of a log's stream name
 
 
 class Streams(dict[str, EntryStream]):
-    """The streams by their names without the prefix `HW_`. That of the state comes first."""
+    """The streams, by name without the prefix `HW_`. `add_all` fills the dict, with the state stream first."""
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -33,7 +33,7 @@ class Streams(dict[str, EntryStream]):
         return [name.removeprefix(_LOG) for name in found if name.startswith(_LOG)]
 
     def add_all(self, logs: Iterable[str], configured: Mapping[str, LogSettings], positions: Mapping[str, Any]) -> None:
-        """Add the stream of the state and those of some logs, at the `positions` of the last checkpoint."""
+        """Add the state stream and the streams of `logs`, starting at the `positions` of the last checkpoint."""
         node = self._node
         self[STATE] = EntryStream(node, STATE, Position(*positions.get("", (0, 0))[:2]))
         for name in dict.fromkeys(logs):
@@ -41,7 +41,7 @@ class Streams(dict[str, EntryStream]):
             settings = configured.get(name) or unconfigured(name)
             self.add_log(settings, Position(sequence, offset), [Gap(*gap) for gap in gaps])
         for name, stream in self._by_log().items():
-            # Earlier versions stored no rank.
+            # Checkpoints of early releases lack the retained-message rank.
             (stream.retained_rank,) = positions.get(name, ())[3:] or [0]
             node.number = max(node.number, stream.retained_rank)
 
@@ -50,7 +50,7 @@ class Streams(dict[str, EntryStream]):
         self.logs[log.name] = self[log.stream] = log
 
     def _by_log(self) -> dict[str, EntryStream]:
-        """Return the streams by their names in a checkpoint."""
+        """Return the streams keyed as in a checkpoint: by log name, with "" for the state stream."""
         return {**self.logs, "": self.state}
 
     # Following.
@@ -61,17 +61,17 @@ class Streams(dict[str, EntryStream]):
         return {name: [*one.position, [*map(list, one.gaps)], one.retained_rank] for name, one in streams}
 
     def sequences(self) -> dict[str, int]:
-        """Return the last message that this node has followed in each stream that has one."""
+        """Return the last sequence number that this node has read in each stream, omitting streams still at 0."""
         return {name: stream.position.sequence for name, stream in self.items() if stream.position.sequence}
 
     def follow(self, subject: str, message: Stored) -> None:
-        """Take a message that the servers have republished."""
+        """Pass a republished message to its stream."""
         stream = self.get(subject.split(".")[2])
         if stream is not None and not self._node.is_closed:
             stream.follow(message)
 
     async def follow_to(self, sequences: Mapping[str, int]) -> None:
-        """Follow the streams as far as another node has. Raises StorageError."""
+        """Read the streams up to the sequence numbers that another node has reported. Raises StorageError."""
         for name, sequence in sequences.items():
             if name not in self:
                 await self._find(name)
@@ -79,10 +79,13 @@ class Streams(dict[str, EntryStream]):
                 await self[name].read_to(sequence)
 
     async def _find(self, name: str) -> None:
-        """Return if a stream of another node is deleted, or known here by now. Otherwise raise StorageError."""
+        """Check an unknown stream that another node has reported.
+
+        Raises StorageError if the stream exists, and this node still doesn't know it after catching up.
+        """
         if await self._node.link.stream_names(f"hw.append.{name}"):
             await self._node.read_streams()  # this fails until the topic entries are applied
-            if name not in self:  # its entry was removed before this node saw it; only a start reads such logs
+            if name not in self:  # this node missed a short-lived topic entry, and must rejoin to open its log
                 self._node.expelled(f"another node has the stream HW_{name}, which no topic entry names")
                 raise UnavailableError(f"this node doesn't know stream HW_{name}")
 
@@ -93,7 +96,7 @@ class Streams(dict[str, EntryStream]):
             try:
                 await stream.maintain()
             except UnavailableError:
-                if stream.fault is None:  # a stream with a full store keeps changing its leader
+                if stream.fault is None:  # ignore a stream whose store is full, because it keeps changing its leader
                     raise
 
         try:
@@ -104,17 +107,17 @@ class Streams(dict[str, EntryStream]):
         if not self.storing():
             self._node.available()
 
-    # Appends on their way.
+    # Pending appends.
 
     def storing(self) -> list[EntryStream]:
-        """Return the streams with appends to wait for. Those that the servers refuse were reported as failed."""
+        """Return the streams with pending appends, except streams whose appends the servers refuse."""
         return [stream for stream in self.values() if stream.unstored and stream.fault is None]
 
     def refused(self) -> list[EntryStream]:
-        """Return the streams with appends that the servers refuse. These are stored when there is space."""
+        """Return the streams whose pending appends the servers refuse. The appends are retried until there is space."""
         return [stream for stream in self.values() if stream.unstored and stream.fault is not None]
 
     async def wait_for(self, number: int) -> None:
-        """Wait until the appends up to one with `number` are stored, apart from those that are refused now."""
+        """Wait until the appends up to append `number` are stored, skipping streams that currently refuse appends."""
         for stream in self.storing():
             await stream.wait_for(number)

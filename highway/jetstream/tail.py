@@ -1,7 +1,7 @@
-"""The newest messages of a log, in memory, and which of them have which topics.
+"""Keep a log's newest stream messages in memory, indexed by topic level.
 
-A session that comes from another node has no backlog here. It finds its messages by the levels of its filters, without
-a look at those of others. Messages are listed only when a reader asks, so a log without such readers pays nothing.
+A session that moves here from another node has no backlog in memory. The index finds that session's messages without
+scanning all others. The index is built on demand, so a log without such readers pays nothing.
 """
 
 from bisect import bisect_left, bisect_right
@@ -14,9 +14,9 @@ from highway.storage import RecordBatch
 from .format import Position
 from .index import MAX_FILTERS, weight_of
 
-Message: TypeAlias = tuple[RecordBatch, Position]  # its records, and its end
+Message: TypeAlias = tuple[RecordBatch, Position]  # a stream message's records and end position
 
-_SLOTS = 1 << 16  # levels share them by their hash, which bounds the memory whatever the topics are
+_SLOTS = 1 << 16  # topic levels are hashed into this many slots, which bounds the size of the index
 
 
 def _end_offset(message: Message) -> int:
@@ -24,14 +24,15 @@ def _end_offset(message: Message) -> int:
 
 
 class Tail:
-    """All messages with records from some position to the end of the log."""
+    """A log's newest stream messages that contain records. The caller must add them in order, without omitting any."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
         self.weight = 0
-        self.dropped = 0  # the number of messages that have left it
-        self._listed_end = 0  # the messages below this offset are in `_offsets`
-        self._offsets: dict[int, list[int]] = {}  # by slot: the first offset of each message with such a level
+        self.dropped = 0  # the number of messages dropped so far
+        self._listed_end = 0  # messages below this offset are indexed in `_offsets`
+        # By topic level hash: the first offset of each message with that level.
+        self._offsets: dict[int, list[int]] = {}
 
     def append(self, message: Message) -> None:
         self.messages.append(message)
@@ -59,17 +60,17 @@ class Tail:
         return bisect_right(self.messages, offset, key=_end_offset)
 
     def after(self, sequence: int) -> list[Message] | None:
-        """Return the messages after one of the stream; None if some of them may be missing here."""
+        """Return the messages after `sequence`, or None if the tail doesn't reach back that far."""
         if not self.messages or self.messages[0][1].sequence > sequence + 1:
             return None
         return self.messages[bisect_right(self.messages, sequence, key=lambda one: one[1].sequence) :]
 
     def first_match(self, batch: RecordBatch, topic_filters: Collection[bytes]) -> int:
-        """Return where the first message from `batch` on begins that may match a filter; the end if there is none."""
+        """Return the offset of the first message from `batch` on that may match a filter, or the tail's end."""
         if len(topic_filters) > MAX_FILTERS:
             return batch.base_offset
         needed = [[level for level in one.split(b"/") if not has_wildcard(level)] for one in topic_filters]
-        if any(all(map(batch.may_contain, levels)) for levels in needed):  # so readers of most topics need no lists
+        if any(all(map(batch.may_contain, levels)) for levels in needed):  # an immediate match saves building the index
             return batch.base_offset
         self._list_new()
         return min(self._first_with(levels, batch.end_offset) for levels in needed)
@@ -81,7 +82,7 @@ class Tail:
             self._listed_end = end.offset
 
     def _first_with(self, levels: Sequence[bytes], start: int) -> int:
-        """Return where the first message from `start` on begins that is listed for all of some levels."""
+        """Return the offset of the first message from `start` on that may contain all `levels`, or the tail's end."""
         lists = [self._offsets.get(hash(level) % _SLOTS, ()) for level in levels]
         while True:
             found = start

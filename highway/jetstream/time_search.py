@@ -1,7 +1,7 @@
 """Find the messages of a stream by the commit times of their records.
 
-The servers know only when they have stored a message. That is later than its commit time if `highway migrate` has moved
-it, and the time of a fence says nothing about the records around it.
+JetStream can search only by the time at which it stored a message. That isn't enough in two cases: records copied by
+`highway migrate` have earlier commit times, and markers such as fences contain no records.
 """
 
 from highway.log_lines import rfc3339
@@ -9,11 +9,11 @@ from highway.log_lines import rfc3339
 from .format import Stored, decode_entry
 from .link import Link
 
-_MAX_FENCES = 128  # after the newest record; with more, its time stays unknown
+_MAX_FENCES = 128  # the search for the newest record gives up after this many messages without records
 
 
 class TimeSearch:
-    """The searches in the stream of one log."""
+    """Searches one log's stream by time. All searches raise StorageError if the servers don't answer."""
 
     def __init__(self, link: Link, stream: str) -> None:
         self._link = link
@@ -33,7 +33,10 @@ class TimeSearch:
         return 0
 
     async def first_since(self, wall_ms: int, last: int) -> Stored | None:
-        """Return the first message with a record since `wall_ms`. Moved messages are searched up to the message `last`."""
+        """Return the first stream message with a record committed at or after `wall_ms`, or None.
+
+        Migrated messages need a binary search, which stops at sequence number `last`.
+        """
         found = await self._read_records(start_time=rfc3339(max(0, wall_ms)))
         if found is None or self._last_ms_of(found) >= wall_ms:
             return found
@@ -49,7 +52,7 @@ class TimeSearch:
         return found
 
     async def read_one(self, **start: int | str) -> Stored | None:
-        """Return the next message from a `seq` or a `start_time` on."""
+        """Return the first message at or after `seq` or `start_time`, or None."""
         messages = await self._link.read(f"HW_{self._stream}", limit=1, **start)
         return messages[0] if messages else None
 

@@ -5,7 +5,7 @@ from highway.storage import Record
 
 
 class WallTime:
-    """Commit times are those of the servers. `storage.interface.Times` describes the methods."""
+    """Implements `storage.interface.Times` without clock corrections, because the NATS servers set the commit times."""
 
     doubt = ""
 
@@ -25,7 +25,7 @@ class WallTime:
         return self.wall_ms(commit_ms)
 
     def compare(self, wall_ms: int) -> None:
-        """Do nothing, because the servers date the messages."""
+        """Do nothing, because the NATS servers set the commit times."""
 
     def corrected(self, clock: Clock) -> Clock:
         return clock

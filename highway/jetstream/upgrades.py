@@ -1,10 +1,10 @@
-"""What only earlier releases need: move what they stored in other places, and keep the methods that they exported.
+"""Compatibility with earlier releases: migrate their stored data, and keep the methods that they exported.
 
-Up to version 0.2.0, the keys of clients were part of the shared state. They move to the oldest node, like those of a node
-that is gone. The bucket `HW_clients`, which named the node of each client, is deleted.
+Up to release 0.2.0, client keys were part of the shared state. The oldest node takes them over, as it does the clients
+of a dead node. The bucket `HW_clients`, which mapped clients to nodes, is deleted.
 
-Version 0.1.0 kept nodes and groups in the state, under keys with the prefix `c/`; they move to the bucket `HW_owners`. Its
-stream also has the changes that came too late: those whose version doesn't follow the last one.
+Release 0.1.0 kept membership and group claims in the state, under the prefix `c/`. They are now in the bucket
+`HW_owners`. That release also left failed compare-and-set updates in the stream, which must be skipped during replay.
 """
 
 import asyncio
@@ -30,50 +30,50 @@ _GROUPS = COMPARED + b"group\0"
 
 
 def came_too_late(state: State, key: bytes, value: bytes | None) -> bool:
-    """Return whether a put in a stream had no effect."""
+    """Return whether a state change is a failed compare-and-set update of release 0.1.0."""
     return key.startswith(COMPARED) and value is not None and version_of(value) != version_of(state.get(key)) + 1
 
 
 def earlier_nodes(state: State) -> set[str]:
-    """Return the nodes of that version which may still run."""
+    """Return the nodes of release 0.1.0 that may still be running."""
     keepers = {key.removeprefix(_NODES): content_of(value) for key, value in state.items(_NODES)}
     return {node.decode() for node, keeper in keepers.items() if node == keeper}
 
 
 def read_groups(state: State, owners: Owners) -> None:
-    """Show the claims of groups that aren't moved yet as values of the bucket."""
+    """Make the group claims of release 0.1.0 readable through `owners`, without writing to the bucket."""
     for key, value in state.items(_GROUPS):
         owners.assume(key, content_of(value))
 
 
 async def move_groups(state: State, owners: Owners) -> list[Put]:
-    """Copy the claims of groups to the bucket; return the puts that delete the old keys. This can be repeated."""
+    """Copy old group claims to the bucket, and return the changes that delete the old keys. Safe to repeat."""
     for key, value in state.items(_GROUPS):
         await owners.put(key, content_of(value), 0)
     return [(key, None) for prefix in (_NODES, _GROUPS) for key, _ in state.items(prefix)]
 
 
 def earlier_clients(state: State) -> dict[bytes, dict[bytes, bytes]]:
-    """Return the clients whose keys are in the shared state, with these keys."""
+    """Return the client keys that releases up to 0.2.0 left in the shared state, by client id."""
     clients = ClientKeys()
     clients.put((key, value) for key, (_, value) in state.values() if is_client_key(key))
     return clients
 
 
 async def delete_client_bucket(link: Link) -> None:
-    """Delete what only the running nodes of version 0.2.0 needed."""
+    """Delete the bucket `HW_clients`, which only release 0.2.0 used."""
     with suppress(MissingStreamError):
         await link.request("STREAM.DELETE.KV_HW_clients")
 
 
 class ReleasedSteps:
-    """The steps of a hand-over that 0.2.0 exported, as a part of `NatsCluster`. The broker uses none of them.
+    """A mixin for `NatsCluster` with the handover methods that release 0.2.0 exported. The broker doesn't use them.
 
-    They rest on `Clients.take`, which does a whole hand-over. `storage.interface.Cluster` describes the methods.
+    `storage.interface.Cluster` describes the methods. Those that move a client delegate to `Clients.take`.
     """
 
     _node: Node
-    # The modules of `Clients` and `Nodes` depend on this one, so it can't import these types.
+    # Typed as Any, because importing `Clients` and `Nodes` would create an import cycle.
     clients: Any
     nodes: Any
 

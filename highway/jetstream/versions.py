@@ -1,10 +1,11 @@
-"""All running nodes of a cluster have one format: of what they store, and of what they ask each other.
+"""Keep incompatible releases from running in the same cluster.
 
-The format is a subject of the stream `HW_keys`, and the answer to a ping. A node refuses a later format, and raises an
-earlier one only while no other node may be online.
+One format number covers both the stored data and the requests between nodes. The number is recorded as a subject of the
+stream `HW_keys`, and is returned by pings. A node refuses to start on a newer format. It upgrades an older format only
+while no other node is online.
 
-The releases up to 0.2.0 don't read it. But they begin by giving this stream their own settings, and the servers refuse
-that, because `deny_delete` can't be turned off. So they stop before they change anything.
+Releases up to 0.2.0 don't check the number, so `deny_delete` locks them out. Their first write resets the settings of
+`HW_keys`, which fails because NATS never allows `deny_delete` to be turned off.
 """
 
 from collections.abc import Mapping
@@ -12,14 +13,14 @@ from typing import Any
 
 from highway.errors import StorageError
 
-FORMAT = 7  # raise it when the nodes of the last release can't work beside new ones
+FORMAT = 7  # increment when new nodes can't run alongside nodes of the last release
 MARKED_STREAM = "HW_keys"
 _PREFIX = "hw.format."
 MARK: Mapping[str, Any] = {"subjects": ["hw.keys", f"{_PREFIX}{FORMAT}"], "deny_delete": True}
 
 
 def format_of(config: Mapping[str, Any]) -> int:
-    """Return the format in the settings of `MARKED_STREAM`, or 0. Raises StorageError if it is a later one."""
+    """Return the format number in the settings of `MARKED_STREAM`, or 0. Raises StorageError for a newer format."""
     marks = [subject.removeprefix(_PREFIX) for subject in config.get("subjects", ()) if subject.startswith(_PREFIX)]
     found = max((int(mark) for mark in marks if mark.isdecimal()), default=0)
     if found > FORMAT:
@@ -29,6 +30,6 @@ def format_of(config: Mapping[str, Any]) -> int:
 
 
 def other_version(node: str) -> StorageError:
-    """Return the error of a node that can't start beside another one."""
+    """Return the error that stops this node from starting because `node` runs a different release."""
     why = f"a node with another version of Highway is running: node={node}"
     return StorageError(why, "to upgrade, stop all nodes first; the NATS servers must run")

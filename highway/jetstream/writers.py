@@ -1,21 +1,21 @@
-"""Which node has written the recent records of a log."""
+"""Track which node wrote each recent record, so that shared subscriptions can deliver records at that node."""
 
 from bisect import bisect_right
 from collections.abc import Iterator
 
-_MAX_RUNS = 20_000  # groups need those of the last seconds
+_MAX_RUNS = 20_000  # shared subscriptions need only the last few seconds
 
 
 class Writers:
-    """Runs of offsets with the same writer, since this node began to follow the log."""
+    """Ranges of consecutive offsets that were written by the same node. The log must call `add` for every batch."""
 
     def __init__(self, start: int) -> None:
         self._ends = [start]
-        self._nodes = [""]  # the writer of the offsets below each end; that of the first run isn't known
+        self._nodes = [""]  # the node that wrote each range in `_ends`; "" means unknown
 
     def add(self, start: int, end: int, writer: int) -> None:
-        """Note the next records of the log."""
-        for node, run_end in (("-", start), (f"{writer:x}", end)):  # no node has written the offsets of a gap
+        """Record that `writer` wrote the offsets [start, end)."""
+        for node, run_end in (("-", start), (f"{writer:x}", end)):  # "-" marks a gap, which no node wrote
             if run_end <= self._ends[-1]:
                 continue
             if node == self._nodes[-1]:

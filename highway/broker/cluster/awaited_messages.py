@@ -1,7 +1,8 @@
-"""Keep the commands of sleeping sensors in a cluster: see `awaited_messages`.
+"""Protect the messages that offline sessions wait for from retention, across a cluster.
 
-Each node makes the copies that its own sessions wait for. All nodes have all copies, because a session may wake anywhere.
-So a copy is deleted only when no node needs it.
+Before retention deletes messages, each node copies the ones that its own sessions still need, as a single broker does
+(`highway.broker.awaited_messages`). The copies go into the shared state, because a client may reconnect at any node.
+The oldest node deletes a copy once no node needs it.
 """
 
 from collections.abc import Awaitable, Callable
@@ -19,26 +20,32 @@ from highway.stored_keys import MESSAGE_COPY
 
 from .feed import SharedFeed
 
-_MOVE_S = 5.0  # no node has a session while it moves, so a copy must be unneeded twice, at least this far apart
+# A copy must stay unneeded this long before it is deleted, because no node reports the needs of a session that is
+# moving between nodes.
+_MOVE_S = 5.0
 
 
 class SharedAwaitedMessages(AwaitedMessages):
-    """The awaited messages of the sessions at one node."""
+    """Copies messages for this node's sessions, and asks all nodes before deleting a copy."""
 
     def __init__(
         self, core: Core, router: Router, sessions: Sessions, wait_for_sessions: Callable[[], Awaitable[None]]
     ) -> None:
-        """`wait_for_sessions` waits until the sessions have arrived that are on their way to this node now."""
+        """`wait_for_sessions` must wait until the session handovers that are in progress have finished."""
         super().__init__(core, router, sessions)
         assert self._core.storage.cluster is not None
         self._cluster = self._core.storage.cluster
         self._wait_for_sessions = wait_for_sessions
-        self._unneeded: dict[Feed, dict[int, float]] = {}  # monotonic time since which no node has needed a copy
+        # By feed and offset: the monotonic time since which no node has needed the copy.
+        self._unneeded: dict[Feed, dict[int, float]] = {}
         self._cluster.answer("needs", lambda log, answer: run(self._own_needs(log), answer))
         self._cluster.handlers["announced"] = self._announced
 
     def follow(self, key: bytes, value: bytes | None) -> None:
-        """Apply the change of a key `k/` or `K/` by another node. Store it again if it lacks what this one has added."""
+        """Merge another node's change to a message copy or a harmless-gap record.
+
+        If that change overwrote additions made by this node, store the merged value.
+        """
         if key.startswith(MESSAGE_COPY):
             self._core.store(self._copies.merge(key, value))
         elif value is not None:
@@ -70,11 +77,17 @@ class SharedAwaitedMessages(AwaitedMessages):
             feed.note_sleepers(exist=False)
 
     def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:  # noqa: ARG002
-        """Store only the losers, because other nodes may still add theirs."""
+        """Record the topic filters whose subscribers lose messages (`losers`).
+
+        The deleted range isn't marked as harmless for other filters yet, because other nodes may still report losses.
+        """
         self._core.store(self._router.harmless_gaps.exclude_each(feed, losers))
 
     async def _announced(self, deletion: tuple[str, int]) -> None:
-        """Store that all nodes have named their losers below an offset of a log. The engine calls this at one node."""
+        """Mark a deleted range as harmless for every topic filter for which no node has reported a loss.
+
+        The engine calls this at one node, after all nodes have reported. `deletion` is the log name and the end offset.
+        """
         log, end = deletion
         if (feed := self._router.logs.feeds.get(log)) is not None:
             super()._store_losers(feed, end, {})
@@ -109,13 +122,13 @@ class SharedAwaitedMessages(AwaitedMessages):
         return needs
 
     async def _own_needs(self, log: str) -> list[Any] | None:
-        """Return the `NeededCopies` of this node's sessions in a form for JSON; None if they aren't known."""
+        """Return the copies that this node's sessions need, as JSON-compatible lists, or None if that is unknown."""
         feed = self._router.logs.feeds.get(log)
         if feed is None:
             return None
         await wait_for(self._core.storage.when_current)
         await self._wait_for_sessions()
-        # This lookup has a queue of its own, because a task of `_in_turn` may be waiting for its answer.
+        # Use a separate queue to avoid a deadlock: a task in the queue of `_in_turn` may be waiting for this lookup.
         queue, task = object(), partial(super()._needs, feed)
         look_up = partial(self._core.lookups.run, queue, task, is_wanted=lambda: not self._is_closed)
         needs: NeededCopies | Exception | None = await answer_to(look_up)

@@ -1,17 +1,24 @@
-"""What the nodes of a cluster have claimed of a log for a group, as it is stored in `Cluster.claims`.
+"""The stored record of which node delivers which messages of a shared subscription (a group).
 
-    [70, [[60, 62]], 0, {"a.7": [[64, 65], [66, 70]]}, ["a.7"]]      next, free, history_until, claimed, writers
+`Cluster.claims` has one JSON value per group and log, which the nodes update by compare-and-set:
 
-    next     all matching messages below it were claimed
-    free     ranges that were claimed and given back, because their node has no member online that may get them
-    claimed  ranges that are not acknowledged yet, by `<node>.<number>`. If the node is gone, they are free. The number is
-             another one after each change by the node, so it shows whether a change took effect whose answer was lost
-    writers  the names in `claimed` of the nodes that deliver their own batches from `next` on, without a claim. A node that
-             moves `next` past such a batch adds it to the ranges of its writer, so that it becomes free if the writer dies
+    [70, [[60, 62]], 0, {"a.7": [[64, 65], [66, 70]]}, ["a.7"]]
 
-A QoS 2 message belongs to a session once its packet id is stored. The claims can't change in the same step, because they
-are in another stream. So with the packet id, a node stores in the state which of its claimed messages are settled. Those
-don't become free.
+    next           every matching message below this offset has been claimed at some time
+    free           offset ranges that were claimed and then released; any node may claim them
+    history_until  the value of `GroupCursor.history_until`, which all nodes share
+    claimed        the unacknowledged offset ranges of each holder; they become free if its node leaves the cluster
+    writers        the holders that deliver the messages published at their own node without claiming them first
+
+A holder is named `<node>.<number>`. A node uses a new number for each update. If the reply to an update is lost, the
+stored name shows whether the update succeeded.
+
+A node that advances `next` past a writer's messages adds them to that writer's `claimed` ranges. Other nodes can then
+deliver those messages if the writer dies.
+
+A QoS 2 message belongs to one session once its packet id is stored, and must never go to another member. The claims are
+in a different stream, so they can't be updated in the same atomic write. The node therefore stores a list of *settled*
+offsets together with the packet id. Settled offsets don't become free when the node dies.
 """
 
 from __future__ import annotations
@@ -26,14 +33,14 @@ from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import KeyValues, RevisedValues
 from highway.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, SETTLED, SUBSCRIPTION
 
-GROUPS = COMPARED + b"group\0"  # the key of claims continues with the log, NUL, and the source of the group
-_SETTLED = SETTLED + b"\0"  # a key of the state continues with the node, NUL, and the key of the claims
+GROUPS = COMPARED + b"group\0"  # key prefix; followed by the log name, NUL, and `Group.source`
+_SETTLED = SETTLED + b"\0"  # key prefix; followed by the node name, NUL, and the key of the claims
 
-Ranges = list[list[int]]  # each is [start, end]
+Ranges = list[list[int]]  # [start, end] pairs; the end is exclusive
 
 
 class Claims(NamedTuple):
-    """What the nodes have claimed of a log for one group, in ascending order."""
+    """The claims of all nodes for one group and log. The module docstring describes the fields."""
 
     next: int
     free: list[int]
@@ -50,7 +57,10 @@ class Claims(NamedTuple):
         return cls(next_offset, _offsets(free), history_until, claimed, tuple(*writers))
 
     def left_by(self, holders: Iterable[str], key: bytes, state: KeyValues | Mapping[bytes, bytes]) -> list[int]:
-        """Return the offsets that are free if some holders are gone; `key` is that of these claims."""
+        """Return the free offsets, plus the unsettled offsets of `holders`, whose nodes have left the cluster.
+
+        `key` is the key under which these claims are stored.
+        """
         free = set(self.free)
         for holder in holders:
             settled = decode_settled(state.get(settled_key(node_of(holder), key)))
@@ -74,42 +84,45 @@ def _offsets(ranges: Iterable[Sequence[int]]) -> list[int]:
 
 
 def node_of(holder: str) -> str:
-    """Return the node of a name in `Claims.claimed`."""
+    """Return the node name in a holder name: `a` for `a.7`."""
     return holder.partition(".")[0]
 
 
 def log_of(key: bytes) -> str:
-    """Return the log that some claims are in."""
+    """Return the log name in a claims key."""
     return key.removeprefix(GROUPS).partition(b"\0")[0].decode()
 
 
 def source_of(key: bytes) -> bytes:
-    """Return the group that some claims belong to."""
+    """Return the group's identifier (`Group.source`) in a claims key."""
     return key.removeprefix(GROUPS).partition(b"\0")[2]
 
 
 def settled_key(node: str, key: bytes) -> bytes:
-    """Return where a node stores which of the messages that it holds in some claims are settled."""
+    """Return the state key that lists a node's settled offsets for the claims stored under `key`."""
     return _SETTLED + node.encode() + b"\0" + key
 
 
 def encode_settled(offsets: Iterable[int]) -> bytes:
-    """Return the value for `settled_key`."""
+    """Encode settled offsets for storing under `settled_key`."""
     return json.dumps(ranges_of(sorted(offsets))).encode()
 
 
 def decode_settled(value: bytes | None) -> set[int]:
-    """Return the offsets in the value of `settled_key`, which may be missing."""
+    """Decode the result of `encode_settled`. A missing value gives an empty set."""
     return set(_offsets(json.loads(value))) if value else set()
 
 
 def stored_groups(meta: KeyValues) -> set[bytes]:
-    """Return the groups that stored sessions belong to, at any node or on their way to another one."""
+    """Return the groups that have a member with a persistent session anywhere in the cluster."""
     return {json.loads(value)["source"].encode() for key, value in meta.items(SUBSCRIPTION) if SHARE_PREFIX in key}
 
 
 def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]) -> None:
-    """Delete what nodes that are gone have left of groups without members; `groups` are those of this node."""
+    """Delete the claims of groups without members, and the settled offsets that former nodes left behind.
+
+    Claims are kept if a current node is among their holders, or if their group is in `groups`, this node's own groups.
+    """
     storage = core.storage
     nodes = {key: set(map(node_of, Claims.decode(value).claimed)) for key, value in values.items(GROUPS)}
     unused = [key for key in nodes if source_of(key) not in groups and all(map(storage.is_gone, nodes[key]))]
@@ -124,7 +137,7 @@ def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]
 
 
 def to_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the stored state of a single broker as several nodes store it."""
+    """Convert a single broker's state for a cluster: group positions become claims."""
     found = {key: value for key, value in state.items() if not key.startswith((GROUP_POSITION, GROUP_HISTORY))}
     for key, value in state.items():
         if key.startswith(GROUP_POSITION):
@@ -136,7 +149,7 @@ def to_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
 
 
 def from_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the stored state of several nodes as a single broker stores it. No node may be running."""
+    """Convert a cluster's state for a single broker: claims become group positions. All nodes must be stopped."""
     found = {key: value for key, value in state.items() if not key.startswith((GROUPS, _SETTLED))}
     for key, value in state.items():
         if key.startswith(GROUPS):

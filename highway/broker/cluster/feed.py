@@ -1,4 +1,4 @@
-"""The feed of a log that several nodes share."""
+"""Pass the new messages of a shared log to this node's subscribers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 
 
 class SharedFeed(Feed):
-    """The feed of a log that other nodes append to as well. Their messages come from the log."""
+    """The feed of a log to which several nodes append.
+
+    Offsets are known only after the NATS servers have stored a batch, so this feed reads all new batches back from the
+    log. This node's own batches are kept in memory until then, which saves decoding them again.
+    """
 
     __slots__ = ("_has_sleepers", "_own", "_taken")
 
@@ -21,16 +25,16 @@ class SharedFeed(Feed):
 
     def __init__(self, log: Log, callbacks: FeedCallbacks, core: Core) -> None:
         super().__init__(log, callbacks, core)
-        self._own: dict[int, Batch] = {}  # batches of this node that are about to become visible, by offset
-        self._taken = log.high_watermark  # end of the messages that are in `invisible` or delivered
-        self._has_sleepers = False  # whether retention needs the backlogs of offline sessions: see `awaited_messages`
+        self._own: dict[int, Batch] = {}  # this node's stored batches that await delivery, by first offset
+        self._taken = log.high_watermark  # messages below this offset are already queued, delivered or skipped
+        self._has_sleepers = False  # whether offline sessions may need messages that retention will delete
 
     def note_sleepers(self, *, exist: bool) -> None:
         """Note whether offline sessions may wait for messages that retention is going to delete."""
         self._has_sleepers = exist
 
     def add_invisible(self, batch: Batch) -> None:
-        """Add nothing, because the offsets aren't known yet."""
+        """Do nothing. `advance` queues the batch later, once its offsets are known."""
 
     def _store(self, topics: Sequence[bytes], batch: Batch, durability: Durability, puts: Puts | tuple[()]) -> None:
         def placed(offset: int) -> None:
@@ -40,10 +44,10 @@ class SharedFeed(Feed):
         self.log.append(topics, batch.flags, batch.properties, batch.payloads, durability, puts, placed)
 
     def advance(self) -> None:
-        """Deliver what has become visible."""
+        """Deliver the messages that any node has stored since the last call."""
         while self._taken < self.log.high_watermark:
             stored = self.log.read(self._taken) if self._needs_records() else None
-            if stored is None:  # also if no messages have these offsets
+            if stored is None:  # nobody needs the records, or they aren't in memory, or the offsets are unused
                 self._skip_routing(self.log.high_watermark)
                 self._taken = self.log.high_watermark
                 self._own.clear()
@@ -58,9 +62,9 @@ class SharedFeed(Feed):
         super().advance()
 
     def _needs_records(self) -> bool:
-        """Return whether to decode the new messages. Otherwise they are only counted, and later readers search them.
+        """Return whether new messages must be decoded. If not, the feed only advances its offset.
 
-        Groups read the messages that they claim by themselves, and these are mostly the node's own.
+        Shared subscriptions don't require decoding here, because they read their messages from the log themselves.
         """
         has_retained = self.log.retained_end > self._taken
         has_readers = self._has_sleepers or any(not isinstance(cursor, GroupCursor) for cursor in self.cursors)
@@ -72,7 +76,7 @@ class SharedFeed(Feed):
 
 
 def _retained_of(batch: Batch, log: str, meta: KeyValues) -> list[Message]:
-    """Return the retained messages that a batch of a shared log has changed; they were stored with the batch."""
+    """Return the stored retained message of each topic on which the batch has a retained publish."""
     if max(batch.flags) < FLAG_RETAIN:
         return []
     offsets = {

@@ -1,4 +1,17 @@
-"""The position of a group in one log of a cluster: what this node takes and claims there. See `groups`."""
+"""Decide which messages of one log this node delivers for a shared subscription (a group).
+
+`groups.py` explains the design, and `claims.py` the stored record. A node gets a message in one of two ways:
+
+    take    A node that is listed in `Claims.writers` (a writer) takes the messages that were published at that node.
+            Taking needs no request, because all other nodes skip those messages.
+    claim   Any other message needs a compare-and-set update of the claims. Its offset moves from `_wanted` to
+            `_claiming` when the update is sent, and to `_claimed` if the update succeeds.
+
+In both cases, the offset then waits in `_returned` until a member can accept the message.
+
+Each cursor has at most one update in flight: `store` sends the update, and `_stored` handles the result. If another
+node updated the claims first, the cursor goes back to the stored position and tries again.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +30,24 @@ from highway.storage import FLAG_QOS_MASK, Record, SharedLog
 
 from .claims import GROUPS, Claims, decode_settled, encode_settled, node_of, ranges_of, settled_key, stored_groups
 
-MAX_CLAIMED = (
-    1024  # unacknowledged messages that a node claims in one log and group; each claim stores all of them again
-)
-# A writer has fallen behind if a message waits this long while its members have no room, or the longer time for any reason.
+# The most unacknowledged messages that a node claims per log and group. Each update stores all of their offsets again.
+MAX_CLAIMED = 1024
+# A node lets other nodes deliver its messages once one has waited FULL_S while the local members are full, or STUCK_S
+# for any reason.
 FULL_S, STUCK_S = 0.05, 2.0
-_DECLINED_S = 30.0  # then a node checks whether the messages that it has given back still have a member
+_DECLINED_S = 30.0  # delay before checking again whether any member may receive the declined messages
 _EXACTLY_ONCE = 2
 
 _numbers = count()
 
 
 class SharedCursor(GroupCursor):
-    """The position of a group in one log, and what this node has claimed there.
+    """A group's position in one log, and the messages that this node has claimed there.
 
-    The offsets in `_returned` are claimed and wait for a member. The position is the next one to examine: those from
-    `Claims.next` on up to there don't match, belong to a writer, or are in `_wanted`.
+    `next_offset` is the next message to examine, and may be ahead of the stored `Claims.next`. Each message between the
+    two doesn't match the filter, belongs to a writer, or is about to be claimed.
+
+    The caller must call `wake` when the stored claims change, and `leave` when the last local member leaves the group.
     """
 
     __slots__ = (
@@ -68,19 +83,19 @@ class SharedCursor(GroupCursor):
         self._members_room = room
         self._key = GROUPS + feed.log.name.encode() + b"\0" + group.source
         self._holder = self._new_holder()
-        self._wanted: list[int] = []  # to claim with the next change
-        self._freed: list[int] = []  # to give back with it
-        self._claiming: Sequence[int] = ()  # what the change that is on its way claims in addition
-        self._claimed: set[int] = set()  # what the last change that took effect has claimed
-        self._declined: set[int] = set()  # given back, because no online member at this node may get them
-        self._room = 0  # messages that may still be claimed with it
+        self._wanted: list[int] = []  # offsets to claim in the next update
+        self._freed: list[int] = []  # offsets to release in the next update
+        self._claiming: Sequence[int] = ()  # offsets that the update in flight newly claims
+        self._claimed: set[int] = set()  # offsets that this node holds according to its last successful update
+        self._declined: set[int] = set()  # offsets released because access rules deny them to all local online members
+        self._room = 0  # the maximum number of offsets to claim in the next update
         self._is_storing = False
-        self._must_store = False  # without waiting for the next checkpoint
-        self._writers: dict[str, str] = {}  # the holders in `Claims.writers` that aren't gone, by node
-        self._taken = 0  # the batches of this node below this offset were taken or claimed, while it was a writer
-        self._may_take = True  # no change is on its way that may decide otherwise about the next ones
+        self._must_store = False  # whether to update the claims now, instead of at the next periodic save
+        self._writers: dict[str, str] = {}  # node name to holder name, for the writers that are still in the cluster
+        self._taken = 0  # this node's own messages below this offset are already taken or claimed
+        self._may_take = True  # False while an update in flight could change who delivers this node's next messages
         self._is_watched = self._has_fallen_behind = False
-        self._seen: tuple[bytes, Claims] | None = None  # the last stored value, and its content
+        self._seen: tuple[bytes, Claims] | None = None  # cache: the last stored claims, encoded and decoded
         if (claims := self._claims()) is not None:
             self._continue_at(claims.next)
 
@@ -99,14 +114,17 @@ class SharedCursor(GroupCursor):
 
     @property
     def is_idle(self) -> bool:
-        """Also a cursor at the end of its log needs turns while there are free messages that it may claim."""
+        """Whether there is nothing to do. Even at the end of the log, there may be released messages to claim."""
         if not super().is_idle or self._is_storing:
-            return super().is_idle  # the end of a change wakes it
+            return super().is_idle  # if an update is in flight, its result wakes the cursor
         claims = self._claims()
         return claims is None or self._declined.issuperset(self._free(claims))
 
     def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
-        """Count the messages that this node is about to claim as unsent, because a claim in another log may succeed first."""
+        """Extend the base method: messages that are free or being claimed also count as unsent.
+
+        Otherwise, a topic's newer messages in another log could be claimed first, and overtake them.
+        """
         claims = self._claims()
         unclaimed = chain(self._wanted, self._claiming, self._freed, () if claims is None else self._free(claims))
         if any(offset < end and offset not in self._declined for offset in unclaimed):
@@ -114,21 +132,28 @@ class SharedCursor(GroupCursor):
         return super().unsent_below(end, topic_filter)
 
     def has_claimed(self, offset: int) -> bool:
-        """Return whether this node has claimed the message that is given now."""
+        """Return whether `offset` is next in this node's queue of claimed messages."""
         return bool(self._returned) and self._returned[0] == offset
 
     def may_give(self, record: Record) -> bool:
-        """Return False for a message with QoS 2 that the claims don't name yet. After a crash, it would be sent twice."""
+        """Return whether a message may be sent now. If not, request an update of the claims.
+
+        A QoS 2 message must wait until its claim is stored. Otherwise, another node would resend it if this node
+        crashed.
+        """
         if record[FLAGS] & FLAG_QOS_MASK != _EXACTLY_ONCE or record[OFFSET] in self._claimed or not self._is_writer:
             return True
         self._must_store = True
         return False
 
     def claim(self, offset: int) -> bool:
-        """Claim a message with the next change, or pass over that of a writer; return False if it has to wait."""
+        """Add a message to the next claim, or skip it if the node that stored it delivers it.
+
+        Return False if the cursor must stop at this message for now.
+        """
         if self._writers or offset < self._taken:
             ((_, _, node),) = self._runs(offset, offset + 1)
-            if not node:  # it may be that of a writer, and they all know
+            if not node:  # the message's origin is unknown here, so leave it to nodes that know
                 return False
             if self._is_of_other_writer(node) or (node == self._node and offset < self._taken):
                 return True
@@ -159,10 +184,10 @@ class SharedCursor(GroupCursor):
         if self._wanted or self._freed or self._must_store or self._writes() != self._is_writer:
             self.store()
         elif given and not self.live:
-            self.reader.wake()  # members may take more, and QoS 0 has no acknowledgements that would say so
+            self.reader.wake()  # members may accept more, and at QoS 0 no acknowledgement will wake the group
         return given
 
-    # The batches of writers.
+    # Messages that are delivered by the node at which they were published.
 
     @property
     def _node(self) -> str:
@@ -179,7 +204,7 @@ class SharedCursor(GroupCursor):
         return cast("SharedLog", self.feed.log).writers(start, end)
 
     def _follow(self, claims: Claims | None) -> None:
-        """Continue after what other nodes have stored. If they have ended the group, it begins again without writers."""
+        """Update the position and the writers from the stored claims, which are None for a new or ended group."""
         if claims is None:
             self._writers = {}
             return
@@ -187,11 +212,11 @@ class SharedCursor(GroupCursor):
         self._writers = {node_of(holder): holder for holder in claims.writers if not is_gone(node_of(holder))}
         if claims.next > self.next_offset or before.keys() != self._writers.keys():
             self._wanted = []
-            self._continue_at(claims.next)  # back, if batches that were passed over have lost their writer
+            self._continue_at(claims.next)  # may move backwards, to revisit the skipped messages of a former writer
         self._take(min(claims.next, self.feed.log.high_watermark))
 
     def _pass_writers(self) -> None:
-        """Move past the batches of writers at the position, and take those of this node."""
+        """Advance past the messages that writers deliver themselves, and queue this node's own for delivery."""
         start = end = self.next_offset
         for _, stop, node in self._runs(start, self.feed.visible_end) if self._writers else ():
             if node not in self._writers:
@@ -202,11 +227,11 @@ class SharedCursor(GroupCursor):
         self._take(end)
 
     def _take(self, end: int) -> None:
-        """Take the messages of this node below an offset, if it is a writer."""
+        """Queue this node's own messages below `end` for delivery, if this node is listed in `Claims.writers`."""
         if not self._is_writer or end <= self._taken:
             return
         for start, stop, node in self._runs(self._taken, end):
-            if node in (self._node, ""):  # in doubt, a message is repeated rather than lost
+            if node in (self._node, ""):  # include messages of unknown origin: a duplicate is better than a loss
                 self._returned += self._matching(start, stop)
         self._returned.sort()
         self._taken = end
@@ -226,23 +251,23 @@ class SharedCursor(GroupCursor):
     def go_live(self) -> None:
         super().go_live()
         if self._is_writer:
-            self.feed.wake_on_advance(self)  # it looks at each batch, so that the others needn't keep any for it
+            self.feed.wake_on_advance(self)  # a writer reads each new batch from the log itself
 
     def _writes(self) -> bool:
         """Return whether this node should deliver its own batches without claiming them.
 
-        It never does in a delayed log, because a node that starts doesn't know the writers of the earlier batches.
+        Always False for a log with a `delay`: a newly started node doesn't know which nodes stored the older batches.
         """
         if not self.reader.is_online or self._has_fallen_behind or self.feed.is_delayed:
             return False
         if self._node in self._writers:
-            return self._is_writer  # the cursor of an earlier member may still be leaving
+            return self._is_writer  # False while the entry belongs to an earlier cursor of this node
         start, end = self.next_offset, self.feed.visible_end
         waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
         return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
 
     def watch(self) -> None:
-        """Check after some time whether the messages that wait now are still waiting."""
+        """Start a timer that releases the waiting messages to other nodes if the local members don't keep up."""
         if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible_end:
             self._is_watched = True
             self.reader.core.scheduler.call_later(FULL_S, self._check, self.feed.visible_end, FULL_S)
@@ -261,12 +286,12 @@ class SharedCursor(GroupCursor):
     # Claims.
 
     def _continue_at(self, offset: int) -> None:
-        """Examine the messages from `offset` on, which may not be visible at this node yet."""
+        """Move the cursor to `offset`, but not beyond the messages that are visible at this node."""
         if (offset := min(offset, self.feed.visible_end)) != self.next_offset:
             self.seek(offset)
 
     def _free(self, claims: Claims) -> list[int]:
-        """Return the offsets that were given back, or whose node is gone."""
+        """Return the offsets that any node may claim: released ones, and those held by former nodes."""
         is_gone = self.reader.core.storage.is_gone
         gone = [holder for holder in claims.claimed if is_gone(node_of(holder))]
         return claims.left_by(gone, self._key, self.reader.core.storage.meta) if gone else claims.free
@@ -280,13 +305,16 @@ class SharedCursor(GroupCursor):
         """Deliver a message again, at another node if this one has no member online."""
         claims = self._claims()
         if claims is not None and self.next_offset <= offset < max(claims.next, self._taken):
-            self._add_returned(offset)  # it was claimed or taken, so this position is going to skip it
+            self._add_returned(offset)  # the cursor will skip this offset as already claimed, so queue it explicitly
         super().redeliver(offset)
         if self.reader.members and not self.reader.is_online:
             self.store_soon()
 
     def set_aside(self, offset: int) -> bool:
-        """Give a message back, because the member that may get it is at another node, or may return there."""
+        """Release a message that no local online member may receive, so that another node can claim it.
+
+        Return False if too many messages are already declined.
+        """
         if len(self._declined) >= MAX_SET_ASIDE:
             return False
         if not self._declined:
@@ -300,9 +328,10 @@ class SharedCursor(GroupCursor):
         self.wake()
 
     def _unsettled(self) -> Iterator[int]:
-        """Yield the messages that go to other members if this node is gone: all that it holds, but sent QoS 2 messages.
+        """Yield the offsets that other nodes must deliver if this node dies: unsent and unacknowledged QoS 1 messages.
 
-        This includes stored QoS 1 messages: their session deletes them when it goes offline, before the claims change.
+        A claimed QoS 1 message counts even if its session has stored it as in flight. The session deletes that record
+        when it goes offline, which happens before the claims are updated.
         """
         yield from self.without_member
         for session in self.reader.active_holders:
@@ -316,13 +345,16 @@ class SharedCursor(GroupCursor):
                     yield where
 
     def settled_puts(self) -> Puts:
-        """Return the change which says that some of the claimed messages must not go to another member."""
+        """Return the state change that lists the claimed messages which must never go to another member."""
         settled = self._claimed.difference(self._unsettled(), self._freed)
         key = settled_key(self.reader.core.storage.node, self._key)
         return [(key, encode_settled(settled))] if settled else []
 
     def _unsettle(self, claimed: list[int]) -> None:
-        """Store that messages which have come back to this node aren't settled. The next change waits for that."""
+        """Remove offsets from the stored list of settled messages, because they must be delivered again.
+
+        The next update of the claims waits until this change is stored.
+        """
         core = self.reader.core
         key = settled_key(core.storage.node, self._key)
         settled = decode_settled(core.storage.meta.get(key))
@@ -330,38 +362,40 @@ class SharedCursor(GroupCursor):
             core.store([(key, encode_settled(settled.difference(claimed)))])
 
     def leave(self) -> None:
-        """Give back all claims, because the group has no members at this node any more."""
+        """Release all claims, because the group has no members at this node any more."""
         self.release()
         self._freed += self._unsettled()
         self._returned.clear()
         self.store_soon()
 
     def store_soon(self) -> None:
-        """Store the claims after the puts of this turn, which they rely on."""
+        """Update the claims in the next event loop iteration, after the state changes on which they depend."""
         if self._claims() is None:
-            self.store()  # the SUBACK must wait for the start of a new group
+            self.store()  # store a new group at once, so that the SUBACK waits for its start position
         else:
             self.reader.core.scheduler.call_soon(self.store)
 
     def store(self) -> None:
-        """Store what has changed at this node, with the claims of the others."""
+        """Merge this node's changes into the stored claims by compare-and-set, unless an update is in flight."""
         group, stored = self.reader, self._claims()
         if self._is_storing or (stored is None and not group.members):
             return
         claims = stored or Claims(self.next_offset, [], self.history_until, {})
         if self._claimed and self._holder not in claims.claimed:
-            # Another node has freed them, so this one is about to find its fence, which doesn't cover the claims.
+            # Another node has released this node's claims, so this node has probably been fenced. Fencing doesn't block
+            # updates of the claims, so read all streams to find out before writing again.
             self._is_storing, self._wanted = True, []
             self._continue_at(claims.next)
             group.core.storage.when_current(self._begin_again)
             return
         self._follow(stored)
-        if self._is_writer and self._taken < claims.next:  # this node doesn't know all of its batches there yet
+        if self._is_writer and self._taken < claims.next:
+            # Catch up with the log first, to find all of this node's messages below `claims.next`.
             self._is_storing = True
             group.core.storage.when_current(self._store_again)
             return
         self._must_store, writes = False, self._writes()
-        if not group.is_online or self._has_fallen_behind:  # members at other nodes may take what waits here
+        if not group.is_online or self._has_fallen_behind:  # let other nodes deliver the waiting messages
             self.release()
             self._freed += self._returned
             self._returned.clear()
@@ -370,7 +404,8 @@ class SharedCursor(GroupCursor):
         claimed = sorted({*self._unsettled(), *wanted}) if group.members else None
         changed = self._changed(claims, claimed, wanted, freed, writes=writes)
         has_ended = not changed.claimed and group.source not in stored_groups(group.core.storage.meta)
-        # Another node may have noted a batch of this one already. `may_give` still waits for a change of this node.
+        # Skip an update that changes nothing, unless `_claimed` is incomplete. Another node may have recorded this
+        # node's messages, but `may_give` relies on `_claimed`, which only an update by this node extends.
         if changed == claims and not has_ended and self._claimed.issuperset(claimed or ()):
             self._freed.clear()
             self._has_fallen_behind = False
@@ -400,7 +435,10 @@ class SharedCursor(GroupCursor):
     def _changed(
         self, claims: Claims, own: list[int] | None, wanted: list[int], freed: set[int], *, writes: bool
     ) -> Claims:
-        """Return the claims with the changes of this node, which holds `own`, or has left if that is None."""
+        """Return `claims` with this node's changes applied.
+
+        `own` lists the offsets that this node holds. It is None if this node is leaving the group.
+        """
         is_gone, position = self.reader.core.storage.is_gone, self.next_offset
         claimed = {holder: ranges for holder, ranges in claims.claimed.items() if not is_gone(node_of(holder))}
         claimed.pop(self._holder, None)
@@ -413,18 +451,19 @@ class SharedCursor(GroupCursor):
                 holder = self._writers[node]
                 claimed[holder] = [*claimed[holder], [start, end]]
             elif node != self._node:
-                free.update(range(max(start, position), end))  # its writer has left since this node passed over it
+                # These messages were skipped for a writer that has since withdrawn.
+                free.update(range(max(start, position), end))
         writers = {holder for holder in self._writers.values() if writes or holder != self._holder}
         if writes:
             writers.add(self._holder)
         return Claims(next_offset, sorted(free), claims.history_until, claimed, tuple(sorted(writers)))
 
     def _new_holder(self) -> str:
-        """Return a name that no change has used, so that the stored claims show whether the next one takes effect."""
+        """Return a unique holder name. Finding the name in the stored claims later proves that an update succeeded."""
         return f"{self.reader.core.storage.node}.{next(_numbers)}"
 
     def _stored(self, change: _Change, is_changed: bool) -> None:  # noqa: FBT001  a callback
-        """Continue after a change, whether it took effect or not."""
+        """Handle the result of an update: queue the newly claimed messages, or prepare to retry after a conflict."""
         core, claims = self.reader.core, self._claims()
         holders = claims.claimed if claims else {}
         has_left = change.claimed is None and self._holder in change.before.claimed and self._holder not in holders
@@ -450,11 +489,11 @@ class SharedCursor(GroupCursor):
 
 
 class _Change(NamedTuple):
-    """A change of the claims that is on its way."""
+    """An update of the claims that has been sent, but not yet answered."""
 
     before: Claims
     holder: str
     claimed: list[int] | None  # None if the node leaves the group
     wanted: list[int]
     freed: set[int]
-    taken: int  # the next value of `_taken`
+    taken: int  # the value for `SharedCursor._taken` if the update succeeds

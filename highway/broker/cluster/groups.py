@@ -1,14 +1,15 @@
 """Shared subscriptions with members at several nodes: each message goes to one member in the whole cluster.
 
-A node whose members keep up takes the batches that it has written itself, and the other nodes pass over them without
-decoding them. That costs no request: the node is one of the `writers` in the claims (`claims.py`), and stores its progress
-there once a second. Only a message with QoS 2 waits until the claims name it.
+Normally, a node delivers the messages that were published at that node to its local members. Other nodes skip those
+messages without decoding them. The node registers as a *writer* in the group's claims (`claims.py`), and saves its
+progress once a second. Only QoS 2 messages wait for a request to the NATS servers.
 
-The other messages are those of nodes that have no member online, have fallen behind, or are gone, and those of delayed
-logs. A node claims as many of them as its members can take now. The servers accept a change of the claims only by
-revision, so only one node gets each.
+Messages must be *claimed* if their node has no member online, has fallen behind or has died, or if their log has a
+`delay`. Each node claims as many as its members can accept. Claims use compare-and-set, so only one node gets each
+message.
 
-A message that access rules deny to the online members of its node is given back, if a member at any node may get it.
+If access rules deny a message to all local online members, the node releases the claim, provided that some other member
+may receive the message.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from highway.storage import Record
 from .claims import GROUPS, source_of
 from .group_cursor import SharedCursor
 
-_ANSWERS_S = 1.0  # how long a node relies on what the others have said about their members
+_ANSWERS_S = 1.0  # how long to cache whether a member at another node may receive a topic
 
 
 class SharedGroup(Group):
-    """The part of a group that is at this node."""
+    """The local members of a shared subscription. They receive only messages that a `SharedCursor` has obtained."""
 
     cursors: dict[Feed, SharedCursor]  # type: ignore[assignment]
 
@@ -41,14 +42,16 @@ class SharedGroup(Group):
         super().__init__(core, router, source, topic_filter)
         assert core.storage.cluster is not None
         self.cluster = core.storage.cluster
-        self.is_durable = True  # it outlives a crash of this node if it has a member at another one
-        self._answers: dict[bytes, bool | None] = {}  # see `_is_awaited`, by topic
+        self.is_durable = True  # members at other nodes keep the group alive if this node crashes
+        # By topic: whether a member at any node may receive it; None while asking.
+        self._answers: dict[bytes, bool | None] = {}
 
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> SharedCursor:
         """Begin to read a log. The group starts at `next_offset`, unless another node has started it already."""
         earlier = self.logs.start_for_late_nodes(feed)
         if earlier < next_offset and any(source_of(key) == self.source for key, _ in self.cluster.claims.items(GROUPS)):
-            next_offset = earlier  # the group may run at a node that doesn't know yet that its topics go to this log
+            # A topic has just moved to this log, and the group's other nodes may not read the log yet.
+            next_offset = earlier
         cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.room)
         feed.add_cursor(cursor)
         self.core.scheduler.call_soon(cursor.store)
@@ -56,7 +59,7 @@ class SharedGroup(Group):
         return cursor
 
     def give(self, cursor: GroupCursor, record: Record) -> bool:
-        """Give a claimed record to a member; claim one that isn't."""
+        """Send a claimed record to a member, or claim an unclaimed one. Return False if the record must wait."""
         assert isinstance(cursor, SharedCursor)
         if not cursor.has_claimed(record[OFFSET]):
             return cursor.claim(record[OFFSET])
@@ -64,7 +67,7 @@ class SharedGroup(Group):
 
     def deliver_pending(self) -> bool:
         has_more = super().deliver_pending()
-        for cursor in self._due:  # only the first one has a turn while the members have no room
+        for cursor in self._due:  # watch all cursors, because only the first one runs while the members are full
             cast("SharedCursor", cursor).watch()
         return has_more
 
@@ -74,9 +77,10 @@ class SharedGroup(Group):
         return sum(member.demand for member in ready)
 
     def has_member_for(self, topic_name: bytes) -> bool:
-        """Return whether a member at this node may get the messages on a topic, now or when it returns."""
+        """Return whether a local member, online or offline, is allowed to receive messages on a topic."""
         is_allowed = any(member.options_for(topic_name) not in (DENIED, NOTHING) for member in self._online)
-        return is_allowed or super()._is_awaited(topic_name) is not False  # in doubt it stays, and is considered again
+        # An undecided permission counts as allowed, so that the message is kept.
+        return is_allowed or super()._is_awaited(topic_name) is not False
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
         if (is_awaited := super()._is_awaited(topic_name)) is not False:
@@ -98,18 +102,22 @@ class SharedGroup(Group):
                 cast("SharedCursor", position).store_soon()
 
     def close(self) -> None:
-        self.enter_new_logs()  # members that have never been online at this node have no cursors
+        self.enter_new_logs()  # create the cursors, which are missing if no member was ever online at this node
         super().close()
         for cursor in self.cursors.values():
             cursor.leave()
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
-        """Store the claims. For some `cursors`, return what must be stored with the packet ids of their messages."""
+        """Schedule an update of the claims.
+
+        If `cursors` is given, return their settled offsets as state changes. The caller must store these atomically
+        with the packet ids of the messages.
+        """
         puts: Puts = []
         self._lowest_in_flight()
         for cursor in list(self._moved if cursors is None else cursors):
             assert isinstance(cursor, SharedCursor)
-            if not cursor.has_claims:  # otherwise an acknowledgement changes them
+            if not cursor.has_claims:  # a cursor with claims stays listed, because acknowledgements will change them
                 self._moved.pop(cursor, None)
             cursor.store_soon()
             if cursors is not None:

@@ -1,6 +1,8 @@
-"""What the broker does when a client moves between the nodes of a cluster: it loads its session, or gives it up.
+"""Load or release a client's session when the client moves between nodes.
 
-The engine knows which node has a client, and moves its keys: see `Cluster.get_client`.
+The storage engine finds the client's previous node, and transfers the stored keys (`Cluster.get_client`). This module
+does the broker's part. At the previous node, it closes the connection and unloads the session. At the new node, it
+loads the session and schedules the will.
 """
 
 import logging
@@ -27,7 +29,7 @@ from highway.storage import Arrival, Cluster, Wish
 
 logger = logging.getLogger("highway.broker")
 
-ARRIVED_S = 3.0  # a client that hasn't arrived at the other node within this time is taken back
+ARRIVED_S = 3.0  # this node takes a released client back if no other node has stored it within this time
 _FEW_FILTERS = 16
 
 Done = Callable[[ProtocolError | None], None]
@@ -38,7 +40,7 @@ def _no_lease() -> ProtocolError:
 
 
 class Handover:
-    """The clients that come to this node, or leave it."""
+    """Moves clients to and from this node. Before accepting a login, check `has`, and call `take` if it is False."""
 
     def __init__(
         self,
@@ -57,22 +59,24 @@ class Handover:
         self._sessions = sessions
         self._clients = clients
         self._admission = admission
-        self._logins: dict[str, deque[Callable[[], None]]] = {}  # by client id, each as its start; the first one runs
-        self.requests: set[object] = set()  # one for each answer that may still bring a session
+        # The queued logins of each client id; only the first is running.
+        self._logins: dict[str, deque[Callable[[], None]]] = {}
+        self.requests: set[object] = set()  # one token for each unanswered handover request
 
-    # Coming.
+    # Clients that move to this node.
 
     def has(self, client_id: str) -> bool:
-        """Return whether a login needn't wait for other nodes; then the session is loaded.
+        """Return whether a client can log in without asking other nodes. If so, load its session.
 
-        This node may have been fenced without knowing it. But the login of a stored session waits until it is stored.
+        This is safe even if this node has been fenced without noticing. The login of a persistent session waits for a
+        write, which the NATS servers would then reject.
         """
         if client_id in self._logins or not self._cluster.has_lease:
             return False
         return self.load_if_here(client_id)
 
     def load_if_here(self, client_id: str) -> bool:
-        """Return whether this is the node of a client, and if so, load its session."""
+        """Return whether this node owns a client, and if so, load its session."""
         is_here = self._cluster.has_client(client_id)
         if is_here:
             self._load(client_id)
@@ -85,12 +89,14 @@ class Handover:
             self._skip_to_missed(session)
 
     def take(self, wish: Wish, done: Done, is_wanted: Callable[[], bool] = lambda: True) -> None:
-        """Call `done` when this node has a client, with the reason to refuse it, or when it isn't wanted any more.
+        """Move a client to this node, and then call `done`.
 
-        Logins with one client id keep their order. Otherwise an attempt that the client gave up could close its next one.
+        `done` gets an error if the login must be refused. It gets None on success, or if `is_wanted` has turned False.
+
+        Logins with the same client id run in order. Otherwise, an abandoned attempt could close a newer connection.
         """
         scheduler = self._core.scheduler
-        if not self._cluster.has_lease:  # an earlier login may wait until the servers are back
+        if not self._cluster.has_lease:  # refuse now, instead of queueing behind a login that waits for the servers
             scheduler.call_soon(done, _no_lease())
             return
         waiting = self._logins.setdefault(wish.client_id, deque())
@@ -105,7 +111,7 @@ class Handover:
                 has_arrived = await self._try_to_take(wish, is_wanted)
         except ProtocolError as error:
             why_refused = error
-        except Exception:  # later logins of this client must get their turn
+        except Exception:  # a bug must not block this client's queued logins
             logger.exception("internal error", extra=about(client=client_id))
             why_refused = ProtocolError("the session could not be loaded", ReasonCode.SERVER_UNAVAILABLE)
         waiting = self._logins[client_id]
@@ -116,7 +122,7 @@ class Handover:
             del self._logins[client_id]
         try:
             done(why_refused)
-        except Exception:  # the caller has the other logins of its turn to continue
+        except Exception:  # a bug must not stop the other logins that the caller is completing
             logger.exception("internal error in a login")
 
     async def _try_to_take(self, wish: Wish, is_wanted: Callable[[], bool]) -> bool:
@@ -135,21 +141,21 @@ class Handover:
         return arrival.is_here
 
     def _schedule_will(self, client_id: str) -> None:
-        """Continue the will of a client that has arrived. If a login follows, it decides as on a single broker."""
+        """Schedule the will of a client that has moved here. If the client then logs in, the usual rules apply."""
         wills, grace_s = self._sessions.wills, self._core.settings.will_grace_ms / 1000
         wills.resumed(client_id)
         wills.connection_lost(client_id, self._sessions.get(client_id), grace_s)
 
     def take_back_overdue(self) -> None:
-        """Take back the clients that no other node has continued, because one must end their sessions and wills in time.
+        """Take back released clients that no other node has stored, so that their expiry and wills still run on time.
 
-        After a refusal, the next call tries again.
+        If an attempt fails, the next call tries again.
         """
         for client_id in self._cluster.released_clients(ARRIVED_S):
             if client_id not in self._logins:
                 self.take(Wish(client_id, is_for_offline=True), lambda _: None)
 
-    # Leaving.
+    # Clients that move to another node.
 
     def refuses(self, wish: Wish) -> str:
         """See `storage.interface.ClusterMember`."""
@@ -159,7 +165,8 @@ class Handover:
             if wish.claim:
                 claim, age_s = wish.claim
                 self._admission.check_claim(Claim(*claim))
-                # The way here has made the connection seem younger, so a later one is never refused.
+                # `age_s` excludes the request's transit time, so the login seems slightly newer than it is. That error
+                # can never cause a newer connection to be refused.
                 self._admission.check_order(wish.client_id, self._core.clock.monotonic() - age_s)
         except ProtocolError as error:
             return error.detail
@@ -169,7 +176,7 @@ class Handover:
         """See `storage.interface.ClusterMember`."""
         session = self._sessions.get(client_id)
         if session is None:
-            return True  # it isn't loaded yet, or is offered to another node
+            return True  # assume so: the session isn't loaded yet, or is being handed over
         if session.connection is None:
             self._skip_to_missed(session)
         feeds = self._router.logs.feeds
@@ -203,9 +210,9 @@ class Handover:
         return progress
 
     def _skip_to_missed(self, session: Session) -> None:
-        """Move the positions of an offline session to its first missed messages, as far as memory tells.
+        """Advance an offline session's positions to its first missed messages, using only data in memory.
 
-        Both nodes of a move do that, so that a sensor which has missed nothing needs no search.
+        Both nodes of a handover do this, so that a sensor that has missed nothing causes no search of the log.
         """
         reader = session.subscriptions.ordinary
         for feed, cursor in () if reader.paused_subscriptions or reader.offsets.postponed else reader.cursors.items():

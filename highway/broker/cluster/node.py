@@ -1,4 +1,8 @@
-"""What a broker does as one node of a cluster: move sessions between nodes, and apply what the others have stored."""
+"""Connect a broker to its cluster: move sessions between nodes, and apply the state changes of other nodes.
+
+`parts_for` chooses between the single-broker classes and their cluster subclasses once, at startup. A single broker
+therefore runs no cluster logic for its messages.
+"""
 
 import logging
 import math
@@ -43,25 +47,25 @@ from .session_shares import SessionShares
 
 logger = logging.getLogger("highway.broker")
 
-# After a longer pause of this process, its clients may be connected to other nodes.
+# If the process is suspended for longer than this, its clients may have reconnected to other nodes.
 PAUSE_S = 5.0
 _TICK_S = 1.0
 _LOADED_S = 0.02
 
 
 class Parts(NamedTuple):
-    """What differs between a single broker and a node."""
+    """The components that differ between a single broker and a cluster node."""
 
     peers: Peers
     feed_type: type[Feed]
     group_type: type[Group]
     retained_type: type[Retained]
-    # To call when the sessions are loaded.
+    # The broker must call this after loading its sessions.
     start: Callable[[Core, Router, Dispatcher, Sessions, ConnectedClients, Admission], AwaitedMessages]
 
 
 def parts_for(storage: Engine) -> Parts:
-    """Return the parts of a broker on an engine. No other code of the broker asks whether there is a cluster."""
+    """Return the single-broker or the cluster components, depending on the storage engine."""
     if storage.cluster is None:
         return Parts(Peers(), Feed, Group, Retained, _start_alone)
     peers = ClusterPeers(storage.cluster)
@@ -73,29 +77,35 @@ def _start_alone(core: Core, router: Router, _: Dispatcher, sessions: Sessions, 
 
 
 class _OneGeneration(Generations):
-    """The generation of a cluster, which its engine names. A restore makes new streams, and so a new name."""
+    """A cluster has a single generation of offsets, named by the engine. A restore changes the name."""
 
     def _stored(self) -> None:
-        """Ignore the generations of a single broker that was moved here."""
+        """Ignore the generations in data that was migrated from a single broker."""
 
     def begin(self, removed_ms: int = 0) -> None:
         """Do nothing."""
 
 
 class ClusterPeers(Peers):
-    """The other nodes of a cluster. `Peers` and `ClusterMember` describe the methods without a docstring."""
+    """The broker's view of the other nodes, and the engine's view of this broker.
+
+    Call `start` once the sessions are loaded, and then `watch`. `Peers` and `ClusterMember` describe the methods
+    without a docstring.
+    """
 
     may_subscribe = may_publish = may_take_sessions = True
-    late_ms = 60_000  # a node looks for new entries twice a second; one that can't do so loses its lease much sooner
+    # Upper bound on how late a node applies new topic entries. Nodes poll twice a second, and a node that can't poll
+    # loses its lease long before this time.
+    late_ms = 60_000
     generations_type = _OneGeneration
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._close_connections: Callable[[], None] = lambda: None
         self._ticked_at = math.inf
-        self._had_lease = True  # at the last tick
-        self._followers: dict[bytes, Callable[[bytes], None]] = {}  # by the prefix of their keys
-        self._loading = 0  # the number of runs of `_continue_sessions` that haven't ended
+        self._had_lease = True  # whether this node held its lease at the last tick
+        self._followers: dict[bytes, Callable[[bytes], None]] = {}  # callbacks for changed keys, by key prefix
+        self._loading = 0  # how many calls of `_continue_sessions` are loading sessions
 
     def start(
         self,
@@ -146,7 +156,7 @@ class ClusterPeers(Peers):
     async def take_client(self, login: Login, claim: Sequence[object], opened_at: float) -> None:
         if self._handover.has(login.client_id):
             return
-        age_s = self._core.clock.monotonic() - opened_at  # unlike a time, it needs no common clock
+        age_s = self._core.clock.monotonic() - opened_at  # send an age, because the nodes' clocks may differ
         wish = Wish(login.client_id, login.clean_start, (claim, age_s))
         refusal: ProtocolError | None = await answer_to(
             partial(self._handover.take, wish, is_wanted=lambda: not login.is_abandoned)
@@ -170,12 +180,13 @@ class ClusterPeers(Peers):
         return self._clients
 
     async def _wait_for_sessions(self) -> None:
-        """Wait until the sessions have arrived that are on their way to this node now, or from it."""
-        # Not until the logins have ended: these may wait for sessions that other nodes keep until their own call.
+        """Wait until the session handovers in progress, to or from this node, have finished."""
+        # Wait only for the current requests, not for whole logins. A login may need a session that another node holds
+        # until its own call of this method returns, which would deadlock.
         cluster = self._cluster
         requests = set(self._handover.requests)
         released = set(cluster.released_clients())
-        await wait_for(self._core.scheduler.call_soon)  # `nodes_changed` comes first
+        await wait_for(self._core.scheduler.call_soon)  # let a pending `nodes_changed` start loading sessions
         while True:
             released.intersection_update(cluster.released_clients())
             requests.intersection_update(self._handover.requests)
@@ -184,10 +195,10 @@ class ClusterPeers(Peers):
             await self._core.sleep(_LOADED_S)
 
     async def _may_get(self, request: tuple[str, str]) -> bool:
-        """Return whether a member of a group at this node may get the messages on a topic, now or when it returns."""
+        """Answer another node: is a local member of this group, online or offline, allowed to receive this topic?"""
         source, topic_name = (text.encode() for text in request)
         if self._loading or self._cluster.is_taking_over or self._cluster.released_clients():
-            return True  # no node has these sessions at the moment
+            return True  # assume so, because sessions that are moving between nodes can't be checked
         group = self._sessions.groups.get(source)
         return isinstance(group, SharedGroup) and group.has_member_for(topic_name)
 
@@ -211,24 +222,24 @@ class ClusterPeers(Peers):
     def before_reads(self) -> None:
         """Detect a pause of the process, for example while its virtual machine moves to another host."""
         if self._core.clock.monotonic() - self._ticked_at > PAUSE_S:
-            self._ticked_at = math.inf  # until the next tick
+            self._ticked_at = math.inf  # report the pause only once; the next tick resets this
             self._send_clients_away("the process was paused")
 
     def _send_clients_away(self, why: str) -> None:
-        """Close all connections. The wills of clients that don't reconnect anywhere follow after `limits.will_grace`."""
+        """Close all connections. A will is published only if its client doesn't reconnect within `limits.will_grace`."""
         logger.warning("%s: closing all connections, so that clients use other nodes", why)
         for client in self._clients.values():
             client.leave_will()
         self._close_connections()
         run(self._continue_sessions(self._core.storage.when_current))
 
-    # What other nodes have stored.
+    # State changes by other nodes.
 
     def follow(self, prefix: bytes, changed: Callable[[bytes], None]) -> None:
         self._followers[prefix] = changed
 
     def _apply_changes(self, puts: Sequence[tuple[bytes, bytes | None]]) -> None:
-        """Apply what other nodes have stored."""
+        """Pass each key that another node has changed to the component that keeps it in memory."""
         removed_users = set()
         for key, value in puts:
             kind = key[:2]
@@ -258,8 +269,9 @@ class ClusterPeers(Peers):
         run(self._continue_sessions(self._core.scheduler.call_soon))
 
     async def _continue_sessions(self, when: Callable[[Callable[[], None]], object]) -> None:
-        """Continue the sessions and wills that this node has got from one that is gone, as soon as `when` calls back."""
-        self._sessions.wills.note_stop(self._sessions, self._clients)  # clients can return while sessions are loading
+        """Once `when` calls back, load the sessions of former nodes, and schedule offline clients' wills."""
+        # Do this first, because clients may reconnect while the sessions are loading.
+        self._sessions.wills.note_stop(self._sessions, self._clients)
         await wait_for(when)
         stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(SESSION)]
         missing = [client_id for client_id in stored if client_id not in self._sessions]
@@ -271,4 +283,4 @@ class ClusterPeers(Peers):
         delete_abandoned(self._core, self._cluster.claims, self._sessions.groups)
         for group in self._sessions.groups.values():
             for cursor in group.cursors.values():
-                cursor.wake()  # the claims of a node that is gone are free
+                cursor.wake()  # the messages that a former node had claimed can now be claimed here

@@ -1,7 +1,10 @@
-"""Retained messages in a cluster. The stored state decides, because only it has one order for all logs and nodes.
+"""Keep a node's retained messages consistent with the rest of the cluster.
 
-A change in a delayed log is stored under its offset, which the engine fills in. Each node uses it from the moment when it
-is due there. Only the leading node stores it as the retained message: a slower one would bring an older value back.
+The shared state is authoritative, because it orders the changes from all logs and nodes.
+
+In a log with a `delay`, a retained message is first stored under a key that contains its offset. Each node starts
+serving the message when the delay has passed: the change is then *due*. Only the oldest node stores a due change as the
+topic's value. If every node did, a slow node could overwrite a newer value.
 """
 
 from collections import deque
@@ -17,19 +20,19 @@ from highway.coroutines import run, wait_for
 from highway.storage import PLACED
 from highway.stored_keys import RETAINED_MESSAGE
 
-_SETTLE_S = 1.0  # between two times at which due changes are stored
+_SETTLE_S = 1.0  # interval for storing retained messages whose delay has passed
 
 
 class SharedRetained(Retained):
-    """The retained messages at one node."""
+    """One node's view of the retained messages. The caller must pass each change that the engine reports to `follow`."""
 
     def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
         assert core.storage.cluster is not None
         self._cluster = core.storage.cluster
         self._feeds = feeds
-        self._changes: dict[bytes, dict[str, deque[Message]]] = {}  # by topic and delayed log
-        self._due_to: dict[str, int] = {}  # by log: the offset of the last such change that is due
-        self._due: set[bytes] = set()  # topics with such a change that is due
+        self._changes: dict[bytes, dict[str, deque[Message]]] = {}  # delayed retained messages, by topic and log
+        self._due_to: dict[str, int] = {}  # by log: the offset of the newest retained message whose delay has passed
+        self._due: set[bytes] = set()  # topics whose delayed retained message is ready to be stored as their value
         self._stale: set[bytes] = set()  # topics whose stored value has changed
         self._is_settling = False
         super().__init__(core, feeds)
@@ -40,7 +43,7 @@ class SharedRetained(Retained):
 
     def _delayed_puts(self, batch: Batch) -> Puts:
         changes = batch.retained_changes
-        batch.set_retained_changes([])  # they come back through `follow`
+        batch.set_retained_changes([])  # the engine reports the changes to `follow` once they are stored
         first = self._feeds[changes[0].log].log.log_end_offset
         puts = [delayed_put(message, message.log, message.offset - first) for message in changes]
         return [(PLACED + key, value) for key, value in puts]
@@ -51,10 +54,10 @@ class SharedRetained(Retained):
         return [(one.log, one.offset) for changes in self._stored_changes(topic_name) for one in changes]
 
     def follow(self, key: bytes, value: bytes | None) -> None:
-        """Apply the change of a key `r/` or `d/` that the engine reports."""
+        """Apply a stored change to a retained message (key `r/`) or a delayed retained message (key `d/`)."""
         if key.startswith(RETAINED_MESSAGE):
             if not self._stale:
-                # Most changes come with the messages of their log before that, and then have an offset.
+                # Defer the refresh. The log's feed usually delivers the same change first, together with its offset.
                 self._core.scheduler.call_soon(self._refresh)
             self._stale.add(key[2:])
         elif value is not None:
@@ -79,20 +82,21 @@ class SharedRetained(Retained):
             self._settle_later()
 
     def _follows(self, message: Message, before: Message) -> bool:  # noqa: ARG002
-        """Return True: while the nodes move a topic one after the other, its offsets don't increase."""
+        """Always accept the new message: while a topic moves to another log, its offsets may be out of order."""
         return True
 
     def _show(self, message: Message) -> None:
-        """Set a retained message, unless it is set already and so may have its offset."""
+        """Set a retained message in memory. Keep an identical existing message, because its offset may be known."""
         before = self._core.retained.get(message.topic_name)
         if before is None or retained_put(before) != retained_put(message):
             super().set(message)
 
     def _stored_changes(self, topic_name: bytes) -> list[deque[Message]]:
-        """Return the changes of a topic in each delayed log that no node has settled or replaced, by offset."""
+        """Return a topic's delayed retained messages that are still pending: one queue per log, in offset order."""
         by_log, meta = self._changes.get(topic_name, {}), self._core.storage.meta
         for log, changes in list(by_log.items()):
-            while changes and meta.get(delayed_drop(log, changes[0].offset)[0]) is None:  # the oldest ones go first
+            while changes and meta.get(delayed_drop(log, changes[0].offset)[0]) is None:
+                # Keys are deleted oldest first, so checking the front of the queue is enough.
                 changes.popleft()
             if not changes:
                 del by_log[log]
@@ -115,7 +119,7 @@ class SharedRetained(Retained):
             run(self._settle())
 
     async def _settle(self) -> None:
-        """Store the changes that are due, if this node leads. Otherwise forget those that the leader has stored."""
+        """Repeat `_settle_due` until the oldest node has stored all retained messages whose delay has passed."""
         while self._due:
             await self._core.sleep(_SETTLE_S)
             with self._core.tasks.reporting("delayed retained messages"):
@@ -124,14 +128,14 @@ class SharedRetained(Retained):
 
     async def _settle_due(self) -> None:
         if self._cluster.leads:
-            await wait_for(self._core.storage.when_current)  # the node that has led before may have been further
+            await wait_for(self._core.storage.when_current)  # the previous oldest node may have stored newer values
             topic_names, self._due = self._due, set()
             await self._core.for_each(topic_names, self._settle_topic)
         else:
             self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
 
     def _settle_topic(self, topic_name: bytes) -> None:
-        """Store the last due change of a topic as its retained message, and delete the earlier ones."""
+        """Store the newest message whose delay has passed as the topic's retained message, and delete older ones."""
         last = self._last_due(topic_name)
         if last is None:
             return
@@ -142,4 +146,4 @@ class SharedRetained(Retained):
         earlier = [one for changes in self._stored_changes(topic_name) for one in takewhile(is_replaced, changes)]
         self._core.store([retained_put(last), *(delayed_drop(one.log, one.offset) for one in earlier)])
         self._stored_changes(topic_name)
-        self._show(last)  # this deletes it again if a limit doesn't allow it
+        self._show(last)  # deletes the message again if it exceeds a retained-message limit

@@ -1,8 +1,8 @@
-"""Keep the shares of the nodes even, so that the memory of each grows with its share of the sessions.
+"""Rebalance sessions between the nodes, so that they use similar amounts of memory.
 
-Clients even the shares out by themselves, because a session stays where it had its last connection. But a node that starts
-has none, and the oldest node gets those of all that are gone. So after the members have changed, a node with too many
-sessions has the others take some that are offline.
+A session stays at the node of its last connection, which normally spreads the sessions evenly. However, a new node has
+no sessions, and the oldest node inherits those of every node that leaves. After a membership change, a node with too
+many sessions therefore asks other nodes to take over some offline ones.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ _TAKE_S = 10.0
 
 
 class SessionShares:
-    """The sessions that this node has, compared with the others."""
+    """Hands surplus sessions to other nodes. Call `nodes_changed` on membership changes, and `check` periodically."""
 
     def __init__(self, cluster: Cluster, core: Core, sessions: Sessions, handover: Handover) -> None:
         self._cluster = cluster
@@ -38,7 +38,7 @@ class SessionShares:
         self._may_be_uneven = True
 
     def check(self) -> None:
-        """Begin to give sessions away if that may be due."""
+        """Start rebalancing if the membership has changed, unless rebalancing is already running."""
         if self._may_be_uneven and not self._is_moving:
             self._may_be_uneven, self._is_moving = False, True
             self._cluster.start(self._even_out())
@@ -47,13 +47,13 @@ class SessionShares:
         try:
             while await self._move_some():
                 pass
-        except StorageError:  # mostly a node is still starting
+        except StorageError:  # usually another node is still starting; retry at the next check
             self._may_be_uneven = True
         finally:
             self._is_moving = False
 
     async def _move_some(self) -> bool:
-        """Have the node with the fewest sessions take some of this one; return whether more may have to move."""
+        """Move a batch of offline sessions to the node with the fewest. Return whether any have moved."""
         sessions, meta = self._sessions, self._core.storage.meta
         if len(sessions) < MIN_SURPLUS:
             return False
@@ -61,7 +61,7 @@ class SessionShares:
         (least, node), mean = min(shares), sum(count for count, _ in shares) / len(shares)
         if len(sessions) - mean * _TOLERANCE < MIN_SURPLUS:
             return False
-        # The delay of a will would begin again at the other node.
+        # Sessions with a pending will stay, because moving them would restart the will delay.
         movable = (
             client_id
             for client_id, session in sessions.items()
@@ -74,7 +74,7 @@ class SessionShares:
         return [len(self._sessions), self._core.storage.node]
 
     def _take(self, client_ids: list[str], answer: Callable[[int], None]) -> None:
-        """Take offline sessions from their node, and answer how many have arrived."""
+        """Take over offline sessions at another node's request, and answer with the number that have moved."""
         refusals: list[object] = []
 
         def ended(refusal: object) -> None:
