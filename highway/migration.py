@@ -392,7 +392,8 @@ async def _compare(old: Engine, wanted: Mapping[bytes, bytes], new: Engine, show
                 damaged.append(f"log {name}: {log.corrupt_records:,} messages can't be read")
     found = _state_of(new)
     if different := [key for key in {*wanted, *found} if wanted.get(key) != found.get(key)]:
-        raise StorageError(f"{describe(different[0])} differs after the migration, like {len(different)} keys", hint)
+        where = f"{len(different):,} of its keys, including {describe(min(different))}"
+        raise StorageError(f"the migrated state differs from the original in {where}", hint)
     kinds = [key[:2] for key in found]
     return Moved(logs, kinds.count(SESSION), kinds.count(RETAINED_MESSAGE), damaged)
 
