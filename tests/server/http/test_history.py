@@ -154,6 +154,14 @@ def test_a_typed_plus_is_the_wildcard_and_an_encoded_space_stays_one():
         assert "%2B" in refused.json()["detail"]
 
 
+def test_a_range_and_a_step_accept_the_durations_of_the_configuration():
+    with Broker() as broker:
+        publish_all(broker.port, "tank", [b"1"])
+        answer = request(broker.data_dir / "admin.sock", "/api/v1/series?topic=tank&from=1y&until=1w&step=1w").json()
+    assert answer["until_ms"] - answer["from_ms"] == (365 - 7) * 86_400_000
+    assert answer["step_ms"] == 7 * 86_400_000
+
+
 def test_count_leaves_out_empty_messages():
     with Broker() as broker:
         publish_all(broker.port, "door", [b"open", b"", b"0"])
