@@ -334,7 +334,7 @@ class Positions:
             reader.end = 0  # `store` removes it
         oldest.end = NO_END
         oldest.skip_to(offset)
-        track.refusals.waiting.remove_range(offset, NO_END)
+        oldest.reclaim_waiting()
         track.refusals.waiting.move_to(track.refusals.aside)
         if track.refusals.aside:
             self.memory.sought_offsets[track.source.name] = offset

@@ -278,9 +278,21 @@ class RangeReader(Reader):
             _, count, unwanted = self._counted.pop()
             self.track.lost -= count
             self.track.unwanted = max(0, self.track.unwanted - unwanted)
-        # This reader comes to these messages again, so the other one must not send them as well.
-        self.track.refusals.waiting.remove_range(offset, self.next_offset)
+        # Not up to `end`: a database sink may yet skip ahead to the position that the database has.
+        self._reclaim(offset, self.next_offset)
         self.next_offset = offset
+
+    def reclaim_waiting(self) -> None:
+        """Take over the waiting messages that this reader has yet to deliver, as it may after a crash or a seek."""
+        # With `returns_waiting`, the messages that the caller still holds can include waiting ones.
+        self._reclaim(self.position if self.returns_waiting else self.next_offset, self.end)
+
+    def _reclaim(self, start: int, end: int) -> None:
+        """Remove offsets from the waiting messages, because this reader is going to deliver them.
+
+        Otherwise the `RetryReader` would send them too: a second time, or ahead of older messages of their topics.
+        """
+        self.track.refusals.waiting.remove_range(start, end)
 
 
 class _Pass(enum.Enum):
@@ -362,9 +374,8 @@ class RetryReader(Reader):
         # After a restart, a log with a delay needs a moment to find its visible end again.
         self.end = max([self.track.source.end, *(reader.next_offset for reader in self.track.ranges)])
         if refusals.released or self._wants_everything or (has_probed and refusals.has_overflowed):
-            # After a crash or seek, a range has yet to read some waiting messages. They must not overtake older ones.
             for reader in self.track.ranges:
-                refusals.waiting.remove_range(reader.next_offset, reader.end)
+                reader.reclaim_waiting()
             refusals.unblock(everything=self._wants_everything)
             self._wants_everything = False
             self._pass = _Pass.UNBLOCKED

@@ -125,10 +125,8 @@ class DatabaseSink(Sink):
             reader = next((one for one in ready if self._tracks.get(one.track.source.name) is one.track), None)
             if reader is None:
                 break
-            track = reader.track
-            if reader is track.retry:
-                # After a rewind, the other reader returns these again.
-                track.refusals.waiting.remove_range(track.ranges[0].position, NO_END)
+            if reader is reader.track.retry:
+                reader.track.ranges[0].reclaim_waiting()  # a batch must not get a message from both readers
             if not (records := await self.positions.read(reader, most - weight)):
                 continue
             if reader not in ends:

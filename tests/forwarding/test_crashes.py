@@ -78,6 +78,23 @@ def test_waiting_messages_do_not_overtake_one_that_was_in_flight_at_the_crash(tm
     assert (list(link.arrived), link.track.lag) == ([0, 1, 2, 3], 0)
 
 
+@pytest.mark.parametrize(("returns_waiting", "retried"), [(False, [1]), (True, [])])
+def test_a_waiting_message_is_retried_only_if_its_range_does_not_deliver_it(tmp_path, returns_waiting, retried):
+    link = Link(tmp_path, "abab")
+
+    async def run():
+        await link.start()
+        link.track.ranges[0].returns_waiting = returns_waiting
+        await link.send(1)
+        await link.send(1)
+        for offset in (1, 3):
+            link.track.refusals.waiting.add(offset, "denied")
+        link.track.retry.send_everything()
+        return [offset for offset, *_ in await link.track.retry.read()]
+
+    assert asyncio.run(run()) == retried
+
+
 @pytest.mark.parametrize("seed", seeds(20))
 def test_each_topic_arrives_in_order_over_crashes_outages_and_changed_rules(tmp_path, seed):
     chance = random.Random(seed)
