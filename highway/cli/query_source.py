@@ -15,6 +15,7 @@ from highway.broker.history_logs import history_log_of, is_history_log, message_
 from highway.cli.cluster_copy import cluster_of
 from highway.cli.data_directory import check_logs, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
+from highway.cli.query_imports import QueriedImports
 from highway.cli.query_logs import DirectoryLog, Faults, QueriedLog, QueriedLogs, offsets_between
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
@@ -70,6 +71,7 @@ class _Log:
         # The offsets of the spans that have no reading of the period: in the log of messages, and in the history log.
         self._other_messages: list[tuple[int, int]] = []
         self._other_blocks: list[tuple[int, int]] = []
+        self._imports: QueriedImports | None = None
         self._uses_history = history is not None and may_use_history(
             request.start, request.until, entry, request.time_field
         )
@@ -77,6 +79,7 @@ class _Log:
             self._coverage = coverage_of(history.last_mark(faults), log.extent, history.extent, entry, log.wall_ms)
             # A block is stored after its messages, so an earlier one has no readings of the period.
             self._first_block = offsets_between(history, start, From(FromKind.LATEST), None).start
+            self._imports = QueriedImports(history, self.description, self._topic, faults)
             # One topic has about as many blocks as there are marks, so for it the marks would save nothing.
             if self._period != Period() and has_wildcard((self._topic or "#").encode()):
                 self._find_other_spans(history)
@@ -97,14 +100,19 @@ class _Log:
 
     @property
     def may_have_readings(self) -> bool:
-        return bool(self._offsets or self._wanted_blocks(self._coverage))
+        return bool(self._offsets or self._wanted_blocks(self._coverage) or self._has_imports)
+
+    @property
+    def _has_imports(self) -> bool:
+        return next(self._imported(), None) is not None
 
     @property
     def damaged_blocks(self) -> int:
         """The number of blocks that a broker or a repair has found damaged, and that may have had selected readings."""
         if self._history is None:
             return 0
-        return self._coverage.damaged_among(self._wanted_blocks(self._coverage), self._history.extent)
+        offsets = range(self._first_block, self._history.end)
+        return self._coverage.damaged_among(offsets, self._history.extent, has_imports=self._has_imports)
 
     def _wanted_blocks(self, coverage: Coverage) -> range:
         return range(max(coverage.blocks.start, self._first_block), coverage.blocks.stop)
@@ -113,6 +121,7 @@ class _Log:
 
     def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
         """Yield each reading once."""
+        yield from self._imported()
         coverage = self._coverage.preferring_messages() if prefers_messages else self._coverage
         blocks, cut_span = self._wanted_blocks(coverage), coverage.cut_span
         if prefers_messages and cut_span is not None:
@@ -173,10 +182,11 @@ class _Log:
         yield from self._sample_of(islice(self._blocks(blocks), count), count)
         if taken < count < len(blocks):
             yield from self._sample_of(self._last_blocks(blocks, count), count)
+        yield from self._sample_of(islice(self._imported(), count), count)
 
     def census(self) -> Sample:
         """Yield readings with every field of the selected blocks, and of the messages that wait for their blocks."""
-        if not self._uses_history:
+        if self._imports is None:  # the history isn't used
             return
         parts = (
             part
@@ -184,7 +194,9 @@ class _Log:
             for part in self._messages(offsets, self._period, is_sample=True)
         )
         waiting = with_rare_fields(part.messages.payloads for part in parts)
-        yield from ((self.description, content) for content in chain(self._of_distinct_blocks(), waiting))
+        imported = self._imports.census(self._first_block, self._period)
+        contents = chain(self._of_distinct_blocks(), imported, waiting)
+        yield from ((self.description, content) for content in contents)
 
     def _of_distinct_blocks(self) -> Iterator[Any]:
         """Yield the parsed readings of one selected block of each shape."""
@@ -202,6 +214,8 @@ class _Log:
         """Yield about `count` of the last readings, in whatever period they are."""
         yield from self._last_contents(range(self._log.extent.start, self._log.end), count)
         yield from self._sample_of(self._last_blocks(self._coverage.preferring_messages().blocks, count), count)
+        if self._imports is not None:
+            yield from self._sample_of(islice(self._imports.parts(0, Period()), count), count)
 
     def _sample_of(self, parts: Iterable[BlockPart], count: int) -> Sample:
         """Yield `count` readings of some blocks, and then those of blocks with other keys: a block has only one topic."""
@@ -252,6 +266,10 @@ class _Log:
             for messages in log.select(selection, faults):
                 yield Part(log.name, self.description, messages)
 
+    def _imported(self) -> Iterator[BlockPart]:
+        if self._imports is not None:
+            yield from self._imports.parts(self._first_block, self._period)
+
     def _blocks(self, offsets: range) -> Iterator[BlockPart]:
         for part in _without(offsets, self._other_blocks):
             for offset, topic, payload in self._stored_blocks(part):
@@ -266,7 +284,7 @@ class _Log:
         selection = Selection((self._topic or "").encode(), offsets, Period(), UNDESCRIBED, history.wall_ms)
         for records in history.select(selection, self._faults):
             for offset, topic, payload in zip(records.offsets, records.topics, records.payloads, strict=True):
-                if self._coverage.counts(offset, topic):
+                if self._coverage.counts(offset, topic, payload):
                     yield offset, topic, payload
 
     def _run_in(self, offset: int, payload: bytes, period: Period) -> Run | None:

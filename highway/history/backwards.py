@@ -88,7 +88,7 @@ class Backwards:
         async for records in self._records(log, offsets.start, min(offsets.stop, coverage.blocks.stop), wanted):
             yield []
             for offset, _, commit_ms, topic, _, payload in records:
-                if topic in wanted and coverage.counts(offset, topic):
+                if topic in wanted and coverage.counts(offset, topic, payload):
                     readings: list[Reading] = []
                     with suppress(UnreadableBlockError):  # a chart reports it
                         if (names := fields_of(topic)) is None or _has_any(payload, names, description):

@@ -15,6 +15,7 @@ from highway.descriptions import Description
 from highway.readings.blocks import UnreadableBlockError
 from highway.readings.coverage import Coverage, Extent
 from highway.readings.decoding import as_columns
+from highway.readings.imports import Imports
 from highway.readings.runs import Run, RunMaker
 from highway.readings.selection import MAX_LEAD_MS, Period, Selection, may_use_history, searched
 from highway.record_fields import OFFSET, PAYLOAD
@@ -119,26 +120,46 @@ class RunSearch:
             self.is_outdated |= (await read_coverage(self._core, log)).messages.stop != whole.messages.stop
 
     async def _in_blocks(self, history: _History, start: From) -> AsyncGenerator[tuple[bytes, Run], None]:
-        log, coverage, description = history
+        log, coverage, _ = history
         # A block is stored after its messages, so an earlier one has no readings of the period.
         first = await result_of(partial(log.offset_at, start.value)) if start.kind is FromKind.TIME else 0
-        offsets = range(max(first, coverage.blocks.start), coverage.blocks.stop)
+        offsets = range(max(first, log.log_start_offset), log.high_watermark)
+        imports = Imports(self._period)
+
+        def first_pass(offset: int, topic: bytes, payload: bytes) -> list[Run]:
+            if not coverage.counts(offset, topic, payload):
+                imports.note(offset, topic, payload)
+                return []
+            run = Run.in_block(payload, self._period)
+            return [] if run is None else [run]
+
+        async with aclosing(self._in_records(history, offsets, first_pass)) as runs:
+            async for found in runs:
+                yield found
+        if imports.offsets:
+            async with aclosing(self._in_records(history, imports.offsets, imports.runs_in)) as runs:
+                async for found in runs:
+                    yield found
+        extent = Extent(log.log_start_offset, log.gaps)
+        self.damaged += coverage.damaged_among(offsets, extent, has_imports=bool(imports.offsets))
+
+    async def _in_records(
+        self, history: _History, offsets: range, runs_in: Callable[[int, bytes, bytes], list[Run]]
+    ) -> AsyncGenerator[tuple[bytes, Run], None]:
+        """Yield the runs that `runs_in` returns for the offset, the topic and the payload of each wanted record."""
+        log, _, description = history
         selection = Selection(self._topic_filter, offsets, Period(), description, self._core.storage.time.wall_ms)
         async with aclosing(self._steps(log, selection)) as steps:
             async for records in steps:
                 for offset, _, _, topic, _, payload in records:
-                    if coverage.counts(offset, topic) and (run := self._run_in(payload, log, offset)):
+                    try:
+                        runs = runs_in(offset, topic, payload) if offset in offsets else []
+                    except UnreadableBlockError as error:
+                        logger.error("log %s: offset %d is left out of a chart: %s", log.name, offset, error)
+                        self.damaged += 1
+                        continue
+                    for run in runs:
                         yield topic, run
-        self.damaged += coverage.damaged_among(offsets, Extent(log.log_start_offset, log.gaps))
-
-    def _run_in(self, payload: bytes, history: Log, offset: int) -> Run | None:
-        """Return the readings of a block that are within the period, if there are any."""
-        try:
-            return Run.in_block(payload, self._period)
-        except UnreadableBlockError as error:
-            logger.error("log %s: offset %d is left out of a chart: %s", history.name, offset, error)
-            self.damaged += 1
-            return None
 
     async def _in_messages(
         self, log: Log, offsets: range, description: Description

@@ -4,12 +4,15 @@ The rule: each reading comes from one of the two. It comes from a block, unless 
 blocks of that span are out of date or damaged. The writer follows the same rule, and writes such spans again.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from highway.descriptions import Description
 from highway.storage import CORRUPTION, Gap
 
+from .imports import is_import
 from .marks import MARK_TOPIC, Mark, Span, time_keys_of
 
 
@@ -32,16 +35,23 @@ class Coverage(NamedTuple):
     whole_spans: tuple[Span, ...] = ()  # the last spans of `messages`, of which the log has every message
     cut_span: Span | None = None  # the first of the spans before them of which it has some
 
-    def counts(self, offset: int, topic: bytes) -> bool:
-        """Return whether a record of the history log is a block that counts."""
-        return offset in self.blocks and topic != MARK_TOPIC and not any(offset in one for one in self.cancelled)
+    def counts(self, offset: int, topic: bytes, payload: bytes = b"") -> bool:
+        """Return whether a record of the history log is a block of messages that counts. `imports` has the others."""
+        if offset not in self.blocks or topic == MARK_TOPIC or is_import(payload):
+            return False
+        # Each import between two spans adds a range, so there may be many.
+        begun = bisect_right(self.cancelled, offset, key=attrgetter("start"))
+        return not begun or offset not in self.cancelled[begun - 1]
 
-    def damaged_among(self, offsets: range, history: Extent) -> int:
-        """Return how many of some offsets of the history log are known to be damaged, and would count."""
+    def damaged_among(self, offsets: range, history: Extent, *, has_imports: bool = False) -> int:
+        """Return how many of some offsets of the history log are known to be damaged, and would count.
+
+        With `has_imports`, any damaged record may have been an imported block.
+        """
         damaged = (
             range(max(gap.from_offset, offsets.start), min(gap.to_offset, offsets.stop)) for gap in history.damage()
         )
-        return sum(self.counts(offset, b"") for part in damaged for offset in part)
+        return sum(has_imports or self.counts(offset, b"") for part in damaged for offset in part)
 
     def uncovered(self, offsets: range) -> list[range]:
         """Return the parts of some offsets whose messages a reader must read, besides the blocks."""

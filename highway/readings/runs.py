@@ -98,6 +98,7 @@ class BlockPart(NamedTuple):
     description: Description
     topic: bytes
     run: Run
+    file_id: bytes | None = None  # only imported readings have one
 
 
 class RunMaker:

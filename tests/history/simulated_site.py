@@ -128,7 +128,7 @@ class Site(StorageHarness):
         if coverage.blocks:
             async for messages in self._scan(self.log(HISTORY), coverage.blocks):
                 for offset, _, _, topic, _, payload in messages.records():
-                    if coverage.counts(offset, topic):
+                    if coverage.counts(offset, topic, payload):
                         block = Block(payload)
                         rows = zip(block.times(), block.contents(), strict=True)
                         in_blocks.update((topic, time_ms, plain(content)) for time_ms, content in rows)

@@ -24,7 +24,7 @@ def stored_contents(directory, name):
     description = descriptions.get(name, UNDESCRIBED)
     coverage = coverage_of(stored_mark(history, _fail), *extents, description, log.calendar.wall_ms)
     records = iterate_records(history, coverage.blocks.start, coverage.blocks.stop, _fail)
-    blocks = [Block(payload) for offset, _, _, topic, _, payload in records if coverage.counts(offset, topic)]
+    blocks = [Block(payload) for offset, _, _, topic, _, payload in records if coverage.counts(offset, topic, payload)]
     parts = coverage.uncovered(range(log.state.log_start, log.end))
     messages = [record for part in parts for record in iterate_records(log, part.start, part.stop, _fail)]
     return [content for block in blocks for content in block.contents()], [parse_payload(one[5]) for one in messages]

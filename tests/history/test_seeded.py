@@ -1,4 +1,4 @@
-"""Blocks against messages, with kills, power cuts, late readings, changed entries and retention."""
+"""Blocks against messages, with kills, power cuts, late readings, imports, changed entries and retention."""
 
 import asyncio
 import json
@@ -8,9 +8,14 @@ from collections import Counter
 import pytest
 
 from highway.descriptions import DescribedField, Description
+from highway.history.import_writer import append_imports
+from highway.readings.block_encoding import encode_block
 from highway.readings.decoding import as_columns
+from highway.readings.imports import Replacement, imported_block
+from highway.readings.selection import Period
 from tests.harness.depth import seeds
-from tests.history.simulated_site import DAY_S, LOG, Site, readings_in
+from tests.history.answers import chart
+from tests.history.simulated_site import DAY_S, HISTORY, LOG, Site, readings_in
 from tests.history.small_spans import _small_spans  # noqa: F401  a fixture
 from tests.storage.simulated_filesystem import Crash
 
@@ -37,6 +42,7 @@ class Run:
         self.serial = 0
         self.stored = {}  # by number of the message: its readings under each description
         self.offsets = {}
+        self.imported = []  # (topic, time, value, file id)
 
     def payload(self):
         rng, self.serial = self.rng, self.serial + 1
@@ -59,6 +65,30 @@ class Run:
                 message = as_columns([(0, 1, site.storage.time.wall_ms(site.log(LOG).last_ms), topic, b"", payload)])
                 self.stored[first + index] = {one: Counter(readings_in(message, one)) for one in DESCRIPTIONS}
                 self.offsets[first + index] = base + index
+
+    async def import_file(self):
+        """Import some readings, often in the middle of a span that a crash or an edit will cancel."""
+        rng, site = self.rng, self.site
+        await self.work()
+        topic, file_id = f"site/{rng.randrange(2)}", b"file %03d" % rng.randrange(3)
+        times = sorted(1_600_000_000_000 + 1000 * rng.randrange(30) for _ in range(rng.randrange(1, 9)))
+        values = [rng.randrange(1000) for _ in times]
+        payloads = [imported_block(file_id, encode_block(times, [{"old": value} for value in values]))]
+        if rng.random() < 0.4:
+            payloads.insert(0, Replacement(file_id, Period(times[0], times[-1] + 1)).encode())
+            self.imported = [
+                (name, time_ms, value, file)
+                for name, time_ms, value, file in self.imported
+                if name != topic or not (file == file_id or times[0] <= time_ms <= times[-1])
+            ]
+        records = [(topic.encode(), payload) for payload in payloads]
+        await site.finish(append_imports(site.storage, site.log(HISTORY), records))
+        self.imported += [(topic, *reading, file_id) for reading in zip(times, values, strict=True)]
+
+    async def check_imports(self):
+        answer = await chart(self.site, topic="site/+", field="old", points="all")
+        found = [(one["topic"], point["time"], point["value"]) for one in answer["series"] for point in one["points"]]
+        assert sorted(found) == sorted(reading[:3] for reading in self.imported)
 
     async def work(self):
         self.site.histories.wake()
@@ -106,11 +136,12 @@ class Run:
             assert found in allowed, serial
         assert site.state["lost"] == 0
         assert site.state["error"] is None
+        await self.check_imports()
         return in_messages
 
     async def run(self):
-        steps = [self.publish] * 5 + [self.work] * 3 + [self.wait, self.crash] * 2
-        for step in self.rng.choices([*steps, self.describe, self.change_retention], k=30):
+        steps = [self.publish] * 5 + [self.work] * 3 + [self.wait, self.crash, self.import_file] * 2
+        for step in self.rng.choices([*steps, self.describe, self.change_retention], k=35):
             await step()
             if self.rng.random() < 0.3:
                 await self.check()

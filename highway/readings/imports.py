@@ -1,0 +1,114 @@
+"""The records that `highway import readings` adds to a history log. `highway/storage/FORMAT.md` has the bytes.
+
+An imported block has no messages from which it could be written again, so marks and `Coverage` don't apply to it. Its
+readings count from the moment it is stored, until a later replacement on its topic supersedes them. A reader therefore
+passes twice: it shows the records to `Imports.note`, and then reads `Imports.offsets`, which is empty without imports.
+"""
+
+import struct
+from collections import defaultdict
+from typing import NamedTuple
+
+from .blocks import Block, UnreadableBlockError, head_of
+from .runs import Run
+from .selection import NO_END, Period
+
+# The first byte of a payload. That of an ordinary block is its version, and that of a mark is `[`.
+_BLOCK = b"I"
+_REPLACEMENT = b"R"
+SIGNPOST = b"S"
+# A signpost ends each append, so the topic index can tell whether a history has imports.
+SIGNPOST_TOPIC = b"$log/import"
+
+FILE_ID_BYTES = 8
+_BODY_AT = 1 + FILE_ID_BYTES
+_PERIOD = struct.Struct(">QQ")
+
+
+class Replacement(NamedTuple):
+    """Supersedes earlier imports of one topic: the readings in a period, and all readings from one file.
+
+    The period alone isn't enough, because a wrong time zone or date format has put some readings outside of it.
+    """
+
+    file_id: bytes
+    period: Period
+
+    def encode(self) -> bytes:
+        return _REPLACEMENT + self.file_id + _PERIOD.pack(*self.period)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> "Replacement":
+        return cls(file_id_of(payload), Period(*_PERIOD.unpack(payload[_BODY_AT:])))
+
+    def spared(self, file_id: bytes, run: Run) -> list[Run]:
+        """Return the parts of an earlier imported run that still count."""
+        if file_id == self.file_id:
+            return []
+        parts = run.within(0, self.period.from_ms), run.within(self.period.until_ms, NO_END)
+        return [part for part in parts if part.times]
+
+
+def imported_block(file_id: bytes, block: bytes) -> bytes:
+    """Return the payload for a block of readings from a file."""
+    return _BLOCK + file_id + block
+
+
+def is_import(payload: bytes) -> bool:
+    """Return whether an import has written a record of a history log."""
+    return payload.startswith((_BLOCK, _REPLACEMENT, SIGNPOST))
+
+
+def file_id_of(payload: bytes) -> bytes:
+    """Return the id of the file from which an imported block or a replacement stems."""
+    return payload[1:_BODY_AT]
+
+
+def block_in(payload: bytes) -> bytes:
+    """Return the ordinary block within an imported block."""
+    return payload[_BODY_AT:]
+
+
+def imported_readings(payload: bytes) -> int:
+    """Return the number of readings in an imported block, and 0 for any other record."""
+    return head_of(block_in(payload)).readings if payload.startswith(_BLOCK) else 0
+
+
+def check_record(payload: bytes) -> None:
+    """Raise UnreadableBlockError unless a payload is an imported block or a replacement."""
+    if payload.startswith(_BLOCK):
+        Block(block_in(payload))
+    elif not payload.startswith(_REPLACEMENT) or len(payload) != _BODY_AT + _PERIOD.size:
+        raise UnreadableBlockError("a record is neither an imported block nor a replacement")
+
+
+class Imports:
+    """What one reader has learned about the imports of a period in one history log."""
+
+    def __init__(self, period: Period) -> None:
+        self._period = period
+        self._replacements: defaultdict[bytes, list[tuple[int, Replacement]]] = defaultdict(list)  # with their offsets
+        self.offsets = range(0)  # from the first to the last imported block with readings of the period
+
+    def note(self, offset: int, topic: bytes, payload: bytes) -> None:
+        """Look at the next record of the history log. Raises UnreadableBlockError for a block of a later version."""
+        if payload.startswith(_REPLACEMENT):
+            self._replacements[topic].append((offset, Replacement.decode(payload)))
+        elif payload.startswith(_BLOCK):
+            head = head_of(block_in(payload))
+            if self._period.overlaps(head.first_ms, head.last_ms):
+                self.offsets = range(self.offsets.start if self.offsets else offset, offset + 1)
+
+    def runs_in(self, offset: int, topic: bytes, payload: bytes) -> list[Run]:
+        """Return the imported readings of a record that count, after all records were noted.
+
+        Raises UnreadableBlockError.
+        """
+        whole = Run.in_block(block_in(payload), self._period) if payload.startswith(_BLOCK) else None
+        if whole is None:
+            return []
+        runs = [whole]
+        for replaced_at, replacement in self._replacements.get(topic, ()):
+            if replaced_at > offset:
+                runs = [part for run in runs for part in replacement.spared(file_id_of(payload), run)]
+        return runs
