@@ -11,6 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from highway.broker.access.authorisation import is_reserved
 from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
+from highway.config.postgresql_url import translate_url
 from highway.config.problems import KeyPath
 from highway.config.secret_files import SecretError
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
@@ -18,7 +19,7 @@ from highway.config.topic_entries import Coverage
 from highway.config.unpack import UnpackSection
 from highway.config.yaml_loader import Document
 from highway.descriptions import Description
-from highway.errors import CertificateError
+from highway.errors import CertificateError, HighwayError
 from highway.exporting.rows import RESERVED_NAMES
 from highway.extras import install_command
 from highway.mqtt.topics import intersection
@@ -91,7 +92,7 @@ class PostgresqlSection(Section):
     """Writes each message exactly once to a PostgreSQL or TimescaleDB table."""
 
     url: Annotated[str, _url("postgresql://highway@db.example/plant", "postgresql", "postgres")]
-    """Connection URL, such as `postgresql://highway@db.example/plant?sslmode=verify-full`."""
+    """Connection URL, such as `postgresql://highway@db.example/plant?sslmode=verify-full&sslrootcert=system`."""
     password: SecretFileSection | None = None
     """The database user's password."""
     table: Annotated[str, matching(_TABLE, "is not a valid table name: write TABLE or SCHEMA.TABLE")]
@@ -283,6 +284,8 @@ def _check_target(document: Document, path: KeyPath, target: Section) -> None:
         # This is no error, because the broker works without the sink, and the messages wait.
         what = f"the extra `{kind}` is missing, so this sink can't work; install it with: {install_command(kind)}"
         document.warn(path, what)
+    if isinstance(target, PostgresqlSection):
+        _check_postgresql_url(document, (*path, "url"), target.url)
     if isinstance(target, NotifySection):
         try:
             target.read_urls()
@@ -295,3 +298,12 @@ def _check_target(document: Document, path: KeyPath, target: Section) -> None:
             target.tls_context()
         except CertificateError as error:
             document.add((*path, "cafile"), str(error))
+
+
+def _check_postgresql_url(document: Document, path: KeyPath, url: str) -> None:
+    try:
+        warning = translate_url(url).warning
+    except HighwayError as error:  # the broker must still start, so that the messages wait for the sink
+        warning = f"{error.detail}, so the sink refuses to connect: {error.hint}"
+    if warning:
+        document.warn(path, warning)

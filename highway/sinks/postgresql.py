@@ -19,6 +19,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
+from highway.config.postgresql_url import translate_url
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
 from highway.forwarding.forwarder import CLOSE_TIMEOUT_S
@@ -104,12 +105,13 @@ class PostgresqlTarget:
             raise TargetError(f"PostgreSQL needs asyncpg: {install} ({error})") from error
         secret = self._postgresql.password
         password = None if secret is None else await asyncio.to_thread(secret.read)
-        with _translated():
-            async with self._patience.watch():
+        url = translate_url(self._postgresql.url)
+        async with self._patience.watch():
+            with _translated():
                 self._connection = await asyncpg.connect(
-                    self._postgresql.url,
+                    url.dsn,
                     password=password,
-                    timeout=self._patience.seconds,
+                    timeout=url.connect_timeout_s,
                     statement_cache_size=0,  # PgBouncer doesn't support prepared statements
                 )
         async with self._transaction():

@@ -38,6 +38,9 @@ _ALWAYS_MARKDOWN = ("Discord", "Guilded", "Mattermost")
 _CAUSE = "Socket Exception: "  # begins the debug lines that say why a connection or a login has failed
 _REFUSED_COPY = "SMTP recipient "  # begins the warning that a mail has reached only some of its addresses
 _MIN_SECRET_CHARS = 4
+_MAIL = "E-Mail"  # Apprise's name for the service
+_MAIL_LOGIN = re.compile(r"^(?P<user>mailtos?://[^:@/?]*:)(?P<password>[^@/?]*)(?=@)", re.IGNORECASE)
+_IMPLICIT_TLS_PORT = 465  # RFC 8314
 _LOADING = threading.Lock()  # Apprise imports its services at the first URL
 
 
@@ -132,6 +135,7 @@ class Service:
         logging.getLogger("apprise").propagate = False
         logging.getLogger("apprise").setLevel(logging.DEBUG)
         logging.getLogger("urllib3").propagate = False  # it logs the paths of requests
+        url = _with_whole_mail_password(self._url)
         with _LOADING:
             try:
                 import apprise  # noqa: PLC0415  optional
@@ -147,11 +151,13 @@ class Service:
                 image_url_logo="",
             )
             try:
-                plugin: Any = apprise.Apprise.instantiate(self._url, asset=asset, suppress_exceptions=False)
+                plugin: Any = apprise.Apprise.instantiate(url, asset=asset, suppress_exceptions=False)
             except Exception as error:  # noqa: BLE001  each service raises its own, and the text may quote the URL
                 raise TargetError(self._without_secrets(str(error))) from None
         if plugin is None:
             raise TargetError("Apprise can't use this URL", "check its form in the manual of Apprise")
+        if _needs_implicit_tls(plugin, url):
+            plugin.secure_mode = "ssl"
         if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:  # the service would refuse a long text for ever
             plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
         if len(plugin) > 1:
@@ -163,7 +169,7 @@ class Service:
 
     @property
     def _is_mail(self) -> bool:
-        return bool(self._plugin.service_name == "E-Mail")
+        return bool(self._plugin.service_name == _MAIL)
 
     def _room(self) -> int:
         """Return the size of the longest text that the service is known to take."""
@@ -210,6 +216,18 @@ class Service:
         if secrets:
             text = re.sub("|".join(map(re.escape, secrets)), HIDDEN, text, flags=re.IGNORECASE)
         return printable(text)[:_MAX_REASON_CHARS]
+
+
+def _with_whole_mail_password(url: str) -> str:
+    """Encode the colons in a mail password, which Apprise would cut off. In other services, colons may separate tokens."""
+    return _MAIL_LOGIN.sub(lambda login: login["user"] + login["password"].replace(":", "%3A"), url)
+
+
+def _needs_implicit_tls(plugin: Any, url: str) -> bool:
+    """Return whether a mail server expects TLS from the first byte. Apprise's default is STARTTLS on every port."""
+    if plugin.service_name != _MAIL or not plugin.secure or plugin.port != _IMPLICIT_TLS_PORT:
+        return False
+    return not plugin.parse_url(url).get("secure_mode")  # the URL's `mode=`
 
 
 def _explains(level: str, line: str) -> bool:

@@ -1,0 +1,110 @@
+"""Translate a connection URL for libpq, the form that providers print, into one for asyncpg.
+
+asyncpg knows only some of libpq's parameters. It sends all others to the server as settings, which is right for
+`application_name` or `search_path`. But PostgreSQL refuses a client's parameter such as `connect_timeout`, and a
+connection pooler may silently drop one such as `channel_binding`.
+"""
+
+import ssl
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+from highway.errors import HighwayError
+
+# These have no effect. The sink's `timeout` detects a dead connection, and one connection needs no load balancing.
+_TUNING = {
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "load_balance_hosts",
+    "sslcompression",
+}
+
+_VERIFY_SERVER = (
+    "remove it, and authenticate the server with sslmode=verify-full and sslrootcert=FILE or sslrootcert=system"
+)
+# The parameters that asyncpg lacks, each with the values that permit what asyncpg does anyway, and the remedy for others.
+_UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
+    "channel_binding": (("disable", "prefer"), _VERIFY_SERVER),
+    "gssdelegation": (("0",), "remove it"),
+    "gssencmode": (("disable", "prefer"), _VERIFY_SERVER),
+    "hostaddr": ((), "remove it, and write the address as the URL's host or in /etc/hosts"),
+    "require_auth": ((), _VERIFY_SERVER),
+    "requirepeer": ((), "remove it, and let only the server's user write to the socket's directory"),
+    "requiressl": (("0",), "write sslmode=require instead"),
+    "ssl": ((), "write sslmode=require or sslmode=disable instead"),
+    "sslcertmode": (("allow",), "remove it, and name a client certificate with sslcert=FILE if the server needs one"),
+    "sslcrldir": ((), "join the revocation lists in one file, and write sslcrl=FILE instead"),
+    "sslsni": (("1",), "remove it; the sink always sends the server's name"),
+}
+_SYNONYMS_OF_REQUIRE = ("ssl=true", "requiressl=1")
+_MODES_WITHOUT_VERIFICATION = ("allow", "prefer")
+
+
+class PostgresqlUrl(NamedTuple):
+    """What the sink passes to asyncpg."""
+
+    dsn: str
+    connect_timeout_s: int | None
+    warning: str  # "" if there is none
+
+
+def translate_url(url: str) -> PostgresqlUrl:
+    """Return the URL for asyncpg. Raises HighwayError if the sink can't honour a parameter."""
+    base, _, query = url.partition("?")
+    parameters = _supported_parameters(query)
+    connect_timeout_s = _timeout_s(unquote(parameters.pop("connect_timeout", "0")))
+    if fallback := parameters.pop("fallback_application_name", ""):
+        parameters.setdefault("application_name", fallback)
+    if parameters.get("sslrootcert") == "system":
+        parameters |= _system_verification(parameters.get("sslmode"))
+
+    warning = ""
+    has_ca_files = "sslrootcert" in parameters or "sslcrl" in parameters
+    if has_ca_files and parameters.get("sslmode", "prefer") in _MODES_WITHOUT_VERIFICATION:
+        warning = "sslrootcert and sslcrl have no effect while TLS is optional: write sslmode=verify-full"
+    query = "&".join(f"{name}={value}" for name, value in parameters.items())
+    return PostgresqlUrl(f"{base}?{query}" if query else base, connect_timeout_s, warning)
+
+
+def _supported_parameters(query: str) -> dict[str, str]:
+    """Return the parameters that have an effect. Their values stay percent-encoded, so that they keep their meaning."""
+    parameters: dict[str, str] = {}
+    for pair in filter(None, query.split("&")):
+        encoded_name, equals, value = pair.partition("=")
+        name = unquote(encoded_name)
+        if not equals:
+            raise HighwayError("a parameter of the URL has no value", "write NAME=VALUE, and %26 for an & in a value")
+        if not value or name in _TUNING:  # an empty value means the default
+            continue
+        if pair in _SYNONYMS_OF_REQUIRE:
+            if not parameters.get("sslmode", "").startswith("verify-"):
+                parameters["sslmode"] = "require"
+        elif name in _UNSUPPORTED:
+            harmless_values, remedy = _UNSUPPORTED[name]
+            if value not in harmless_values:
+                raise HighwayError(f"the sink doesn't support {pair} in its URL", remedy)
+        else:
+            parameters[encoded_name] = value
+    return parameters
+
+
+def _timeout_s(text: str) -> int | None:
+    try:
+        seconds = int(text)
+    except ValueError:
+        raise HighwayError(f"connect_timeout={text} is invalid", "write whole seconds, such as 10") from None
+    return seconds if seconds > 0 else None  # as in libpq
+
+
+def _system_verification(sslmode: str | None) -> dict[str, str]:
+    """Return the parameters that stand for `sslrootcert=system`."""
+    # Anyone can get a certificate from a public CA, so libpq also insists on checking the host name.
+    if sslmode not in (None, "verify-full"):
+        raise HighwayError(f"sslmode={sslmode} is too weak for sslrootcert=system", "write sslmode=verify-full")
+    cafile: str | None = ssl.get_default_verify_paths().cafile
+    if not cafile:
+        remedy = "install the package ca-certificates, or write sslrootcert=FILE"
+        raise HighwayError("sslrootcert=system finds no file with the system's CA certificates", remedy)
+    return {"sslmode": "verify-full", "sslrootcert": quote(cafile)}
