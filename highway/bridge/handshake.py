@@ -23,6 +23,13 @@ _UNEXPLAINED = (
     ReasonCode.PROTOCOL_ERROR,
     ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR,
 )
+# Refusals that a will can't have caused. Brokers don't agree on the code for a forbidden will, so any other may mean that.
+_UNRELATED_TO_WILL = (
+    ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
+    ReasonCode.CLIENT_IDENTIFIER_NOT_VALID,
+    ReasonCode.SERVER_UNAVAILABLE,
+    ReasonCode.SERVER_BUSY,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +87,13 @@ def _is_unexplained(error: ConnectionFailedError, *, was_highway: bool) -> bool:
     return error.reason_code in _UNEXPLAINED or (error.by_peer and not error.reason_code and not was_highway)
 
 
+def _may_concern_will(error: ConnectionFailedError, *, was_highway: bool) -> bool:
+    """Return whether a CONNECT may have failed because of its will."""
+    if error.reason_code:
+        return error.reason_code not in _UNRELATED_TO_WILL
+    return _is_unexplained(error, was_highway=was_highway)
+
+
 class Handshake:
     """Opens the connections of one bridge."""
 
@@ -99,6 +113,18 @@ class Handshake:
         if self._section.password is not None:
             password = await asyncio.to_thread(self._section.password.read)
             packet = replace(packet, password=password.encode())
+        try:
+            return await self._negotiate(address, packet, was_highway=was_highway)
+        except ConnectionFailedError as error:
+            if packet.will is not None and _may_concern_will(error, was_highway=was_highway):
+                error.hint = (
+                    f"if the credentials are right, the cause may be the retained will on {packet.will.topic_name.decode()}: "
+                    "permit that will, choose another `state_topic`, or set `notifications: local` to send no will"
+                )
+            raise
+
+    async def _negotiate(self, address: str, packet: ConnectPacket, *, was_highway: bool) -> tuple[Connection, Peer]:
+        """Log in as a bridge, or as a plain client if the other broker accepts only that."""
         plain = _plain(packet)
         if address in self._plain:
             return await self._log_in(address, plain)
