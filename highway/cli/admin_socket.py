@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 import click
 
 from highway.cli.exits import USE_SUDO, CommandError, Exit
+from highway.cli.terminal import say
 from highway.errors import ConfigError, MqttError
 from highway.installed import install_root, installed_brokers
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
@@ -118,7 +119,7 @@ def _how_to_start(data_dir: Path) -> str:
 
 
 def _request(data_dir: Path, method: str, url: str, content: bytes | None = None) -> tuple[int, Any]:
-    """Return the status and the body of the answer. Raises CommandError if the connection fails."""
+    """Return the status and the body of the answer, and print its warning. Raises CommandError if the connection fails."""
     connection = HTTPConnection("localhost")
     try:
         with socket_address(data_dir / ADMIN_SOCKET) as address, closing(connection):
@@ -138,6 +139,9 @@ def _request(data_dir: Path, method: str, url: str, content: bytes | None = None
         raise CommandError(f"no answer from the broker within {ANSWER_TIMEOUT_S:g} s", Exit.TIME_OUT) from error
     except (OSError, HTTPException) as error:
         raise CommandError(f"lost the connection to the broker on {data_dir}: {error}") from error
+    if warning := response.getheader("Warning"):
+        _code, _agent, quoted_text = warning.split(" ", 2)
+        say(f"warning: {json.loads(quoted_text)}", err=True)
     if response.getheader("Content-Type", "").startswith("application/jsonl"):
         return response.status, [json.loads(line) for line in body.splitlines()]
     return response.status, json.loads(body) if body else None

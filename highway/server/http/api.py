@@ -18,7 +18,7 @@ from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.replay_start import Starts, find_starts
 from highway.callbacks import batch_at, result_of
-from highway.errors import OffsetNotFoundError, StorageError
+from highway.errors import NodeExpelledError, OffsetNotFoundError, StorageError
 from highway.history.last_value_cache import LastValueCache
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter
 from highway.record_fields import OFFSET, TOPIC
@@ -30,6 +30,7 @@ from .problems import Problem
 from .sampler import Sampler
 
 MAX_QUERIES = 4  # of history at the same time; further ones wait
+_OUTAGE_POLL_S = 0.2  # the storage has no callback for the start of an outage
 
 
 def topic_filter_in(request: web.Request, default: str = "") -> bytes:
@@ -88,6 +89,21 @@ class Api:
         except StorageError as error:
             detail = f"the change is in effect, but a restart may undo it: {error}"
             raise Problem(503, "storage error", detail) from error
+
+    async def synced_or_warning(self) -> str:
+        """Like `synced`, but return a warning after a storage error or in a NATS outage; otherwise return "".
+
+        The storage keeps the change, and stores it on recovery. A slow disk is awaited, however long it takes.
+        """
+        storage = self.broker.core.storage
+        outcome: asyncio.Future[StorageError | None] = asyncio.get_running_loop().create_future()
+        storage.after(Durability.SAFE, outcome.set_result)
+        while not outcome.done() and not storage.outage:
+            await asyncio.wait([outcome], timeout=_OUTAGE_POLL_S)
+        obstacle = outcome.result() if outcome.done() else storage.outage
+        if isinstance(obstacle, NodeExpelledError):  # this node drops everything that it hasn't stored
+            raise Problem(503, "storage error", f"the change may be lost, so repeat it: {obstacle}")
+        return f"the change is in effect, but a restart may undo it until it is stored: {obstacle}" if obstacle else ""
 
     async def offset(self, request: web.Request, feed: Feed, text: str, topic_filter: bytes) -> int:
         """Return the offset that a `<from>` means. Raises OffsetNotFoundError if it is beyond the end of the log.

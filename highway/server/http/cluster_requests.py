@@ -94,6 +94,8 @@ async def answer_node(socket_path: Path, method: str, path: str) -> dict[str, An
                 ClientSession(connector=UnixConnector(address)) as session,
                 session.request(method, url, headers={_FORWARDED: "1"}) as answer,
             ):
-                return {"status": answer.status, "text": await answer.text(), "content_type": answer.content_type}
+                headers = {"Warning": answer.headers["Warning"]} if "Warning" in answer.headers else {}
+                text = await answer.text()
+                return {"status": answer.status, "text": text, "content_type": answer.content_type, "headers": headers}
     except (ClientError, OSError) as error:
         raise HighwayError(f"its socket doesn't answer ({error})") from error

@@ -7,6 +7,7 @@ messages. Other problems don't change that; each is in a line of its own: `degra
 from __future__ import annotations
 
 import asyncio
+import json
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -159,15 +160,20 @@ async def seek_bridge(api: Api, request: web.Request) -> web.Response:
 
 @operation("post", "/api/v1/bridges/{bridge}/pause")
 async def pause_bridge(api: Api, request: web.Request) -> web.Response:
-    """Disconnect a bridge until it is resumed."""
-    _named(api, request).pause(is_paused=True)
-    await api.synced()
-    return web.Response(status=204)
+    """Disconnect a bridge until it is resumed. A `Warning` header means that the change isn't stored yet."""
+    return await _set_paused(api, request, is_paused=True)
 
 
 @operation("post", "/api/v1/bridges/{bridge}/resume")
 async def resume_bridge(api: Api, request: web.Request) -> web.Response:
-    """Connect a bridge again, also after it has stopped."""
-    _named(api, request).pause(is_paused=False)
-    await api.synced()
-    return web.Response(status=204)
+    """Connect a bridge again, also after it has stopped. A `Warning` header means that the change isn't stored yet."""
+    return await _set_paused(api, request, is_paused=False)
+
+
+async def _set_paused(api: Api, request: web.Request, *, is_paused: bool) -> web.Response:
+    """Report success whenever the change is in effect: a script that sees `pause` fail would never resume the sink."""
+    _named(api, request).pause(is_paused=is_paused)
+    warning = await api.synced_or_warning()
+    # The form of RFC 7234: code, agent and quoted text. JSON's quoting keeps the header on one line of ASCII.
+    headers = {"Warning": f"199 highway {json.dumps(warning)}"} if warning else None
+    return web.Response(status=204, headers=headers)
