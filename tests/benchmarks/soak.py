@@ -1,10 +1,12 @@
 """Run a fleet of sleeping sensors for a long time, then kill the broker: `python -m tests.benchmarks.soak --help`.
 
 Each sensor has a session with a wildcard filter of its own, and gets commands while it sleeps. The readings of all
-sensors come through gateways, into a log whose size limit keeps deleting. The exit code is 1 if a target is missed.
+sensors come through gateways, into a log whose size limit keeps deleting. They have a history and an alarm rule, and
+a sink posts them to a web server. The exit code is 1 if a target is missed.
 """
 
 import argparse
+import json
 import math
 import sys
 import tempfile
@@ -20,12 +22,29 @@ from tests.benchmarks.replay import say
 from tests.benchmarks.soak_load import Fleet
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request
+from tests.sinks.servers import WebServer
 
 MAX_MEMORY_MIB = 600
-MAX_GROWTH = 0.03  # of the memory, in the last quarter of the run
+MAX_GROWTH = 0.01  # of the memory, in the last third of the run
 MAX_READY_S = 5.0
 MIN_SHARE = 0.98  # of each rate
 LAST_COMMANDS = 100  # sent directly before the kill
+FIELDS = {"speed_kmh": {"alarm": {"above": 139.9}}}  # one in 2,000 readings raises an alarm
+
+
+class Receiver(WebServer):
+    """The web server of the sink, which only counts rows."""
+
+    def __init__(self):
+        super().__init__()
+        self.rows = 0
+        self.answer = self._count
+
+    def _count(self, posted):
+        self.rows += len(json.loads(posted.body))
+        self.requests.clear()
+        self.taken.clear()
+        return 200, {}
 
 
 class Outcome(NamedTuple):
@@ -42,7 +61,7 @@ class Outcome(NamedTuple):
 
 def parse(words):
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=1200, help="duration of the load")
+    parser.add_argument("--seconds", type=float, default=2700, help="duration of the load")
     parser.add_argument("--every", type=float, default=30, help="seconds between two lines")
     parser.add_argument("--sessions", type=int, default=100_000, help="sensors")
     parser.add_argument("--wakes", type=int, default=500, help="a second")
@@ -54,8 +73,9 @@ def parse(words):
     return parser.parse_args(words)
 
 
-def broker_for(directory, options):
+def broker_for(directory, options, url):
     readings = {"log": "telemetry", "retention_bytes": options.log_size, "segment_bytes": "1MiB"}
+    readings |= {"history": "1y", "fields": FIELDS, "silent_after": "1h"}
     sleep_s = options.sessions // max(1, options.wakes)
     commands = {"log": "control", "durability": "SAFE", "retention": f"{2 * sleep_s + 300}s"}
     topics = [{"topic": "highway/+/telemetry", **readings}, {"topic": "highway/+/control/#", **commands}]
@@ -63,7 +83,8 @@ def broker_for(directory, options):
         topics = [{"topic": "highway/#", **readings}]
     limits = {"connect_rate_per_address": "unlimited"}  # here the whole fleet has one address
     storage = {"journal_file_bytes": f"{StorageSettings().journal_file_bytes}B"}  # the harness has smaller files
-    return BrokerProcess(directory, topics=topics, limits=limits, storage=storage)
+    sinks = {"app": {"topics": ["highway/+/telemetry"], "http": {"url": url}}}
+    return BrokerProcess(directory, topics=topics, sinks=sinks, limits=limits, storage=storage)
 
 
 def deleted_messages(broker):
@@ -137,7 +158,11 @@ def visit(title, broker, fleet, sensors):
 
 
 def soak(directory, options):
-    with broker_for(directory, options) as broker, closing(Fleet(broker.port, options.sessions)) as fleet:
+    with (
+        Receiver() as web,
+        broker_for(directory, options, web.url) as broker,
+        closing(Fleet(broker.port, options.sessions)) as fleet,
+    ):
         visit("subscribe", broker, fleet, range(options.sessions))
         fleet.connect()
         memory_mib, share = run_load(broker, fleet, options)
@@ -149,7 +174,7 @@ def soak(directory, options):
         visit("fetch their commands", broker, fleet, fleet.waiting)
     sent, later = sum(fleet.sent), fleet.arrived - arrived
     missed = sent - fleet.arrived
-    say(f"readings: {fleet.readings:,} sent, {fleet.collected:,} collected")
+    say(f"readings: {fleet.readings:,} sent, {fleet.collected:,} collected, {web.rows:,} posted by the sink")
     say(f"commands: {sent:,} sent, {arrived:,} arrived before the kill and {later:,} after it, {missed:,} missed")
     say(f"repeated commands: {fleet.repeated:,}; lost sessions: {fleet.lost_sessions:,}")
     for line in broker.lines(r"(?i)\b(warning|error)\b")[:10]:
@@ -160,12 +185,12 @@ def soak(directory, options):
 def verdicts(outcome):
     """Return whether each target is met."""
     memory_mib = outcome.memory_mib
-    before_last_quarter = memory_mib[: len(memory_mib) * 3 // 4]
+    before_last_third = memory_mib[: len(memory_mib) * 2 // 3]
     return {
         "the rates are reached": outcome.share >= MIN_SHARE,
         "retention deletes": outcome.deleted > 0,
         f"memory stays under {MAX_MEMORY_MIB} MiB": max(memory_mib) < MAX_MEMORY_MIB,
-        "memory levels off": max(memory_mib) <= max(before_last_quarter, default=0) * (1 + MAX_GROWTH),
+        "memory levels off": max(memory_mib) <= max(before_last_third, default=0) * (1 + MAX_GROWTH),
         "no command is missed": not outcome.missed and not outcome.lost_sessions,
         f"ready within {MAX_READY_S:g} s": outcome.ready_s <= MAX_READY_S,
     }
