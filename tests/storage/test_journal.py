@@ -457,6 +457,35 @@ def test_a_frame_that_reads_back_differently_is_never_acknowledged(mode):
     assert "reads back" in str(harness.commits[-1].error)
 
 
+@pytest.mark.parametrize("mode", ["cache", "direct"])
+@pytest.mark.parametrize("damaged", [None, 100, 4096, 9000])
+def test_every_chunk_is_read_back(monkeypatch, mode, damaged):
+    monkeypatch.setattr("highway.storage.journal.journal._CHUNK_BYTES", 4096)
+    harness = JournalHarness()
+    harness.journal.verify = mode
+
+    def damage(operation):
+        if operation.kind == "fdatasync" and damaged is not None:
+            node = harness.filesystem._names[journal_path(ROOT, 1)]
+            node.cached[FIRST_FRAME + damaged] ^= 1
+            node.pending.clear()
+            node.durable[:] = node.cached
+
+    harness.filesystem.on_operation = damage
+    harness.write(bytes(9000), sync=True)
+    assert isinstance(harness.commits[-1].error, DiskFailedError) == (damaged is not None)
+
+
+def test_full_chunks_go_to_the_disk_before_the_sync_but_do_not_count_as_synced(monkeypatch):
+    monkeypatch.setattr("highway.storage.journal.journal._CHUNK_BYTES", 4096)
+    harness, ranges = JournalHarness(), []
+    harness.journal._start_writeback = lambda _, length, position: ranges.append((position, length))
+    for _ in range(4):
+        harness.write(bytes(2500), sync=False)
+    assert ranges == [(FIRST_FRAME, 4096), (FIRST_FRAME, 8192)]
+    assert harness.commits[-1].synced == 0
+
+
 def test_without_verification_nothing_is_read_back():
     harness = JournalHarness()
     harness.journal.verify = "off"

@@ -73,6 +73,10 @@ _SYNCFS_TELLS = [5, 8]  # the first Linux version in which syncfs(2) reports fai
 _BLOCK_BYTES = 4096  # a disk that can't read a sector usually can't read the whole block
 _DIRECT_ALIGNMENT = 4096  # O_DIRECT needs buffer, position and length aligned to the logical block, at most 4 KiB
 
+# Only Linux has it, and Python's os module lacks it.
+_sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)
+_SYNC_FILE_RANGE_WRITE = 2
+
 
 def is_full(error: Exception) -> bool:
     """Return whether a write failed for lack of space, so that it may succeed later."""
@@ -193,6 +197,14 @@ class FileSystem:
         if os.pwritev(fd, parts, position) != sum(map(len, parts)):
             # Writing all of it again is simpler than continuing after the written part, and gives the same result.
             self.pwrite(fd, b"".join(parts), position)
+
+    def start_writeback(self, fd: int, length: int, position: int) -> None:
+        """Let the disk begin to write a range, so that a later sync ends sooner.
+
+        This is only a hint. It makes nothing durable, and a failed write is still reported by the next sync.
+        """
+        if _sync_file_range is not None:
+            _sync_file_range(fd, ctypes.c_int64(position), ctypes.c_int64(length), _SYNC_FILE_RANGE_WRITE)
 
     def fdatasync(self, fd: int) -> None:
         """Make data and length durable. Never retry after an error: a second call may succeed without writing."""
