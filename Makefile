@@ -15,17 +15,27 @@ BIN := $(VENV)/bin
 ANNOUNCE := echo "installing into $(VENV), once: this takes a minute or two" >&2
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
-.PHONY: run test quick speedups check lint types types-darwin dist wheels deb-tools deb image packages generated bench crash fuzz fuzz-speedups model mutations clean
+.PHONY: run test test-all quick speedups check lint types types-darwin dist wheels deb-tools deb image packages generated bench crash fuzz fuzz-speedups model mutations clean
 
 run: $(VENV)/.installed speedups ## Install and start the broker on 127.0.0.1:1883; ARGS="..." goes to `highway serve`
 	exec $(BIN)/highway serve $(ARGS)
 
-test: $(VENV)/.installed-test speedups ## Install and run all tests; ARGS="..." goes to pytest
+# If ARGS names a path, `make test` runs every test under it.
+WORDS := $(subst ",,$(subst ',,$(ARGS)))
+ifneq ($(filter . tests tests/% %/tests,$(WORDS))$(findstring /tests/,$(WORDS)),)
+test: test-all
+else
+test: $(VENV)/.installed-test-short speedups ## Install and test every package, in about three minutes; ARGS="..." goes to pytest
+	@echo "testing every package: about three minutes on two cores; 'make test-all' also runs the slow tests" >&2
+	$(BIN)/python -m pytest -n 3 --part=short $(ARGS)
+endif
+
+test-all: $(VENV)/.installed-test speedups ## Install and run all tests, in about a quarter of an hour; ARGS="..." goes to pytest
 	$(BIN)/python -m pytest -n 4 $(ARGS)
 
 # The other folders would take several minutes more, or most of their tests need a process.
 QUICK := $(addprefix tests/,broker conformance forwarding metrics mqtt test_tidy.py)
-quick: $(VENV)/.installed-test speedups ## Run the tests of the core that need no other process, in about a minute; ARGS="..." goes to pytest
+quick: $(VENV)/.installed-test-short speedups ## Run the tests of the core that need no other process, in about a minute; ARGS="..." goes to pytest
 	HIGHWAY_TEST_DEPTH=0.1 $(BIN)/python -m pytest -n 2 -p tests.quick $(QUICK) $(ARGS)
 
 # The module is optional, so the broker starts even if this step fails.
@@ -86,7 +96,7 @@ fuzz-speedups: $(VENV)/.installed-test ## Compare the C module with Python under
 
 # At depth 1, the model makes 50 runs.
 RUNS ?= 2000
-model: $(VENV)/.installed-test speedups ## Check delivery against a model in RUNS random runs; SEED=... RUNS=1 repeats one
+model: $(VENV)/.installed-test-short speedups ## Check delivery against a model in RUNS random runs; SEED=... RUNS=1 repeats one
 	HIGHWAY_TEST_DEPTH=$(RUNS)/50 HIGHWAY_TEST_SEED=$(or $(SEED),$$(date +%s)0000) \
 		$(BIN)/python -m pytest --exitfirst --show-capture=no tests/broker/model $(ARGS)
 
@@ -113,7 +123,12 @@ $(VENV)/.installed: pyproject.toml | $(BIN)/pip
 	$(PIP) --editable .
 	@touch $@
 
+$(VENV)/.installed-test-short: pyproject.toml | $(BIN)/pip
+	@$(ANNOUNCE)
+	$(PIP) --editable '.[test-short]'
+	@touch $@ $(VENV)/.installed
+
 $(VENV)/.installed-test: pyproject.toml | $(BIN)/pip
 	@$(ANNOUNCE)
 	$(PIP) --editable '.[test]'
-	@touch $@ $(VENV)/.installed
+	@touch $@ $(VENV)/.installed $(VENV)/.installed-test-short

@@ -87,6 +87,7 @@ def test_a_wrong_configuration_names_its_key(tmp_path):
             pass
 
 
+@pytest.mark.slow
 def test_a_new_program_finds_the_errors_and_may_turn_warnings_into_errors():
     program = (
         "import http.client, highway\n"

@@ -53,7 +53,7 @@ def test_the_package_and_the_image_have_all_extras_with_wheels(processor, withou
     (tmp_path / "dpkg").chmod(0o755)
     printed = subprocess.check_output([ROOT / "packaging/extras"], env=os.environ | {"PATH": str(tmp_path)}, text=True)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert set(printed.strip().split(",")) == declared.keys() - {"test"} - without_wheels
+    assert set(printed.strip().split(",")) == declared.keys() - {"test", "test-short"} - without_wheels
 
 
 def test_the_advice_has_the_requirements_of_the_package():

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 
 from tests.harness.timing import PATIENCE_S
@@ -30,6 +31,7 @@ def test_make_run_names_the_package_that_is_missing_and_leaves_no_environment(tm
     assert not (tmp_path / "venv").exists()
 
 
+@pytest.mark.slow
 def test_a_python_that_was_built_with_optimisation_is_preferred(tmp_path):
     flag = "import os, sysconfig; sysconfig.get_config_var = os.environ.get"
     (tmp_path / "sitecustomize.py").write_text(flag)
@@ -49,6 +51,28 @@ def test_make_run_replaces_an_environment_without_pip(tmp_path):
     venv = tmp_path / "venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
     assert f"-m venv --clear {venv}\n" in make("--dry-run", "run", venv=venv, python=sys.executable).stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "is_short"),
+    [
+        (["test"], True),
+        (["test", "ARGS=-x -k config"], True),
+        (["test", "ARGS=-x tests/crash"], False),
+        (["test", "ARGS='tests/test_tidy.py::test_a[1]'"], False),
+        (["test", "ARGS=./tests"], False),
+        (["test", f"ARGS={PROJECT}/tests/crash"], False),
+        (["test-all"], False),
+    ],
+    ids=["plain", "options", "folder", "quoted", "relative", "absolute", "all"],
+)
+def test_make_test_installs_and_runs_the_short_part_unless_it_gets_a_path(tmp_path, monkeypatch, words, is_short):
+    for name in ("ARGS", "MAKEFLAGS"):  # of the `make` that runs this test
+        monkeypatch.delenv(name, raising=False)
+    planned = make("--dry-run", *words, venv=tmp_path / "venv", python=sys.executable).stdout
+    assert planned.count("-m pytest") == 1
+    assert ("--part=short" in planned) == is_short
+    assert re.findall(r"--editable '(.+)'", planned) == [".[test-short]" if is_short else ".[test]"]
 
 
 def test_make_dist_installs_only_what_builds_the_wheel(tmp_path):

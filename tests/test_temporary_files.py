@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
 
 TESTS = """
@@ -22,6 +24,7 @@ def test_can_not_be_shown(request):
 """
 
 
+@pytest.mark.slow
 def test_a_run_reports_all_failures_and_keeps_only_the_files_of_failed_tests(tmp_path: Path) -> None:
     (tmp_path / "test_one.py").write_text(TESTS)
     left = tmp_path / "left"

@@ -37,4 +37,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make test PYTHON=python
+      - run: make test-all PYTHON=python

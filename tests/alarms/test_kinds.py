@@ -112,6 +112,7 @@ class Office:
         assert "plain/" not in str(self.night.texts())
 
 
+@pytest.mark.slow
 def test_every_kind_is_mailed_muted_reminded_of_and_listed_at_a_gateway_and_its_centre(tmp_path):
     topics = [
         {"topic": f"{group}/{kind}", "fields": {"v": {"alarm": {**one.rule, "urgent": urgent}}}, **(one.entry or {})}

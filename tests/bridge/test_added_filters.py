@@ -154,6 +154,7 @@ def is_selected(filters, topic):
     return any(map(selects, filters))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8))
 @in_loop
 async def test_random_edits_outages_and_moves_lose_no_message_and_send_no_older_one(tmp_path, monkeypatch, seed):

@@ -53,6 +53,7 @@ def test_a_late_reading_is_found_at_the_time_at_which_it_was_taken(new_pair: Cal
     assert before_ms <= int(properties["original-time"]) <= after_ms
 
 
+@pytest.mark.smoke
 def test_rules_decide_what_is_sent_and_under_which_name(new_pair: Callable[..., Pair]):
     topics = [{"from": "plant/#", "to": "site7/%t", "exclude": ["plant/debug/#"]}, "alarm/# out 1 alarm/ all/alarm/"]
     pair = new_pair(topics=["fire out 1 alarm/ all/alarm/", topics[0]])
@@ -119,6 +120,7 @@ def test_a_link_that_is_too_slow_for_a_whole_bundle_delivers_everything(new_pair
     assert stored(pair.central) == payloads
 
 
+@pytest.mark.smoke
 def test_deleted_messages_are_a_counted_gap_and_the_rest_arrives(new_pair: Callable[..., Pair]):
     pair = new_pair()
     pair.wait_until_connected()
@@ -190,6 +192,7 @@ def test_a_new_bridge_starts_where_the_configuration_says(
     assert stored(pair.central) == [*expected, b"last"]
 
 
+@pytest.mark.smoke
 def test_a_paused_bridge_waits_also_over_a_restart(new_pair: Callable[..., Pair]):
     pair = new_pair()
     pair.command("pause", "up")
@@ -243,6 +246,7 @@ def test_denied_messages_wait_and_the_others_arrive_in_order(new_pair: Callable[
 # Inbound.
 
 
+@pytest.mark.smoke
 def test_messages_of_the_centre_are_stored_once_though_the_link_breaks(new_pair: Callable[..., Pair]):
     pair = new_pair(topics=['commands/# in 1 "" site7/'])
     wait_until_subscribed(pair.central)
@@ -350,6 +354,7 @@ def test_a_bridge_can_use_websocket(new_gateway: Callable[..., Bridged], tmp_pat
         gateway.process.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_gateway_takes_less_than_60_mb_at_rest_and_120_mb_with_1000_messages_a_second(tmp_path: Path):
     settings = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text())

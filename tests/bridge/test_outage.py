@@ -8,6 +8,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from highway.bridge.bridge import Bridge
 from highway.config.bridges import BridgeSection
 from highway.storage import Durability, LogSettings
@@ -24,6 +26,7 @@ KIB = 1024
 LIMIT = 2048 * KIB  # enough for two days
 
 
+@pytest.mark.slow
 def test_after_a_week_without_a_link_the_newest_messages_arrive_and_the_others_are_a_counted_gap(tmp_path: Path):
     storage = replace(SMALL, max_bytes=LIMIT, journal_file_bytes=256 * KIB, checkpoint_bytes=256 * KIB)
     harness = BrokerHarness(tmp_path, ((b"#", "plant", Durability.BALANCED),), storage=storage)

@@ -80,6 +80,7 @@ def test_its_gap_notice_comes_with_another_message(harness):
     assert ("gap", "3-4") in device.message().all("user_property")
 
 
+@pytest.mark.slow
 def test_they_leave_packet_ids_for_others(harness):
     configure(harness, max_inflight=MAX_PACKET_ID)
     device = wake(harness)

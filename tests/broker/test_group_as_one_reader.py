@@ -201,6 +201,7 @@ def with_absent(directory, count, own_filter):
     return harness, join(harness, "online")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_filter", ["t/m{}/#", "t/#"])
 def test_offline_members_and_their_rules_cost_nothing(tmp_path, own_filter):
     def cost(count):

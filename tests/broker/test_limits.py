@@ -94,6 +94,7 @@ def test_a_topic_is_counted_as_new_only_once(tmp_path: Path) -> None:
     assert harness.broker.router.new_topics == before + 3
 
 
+@pytest.mark.slow
 def test_routes_of_100_000_topics_stay_cached(tmp_path: Path) -> None:
     router = BrokerHarness(tmp_path).broker.router
     names = [b"fleet/%d/telemetry" % number for number in range(100_000)]

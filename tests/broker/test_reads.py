@@ -125,6 +125,7 @@ def test_a_slow_subscriber_does_not_block_the_reads_of_others(harness, slow_disk
         assert peer.numbers() == list(range(number * EACH, FRAMES * EACH))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("lone_readers")
 def test_subscribers_that_disconnect_while_they_wait_release_their_reads(harness, slow_disk):
     with slow_disk():
@@ -271,6 +272,7 @@ def test_subscribers_of_different_topics_share_reads(tmp_path, slow_disk, monkey
     assert [m.payload for m in pair.messages()] == [b"live"]
 
 
+@pytest.mark.slow
 def test_many_subscribers_of_different_topics_decode_each_frame_about_once(tmp_path, monkeypatch):
     """The cache holds only two of the frames, and the subscribers start at two different positions."""
     harness = BrokerHarness(tmp_path / "data", ((b"#", "other", Durability.FAST),), max_inflight=1000)

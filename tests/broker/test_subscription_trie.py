@@ -98,6 +98,7 @@ def seconds_for_1000_matches(trie: TopicMap[None], topic_name: bytes) -> float:
     return fastest
 
 
+@pytest.mark.slow
 def test_a_match_costs_the_same_among_100_000_filters() -> None:
     small: TopicMap[None] = TopicMap()
     large: TopicMap[None] = TopicMap()

@@ -127,6 +127,7 @@ def test_the_manifest_lists_every_file_with_size_and_checksum(highway, data, tmp
     assert "LOCK" not in there
 
 
+@pytest.mark.slow
 def test_a_backup_of_a_busy_broker_contains_all_acknowledged_records(highway, tmp_path):
     logs = [replace(LOGS[0], segment_bytes=50_000, retention_bytes=300_000), *LOGS[1:]]
     promised = []

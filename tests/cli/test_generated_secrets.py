@@ -167,6 +167,7 @@ def test_damaged_hashes_of_mosquitto_go_auth_are_refused(path, rest):
         load_passwords(path)
 
 
+@pytest.mark.slow
 def test_secrets_that_can_not_be_printed_replace_no_others(highway, tmp_path):
     path = tmp_path / "passwd"
     highway("users", "generate", "a", "--file", path)

@@ -183,6 +183,7 @@ def torn(directory):
     return data
 
 
+@pytest.mark.slow
 def test_verify_finds_no_damage_while_the_broker_is_busy(highway, tmp_path):
     directory = tmp_path / "highway-data"
     logs = [replace(LOGS[0], segment_bytes=50_000, retention_bytes=300_000), *LOGS[1:]]

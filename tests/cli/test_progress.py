@@ -6,6 +6,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from highway.cli.output import progress
 from tests.cli.data_directory import stopped
 from tests.cli.fake_terminal import open_terminal
@@ -26,6 +28,7 @@ def test_a_pipe_gets_no_progress(capfd):
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_no_progress_is_shown_between_records_on_a_terminal(tmp_path):
     stopped(tmp_path / "highway-data")
     terminal, side = pty.openpty()

@@ -484,6 +484,7 @@ def test_the_shipped_files_are_valid_and_equal_to_the_defaults():
     )
 
 
+@pytest.mark.slow
 def test_the_reference_has_every_key():
     page = (ROOT / "docs" / "configuration.md").read_text("utf-8")
     keys = {key for section in json_schema()["$defs"].values() for key in section["properties"]}

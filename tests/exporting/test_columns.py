@@ -69,6 +69,7 @@ def test_a_statement_that_computes_and_needs_the_text_is_refused():
         ask("select sin(v) from readings", MOSTLY_TEXT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [

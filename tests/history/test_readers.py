@@ -60,6 +60,7 @@ def test_readings_outlive_their_messages_their_key_and_their_entry(tmp_path):
     assert query(broker.data, TOTAL, "--topic", "meter/1") == ([(96, 147.5)], "")
 
 
+@pytest.mark.slow
 def test_a_sensor_whose_messages_are_gone_keeps_its_last_values(tmp_path):
     entry = KEPT | {"fields": {"kwh": {"scale": 2}}}
     with SiteBroker(tmp_path, topics=[entry], storage={"reaper_interval": "100ms"}) as broker:

@@ -360,6 +360,7 @@ async def test_a_mark_stays_small_however_many_spans_the_log_has(site):
     assert await counts(site) == (200, 0)
 
 
+@pytest.mark.slow
 def test_many_topics_long_texts_and_new_keys_fill_a_span_by_their_bytes(monkeypatch):
     monkeypatch.setattr(spans, "MAX_BYTES", 1 << 18)
     monkeypatch.setattr(spans, "MAX_PACKED_BYTES", 1 << 15)

@@ -31,6 +31,7 @@ def until_end(client):
     return found
 
 
+@pytest.mark.slow
 def test_a_site_with_users_rules_a_bridge_retained_messages_and_offline_sessions(tmp_path):
     central = Mosquitto(tmp_path, "site7/#")
     bridge = f'connection Central\naddress 127.0.0.1:{central.port}\ntopic plant/# out 1 "" site7/'
@@ -75,6 +76,7 @@ def test_a_site_with_users_rules_a_bridge_retained_messages_and_offline_sessions
     assert central.received == [("site7/plant/press", name.encode()) for name in (*sensors, "end")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_each_session_gets_what_a_restarted_mosquitto_gives_it(seed, tmp_path):
     site = Installation(tmp_path, "allow_anonymous true\nmax_queued_messages 25")

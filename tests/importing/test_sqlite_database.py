@@ -150,6 +150,7 @@ def damage_values(chance, path):
             database.execute(change, [chance.choice(values)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [damage_bytes, damage_values])
 def test_random_damage_gives_an_import_or_an_error_of_highway(site, damage):
     outcomes, whole = Counter(), site.database.read_bytes()

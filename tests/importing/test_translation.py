@@ -172,6 +172,7 @@ def test_nothing_is_written_if_a_line_is_wrong_or_a_restriction_would_be_lost(li
     assert not Path("new").exists()
 
 
+@pytest.mark.slow
 def test_random_lines_give_a_valid_configuration_or_an_error_and_no_files():
     known = keywords.OF_ACCESS | keywords.OF_LISTENER | keywords.OF_BRIDGE | keywords.OF_BROKER
     words = [*sorted(known), "listener", "connection", "port", "bind_address", "include_dir", "bridge_capath"]

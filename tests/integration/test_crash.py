@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.publisher import publish_all
+
+pytestmark = pytest.mark.smoke
 
 
 def test_a_qos_2_exchange_across_kills_delivers_its_message_once(own_broker: BrokerProcess) -> None:

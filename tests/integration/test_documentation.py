@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -13,9 +14,12 @@ import yaml
 from highway import __version__
 from highway.broker.sys_topics import Counters, sys_messages
 from highway.clock import SystemClock
-from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.broker_process import PROGRAM, BrokerProcess, free_port
+from tests.harness.commands import highway
 from tests.harness.guides import README, ROOT, blocks, commands_of, prose, section
 from tests.harness.timing import PATIENCE_S
+
+pytestmark = pytest.mark.smoke
 
 FOLDERS = (".ci", ".github", "config", "docs", "examples", "highway", "packaging", "systemd", "tests")
 FILES = sorted(
@@ -170,3 +174,21 @@ def test_the_console_of_the_readme_shows_the_real_output(tmp_path: Path) -> None
     # The README shows the last line of each of the two starts.
     assert [printed[len(printed) // 2 - 1], printed[-1]] == shown
     assert [line for line in logged if " INFO " not in line] == []
+
+
+def test_the_example_of_the_readme_also_works_with_the_clients_of_highway(tmp_path: Path) -> None:
+    """Unlike the test above, this one needs no installed program."""
+    topics = yaml.safe_load((ROOT / "config" / "topics.yaml").read_text("utf-8"))
+    _, (subscribe, _), (publish, _), _, *readers = commands_of(blocks(README, "console")[0])
+    assert readers
+    with BrokerProcess(tmp_path, topics=topics) as broker:
+        session = re.fullmatch(r"mosquitto_sub -i (\S+) -c -q 1 -t '(.+)' -E", subscribe)
+        with broker.client(session[1], clean=False) as client:  # `highway sub` has no -E
+            client.subscribe((session[2], 1))
+        publisher = shlex.join([*PROGRAM, "pub", "-p", str(broker.port)])
+        subprocess.run(publish.replace("mosquitto_pub", publisher), shell=True, check=True, timeout=PATIENCE_S)
+        broker.kill()
+        broker.start()
+        for command, expected in readers:
+            ran = highway("sub", "-p", broker.port, "-W", PATIENCE_S, *shlex.split(command)[1:])
+            assert ran.out.decode().splitlines() == expected, ran.err

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, strategies as st
 
 from highway.errors import MalformedPacketError, MqttError, ProtocolError
@@ -58,6 +59,7 @@ def test_mutated_streams_are_handled(stream, rng):
     check(mutate(b"".join(stream), rng))
 
 
+@pytest.mark.slow
 def test_every_single_changed_byte_of_a_short_stream_is_handled():
     streams_by_version = [
         bytes.fromhex("100d00044d5154540402003c000161 3206000161000178 820600020001 6101 40020001"),

@@ -1,4 +1,4 @@
-"""The Debian package, in a booted system. `make packages` runs this file; `make test` doesn't."""
+"""The Debian package, in a booted system. `make packages` runs this file; `make test-all` doesn't."""
 
 from __future__ import annotations
 

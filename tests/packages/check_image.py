@@ -1,4 +1,4 @@
-"""The container image, built by podman. `make packages` runs this file; `make test` doesn't.
+"""The container image, built by podman. `make packages` runs this file; `make test-all` doesn't.
 
 A system from debootstrap is the base, so no registry is needed. systemd-nspawn runs the image, because podman's
 runtime doesn't work with every layout of control groups.

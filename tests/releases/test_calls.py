@@ -17,6 +17,8 @@ from highway.server.http.authorisation import authorise
 from highway.server.http.problems import Problem
 from tests.broker.harness import BrokerHarness
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.mark.parametrize("user", ["anna", None])
 def test_a_will_is_stored_with_the_name_of_its_user(tmp_path, user):

@@ -38,6 +38,7 @@ def output_of(*words):
     return ran.out
 
 
+@pytest.mark.smoke
 def test_everything_that_a_release_offered_is_still_offered(tmp_path):
     today = declared() | served(tmp_path, PROGRAM, output_of)
     missing = {path.parent.name: lines_of(path) - today for path in RELEASES.glob("*/listing.txt")}
@@ -46,6 +47,7 @@ def test_everything_that_a_release_offered_is_still_offered(tmp_path):
     assert not lines, "\n".join(lines)
 
 
+@pytest.mark.smoke
 def test_the_core_exports_no_new_name_that_no_guide_uses():
     new = set(exported_names()) - lines_of(RELEASES / "d2793d10" / "listing.txt")
     names = re.findall(r"^name highway\.(?:broker|storage|jetstream)\.(\w+)$", "\n".join(new), re.MULTILINE)
@@ -169,6 +171,7 @@ def test_open_alarms_acknowledgements_and_mutes_of_a_release_survive_and_are_not
         sensors.check_alarms(tmp_path, open_archive(archive, tmp_path, stack))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
 def test_what_a_release_stored_opens_whole(archive, tmp_path):
     release, receivers = archive.parent.name, Receivers(tmp_path / "central")

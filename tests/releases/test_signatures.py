@@ -5,6 +5,8 @@ import pytest
 from tests.releases.record import RELEASES
 from tests.releases.signatures import differences, parse, problems
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.mark.parametrize("path", sorted(RELEASES.glob("*/signatures.txt")), ids=lambda path: path.parent.name)
 def test_every_call_that_a_release_took_still_fits(path):

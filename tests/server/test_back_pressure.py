@@ -16,6 +16,7 @@ from tests.harness.timing import PATIENCE_S
 MIB = 1024 * 1024
 
 
+@pytest.mark.slow
 def test_memory_stays_bounded_and_publishers_wait_while_segments_cannot_be_written(tmp_path: Path) -> None:
     switch = tmp_path / "hang"
     broker = BrokerProcess(tmp_path, memory_budget="8MiB")

@@ -56,6 +56,7 @@ def shake_hands(server_context, client_context, session=None):
     return server, client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["crlfile", "cafile"])
 def test_a_reload_disconnects_the_clients_of_an_authority_that_is_no_longer_trusted(tmp_path, root, key):
     good, stolen = (

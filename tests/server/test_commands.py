@@ -40,6 +40,7 @@ def test_a_broker_with_an_unknown_certificate_is_rejected(ports: dict[str, int],
     assert f"the certificate of 127.0.0.1:{ports['secure']} is invalid: " in got.stderr
 
 
+@pytest.mark.slow
 def test_wrong_connection_options_are_reported_at_once(ports: dict[str, int], authority: Authority) -> None:
     trust = ["--cafile", authority.cafile]
     for words, text in {

@@ -302,6 +302,7 @@ CLIENT_LOADS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", CLIENT_LOADS)
 def test_clients_leave_no_cycles(site, load):
     load(site)
@@ -309,6 +310,7 @@ def test_clients_leave_no_cycles(site, load):
     assert not cycles, " ".join(cycles)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [http_requests, reloads, plugins, bridges, sinks])
 def test_operations_leave_only_cycles_of_libraries(site, load):
     load(site)

@@ -25,6 +25,7 @@ def run(*words):
     return subprocess.run([sys.executable, "-m", "highway", *words], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_a_broker_with_expired_files_starts_reloads_and_names_each(tmp_path):
     authority, port = Authority(tmp_path / "tls"), free_port()
     own = authority.ending(days=5.5)

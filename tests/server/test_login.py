@@ -124,6 +124,7 @@ def test_a_wrong_password_does_not_affect_the_session(broker: BrokerProcess) -> 
         assert watch.waiting_messages() == []
 
 
+@pytest.mark.slow
 def test_an_offline_session_belongs_to_its_user_after_a_crash(tmp_path: Path, password_file: Path) -> None:
     with BrokerProcess(tmp_path, auth={"password_file": str(password_file)}) as broker:
         alice = {"username": "alice", "password": USERS["alice"]}
@@ -304,6 +305,7 @@ def test_wrong_passwords_of_a_user_that_has_logged_in_need_no_hash(hashes: Hashe
     assert hashes.count == before + 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("mosquitto_passwd") is None, reason="mosquitto_passwd is not installed")
 def test_password_files_of_mosquitto_work(tmp_path: Path) -> None:
     path = tmp_path / "passwd"
@@ -324,6 +326,7 @@ def mutual(authority: Authority, port: int, name: str) -> RawClient:
     return RawClient(port, tls=context)
 
 
+@pytest.mark.slow
 def test_a_certificate_replaces_user_name_and_password(tmp_path: Path, password_file: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.server()

@@ -5,6 +5,8 @@ import base64
 import hashlib
 from pathlib import Path
 
+import pytest
+
 from highway.broker.access.authentication import Login
 from highway.config.passwords import Passwords, change_users, generate_secret
 from highway.server.access.password_checks import MAX_THREADS, PasswordChecker
@@ -46,6 +48,7 @@ def test_a_generated_secret_needs_no_queue():
     assert answers == [True, False, False]
 
 
+@pytest.mark.slow
 def test_waiting_logins_outlast_connect_timeout_and_a_reload(tmp_path):
     names = [f"user-{number}" for number in range(24)]
     change_users(tmp_path / "passwd", dict.fromkeys(names, slow_hash(150_000)))

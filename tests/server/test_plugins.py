@@ -83,6 +83,7 @@ def test_the_duration_of_decisions_is_a_metric(tmp_path: Path) -> None:
         assert "highway_plugin_decision_seconds_count 2.0" in told.splitlines()
 
 
+@pytest.mark.slow
 def test_a_failing_plugin_denies_the_login_and_affects_no_other_client(tmp_path: Path) -> None:
     with broker_with(tmp_path, {PASSWORD_PLUGIN: {"word": "sesame"}}, plugin_timeout=f"{TIMEOUT_S:g}s") as broker:
         with broker.client("good", username="u", password=b"sesame") as good:
@@ -310,6 +311,7 @@ def test_a_plugin_that_cant_be_used_keeps_the_broker_from_starting(
 # amqtt's own.
 
 
+@pytest.mark.slow
 def test_amqtt_anonymous_and_file(tmp_path: Path) -> None:
     from pwdlib import PasswordHash
     from pwdlib.hashers.argon2 import Argon2Hasher
@@ -431,6 +433,7 @@ def test_amqtt_http(tmp_path: Path) -> None:
     # The server is gone: no answer is no.
 
 
+@pytest.mark.slow
 def test_amqtt_sql(tmp_path: Path) -> None:
     pytest.importorskip("aiosqlite")
     from amqtt.contrib.auth_db.managers import TopicManager, UserManager

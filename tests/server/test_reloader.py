@@ -495,6 +495,7 @@ def test_a_new_certificate_does_not_affect_connected_clients(
         before.ping()
 
 
+@pytest.mark.slow
 def test_reloads_under_load_lose_no_messages_and_disconnect_no_clients(broker: Reloadable) -> None:
     before = [{**TOPICS[0], "flush_interval": "50ms"}, TOPICS[1]]
     after = [
@@ -560,6 +561,7 @@ def edits(path: Path, old: str, new: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["in options", "replaced", "link turned", "in halves", "time set back"])
 def test_any_change_of_a_watched_file_is_loaded_once_it_is_complete(broker: Reloadable, way: str) -> None:
     watch = f"{WATCH_S * 1000:.0f}ms" if way == "in halves" else "300ms"

@@ -151,6 +151,7 @@ def stalling(ports: dict[str, int], listener: str) -> Iterator[list[socket.socke
         yield stalled + [stack.enter_context(connect_plain(ports["local"])) for _ in range(60)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listener", ["secure", "webs"])
 def test_stalled_handshakes_do_not_block_clients_and_time_out(
     broker: BrokerProcess, ports: dict[str, int], dial: Callable[..., RawClient], listener: str

@@ -170,6 +170,7 @@ def test_malformed_data_closes_the_connection_and_publishes_the_will(dial: Calla
     assert watcher.message().payload == b"fault"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_keep_alive_and_clean_end(dial: Callable[..., RawClient], kind: str) -> None:
     client = dial(kind)

@@ -62,6 +62,7 @@ def test_500_silent_sensors_are_one_or_two_mails(new_sink, mail, notify):
     assert sum(int(one["Subject"].split()[0]) if "alarms" in one["Subject"] else 1 for one in mail.mails) == 500
 
 
+@pytest.mark.smoke
 def test_a_warm_freezer_is_one_mail(new_sink, mail, notify):
     fields = {"temp": {"unit": "°C", "alarm": {"above": -15}}}
     broker = {"topics": [{"topic": "plant/#", "log": "plant", "fields": fields}]}

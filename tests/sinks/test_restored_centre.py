@@ -5,6 +5,8 @@ import shutil
 import time
 from pathlib import Path
 
+import pytest
+
 from highway.log_lines import rfc3339
 from tests.bridge.conftest import Bridged
 from tests.harness.commands import highway
@@ -14,6 +16,7 @@ from tests.harness.fault_proxy import FaultProxy
 GUIDE = Path(__file__).parents[2] / "docs" / "sinks.md"
 
 
+@pytest.mark.slow
 def test_the_guide_leaves_each_reading_once_in_both_databases(new_sink, tmp_path):
     for_postgresql, for_influxdb = re.findall("DELETE FROM .*", GUIDE.read_text())
     with Postgresql() as postgresql, Influxdb() as influxdb:

@@ -29,6 +29,7 @@ def test_every_c_function_has_a_python_version_and_random_inputs(compiled):
     assert functions == PYTHON_VERSIONS.keys() == ARGUMENTS.keys()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_both_agree_on_nearly_valid_input(compiled, name):
     rng = Random(name)

@@ -176,6 +176,7 @@ def check_verification(filesystem, name, path, may_lose, unit, where):
     return lost
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120 + FLIPS // 10)
 def test_a_damaged_byte_loses_at_most_its_frame_and_is_reported(samples):
     figures = Counter()
@@ -203,6 +204,7 @@ def test_the_samples_contain_every_kind_of_byte(samples):
     assert len({name for sample in samples for name in sample.map.places}) >= 19
 
 
+@pytest.mark.slow
 def test_a_second_start_after_damage_finds_the_same_records(samples):
     for sample, name, path, position, value in flips(samples, 40):
         filesystem = damaged(sample, path, position, value)
@@ -221,6 +223,7 @@ def test_a_second_start_after_damage_finds_the_same_records(samples):
             assert again.contents(log) == {**contents, added[log]: b"next"}, where
 
 
+@pytest.mark.slow
 def test_a_repaired_directory_starts_cleanly_and_keeps_the_replaced_bytes(samples):
     for sample, name, path, position, value in flips(samples, 40):
         where = f"{name}: {path.name}, byte {position}"

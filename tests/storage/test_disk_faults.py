@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from tests.storage.crash_workload import LOGS
 from tests.storage.faulty_workload import (
     SAFE,
@@ -20,6 +22,7 @@ from tests.storage.faulty_workload import (
 from tests.storage.harness import DIRECTORY, StorageHarness
 
 
+@pytest.mark.slow
 def test_every_failed_disk_operation_keeps_every_promise():
     for seed, nth, failure in faults():
         label = f"seed {seed}, operation {nth}, {failure.name}"

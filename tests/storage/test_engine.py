@@ -231,6 +231,7 @@ def test_an_idle_storage_has_only_the_timer_of_retention_and_maintenance():
     assert harness.scheduler.pending == 1
 
 
+@pytest.mark.slow
 def test_a_journal_frame_takes_little_memory_until_the_next_snapshot():
     """There may be half a million frames, each with one change of a session."""
     harness = opened(settings=StorageSettings(reserve_bytes=0))

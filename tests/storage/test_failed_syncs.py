@@ -150,6 +150,7 @@ def test_acknowledged_records_survive_a_failed_sync_and_any_power_cut():
         assert not harness.storage.report.damaged
 
 
+@pytest.mark.slow
 def test_an_open_after_a_failed_sync_can_be_interrupted_at_any_operation():
     broken = Broken(rounds=8)
     broken.harness.kill()
@@ -302,6 +303,7 @@ def busy_until_a_sync_fails(nth):
     return None
 
 
+@pytest.mark.slow
 def test_the_file_decides_what_a_failed_sync_stops_whichever_task_meets_it():
     """Retention, maintenance and the writing of an index go on after other errors."""
     suffixes = set()

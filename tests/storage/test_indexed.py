@@ -426,6 +426,7 @@ def test_a_disk_that_becomes_full_between_two_frames_keeps_the_first_and_writes_
     assert harness.contents("a") == {number: b"%d" % number for number in range(2048)}
 
 
+@pytest.mark.slow
 def test_reading_one_of_20_000_topics_reads_less_than_a_tenth_of_the_log():
     harness = StorageHarness(settings=USUAL)
     harness.open([LogSettings("a")])

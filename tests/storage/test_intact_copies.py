@@ -64,6 +64,7 @@ def test_a_repair_writes_nothing_off_that_the_journal_has():
     assert_whole(harness)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checkpoint", [False, True])
 def test_a_crash_while_copies_are_combined_loses_only_what_both_have_lost(checkpoint):
     harness = filled(ONE_SEGMENT)

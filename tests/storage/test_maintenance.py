@@ -107,6 +107,7 @@ def test_a_segment_is_not_rewritten_while_a_checkpoint_names_it_as_active():
     assert frames(harness) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_a_crash_at_any_operation_of_a_rewriting_loses_nothing(seed):
     rng = random.Random(seed)
@@ -248,6 +249,7 @@ def points_of_life():
     return points
 
 
+@pytest.mark.slow
 def test_a_round_that_starts_at_any_step_starts_no_second_task(monkeypatch):
     monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     points = points_of_life()
@@ -271,6 +273,7 @@ def test_a_round_that_starts_at_any_step_starts_no_second_task(monkeypatch):
         assert harness.contents("a") == harness.contents("b") == contents(16)
 
 
+@pytest.mark.slow
 def test_a_close_at_any_step_leaves_no_partial_file(monkeypatch):
     monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     for chosen in range(points_of_life()):

@@ -164,6 +164,7 @@ def test_a_lookup_reads_only_a_small_part(topic_filter):
     assert not got, "the second lookup must use the cache"
 
 
+@pytest.mark.slow
 def test_damage_is_noticed_or_has_no_effect():
     postings, entries = build([(False, {TOPICS[n % 40], TOPICS[n * n % 40]}) for n in range(90)])
     good = postings.encode(len(entries))

@@ -93,6 +93,7 @@ def test_removals_during_a_checkpoint_wait_for_the_next_regular_one():
     assert directories(harness) == ["own%2Fy"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_journal", [False, True])
 @pytest.mark.parametrize("returns", [False, True])
 def test_no_crash_restores_messages_of_a_removed_log(returns, keeps_journal):

@@ -395,6 +395,7 @@ def behind_the_tear(kind: str, content: bytes, length: int, rng: random.Random) 
     return b""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["nothing", "zeros", "random", "stale", "misaligned"])
 def test_bytes_above_the_durable_length_are_ignored_and_overwritten(kind):
     content, states = six_frames()
@@ -471,6 +472,7 @@ def flips(data: bytes):
         yield data[:at] + bytes([data[at] ^ mask]) + data[at + 1 :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_index", [True, False])
 def test_a_damaged_byte_of_a_segment_loses_one_frame_and_is_reported(with_index):
     content, index, written = sealed_segment()

@@ -127,6 +127,7 @@ def few_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("few_descriptors")
 def test_more_logs_than_descriptors_can_write_segments_between_two_checkpoints(tmp_path):
     names = [f"log-{number}" for number in range(300)]

@@ -83,6 +83,7 @@ def run(words: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(words, check=False, capture_output=True, text=True, cwd=ROOT)
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_units_work(tmp_path: Path) -> None:
     broker = BrokerProcess(tmp_path, topics=[{"topic": "#", "log": "all"}])
     broker.data = tmp_path / "highway"
@@ -165,6 +166,7 @@ def allowed_system_calls() -> set[str]:
     return (expand(allowed) | expand("@default")) - taken | set(added.split())
 
 
+@pytest.mark.slow
 @needs_systemd
 @needs_strace
 def test_the_broker_needs_no_system_call_that_its_unit_forbids(tmp_path: Path) -> None:

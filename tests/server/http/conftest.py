@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.http import Response, request
 from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
 
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 WAIT_MS = PATIENCE_S * 1000
@@ -60,6 +62,8 @@ def get(broker: BrokerProcess) -> Callable[..., Response]:
 @pytest.fixture(scope="module")
 def tab() -> Iterator[Page]:
     """One tab of a browser for all tests, because a new one takes a second of processor time."""
+    from playwright.sync_api import expect, sync_playwright  # `make test` doesn't install it
+
     path = next(filter(None, map(shutil.which, NAMES)), None)
     if path is None:
         pytest.skip("no Chromium (Debian: chromium)")

@@ -87,6 +87,7 @@ def test_records_as_json_lines(get: Callable[..., Response]) -> None:
     assert set(lines[0]) == {"offset", "timestamp", "topic", "qos", "retain", "payload"}
 
 
+@pytest.mark.slow
 def test_large_records_take_little_memory_for_a_client_that_does_not_read(tmp_path: Path) -> None:
     port = free_port()
     with BrokerProcess(tmp_path, http={"port": port}, memory_budget="8MiB") as broker, broker.client("c") as client:

@@ -3,6 +3,8 @@
 import json
 import time
 
+import pytest
+
 from highway.storage.checking.directory_view import look_at
 from highway.storage.journal.journal import Journal
 from highway.stored_keys import FORWARDING_POSITION
@@ -10,6 +12,7 @@ from tests.harness.http import request
 from tests.server.health.running_site import Site
 
 
+@pytest.mark.slow
 def test_a_confirmed_pause_or_resumption_is_already_on_a_slow_disk(tmp_path, monkeypatch):
     write = Journal._write
 

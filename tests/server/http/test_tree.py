@@ -60,6 +60,7 @@ def test_numbers_are_in_their_order_on_every_level_and_page() -> None:
     assert list(table.since(b"rack10/10")) == topics[-5:]
 
 
+@pytest.mark.slow
 def test_the_newest_message_stays_in_whatever_order_the_log_is_read() -> None:
     chosen = random.Random(1)
     topics = [b"plant/%d/%d" % (chosen.randrange(50), chosen.randrange(200)) for _ in range(30_000)]

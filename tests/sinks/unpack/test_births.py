@@ -3,6 +3,8 @@
 from contextlib import contextmanager
 from types import SimpleNamespace
 
+import pytest
+
 from highway.sinks.unpack.births import Births, encode_declarations
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
@@ -61,6 +63,7 @@ def test_births_are_found_at_the_first_start_after_seeks_and_after_a_move(new_br
     assert b'{"second":5,' in highway("sink", "test", "new", "-c", broker.config).out
 
 
+@pytest.mark.slow
 def test_a_birth_outlives_its_message_but_not_the_loss_of_unread_ones(new_broker):
     broker = new_broker(sinks=SINKS)
 

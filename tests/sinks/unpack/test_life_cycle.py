@@ -76,6 +76,7 @@ def crash_before_storing(site):
     sink_of(site).positions._store = lambda _: None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_crashes_backlogs_and_seeks_change_no_state(site, seed, monkeypatch):
     for module in "timeouts", "life_cycle":  # a second becomes a minute, so that a slow machine misses no deadline
@@ -109,6 +110,7 @@ def test_crashes_backlogs_and_seeks_change_no_state(site, seed, monkeypatch):
     assert settled_states(site) == reference.states
 
 
+@pytest.mark.slow
 def test_a_timeout_survives_a_kill_and_expires_without_another_message(new_broker):
     broker = new_broker(**PLANT)
     node = EdgeNode(SimpleNamespace(running=broker))
@@ -123,6 +125,7 @@ def test_a_timeout_survives_a_kill_and_expires_without_another_message(new_broke
     assert states(broker) == {"a": [True, True, False], "b": [True, False]}
 
 
+@pytest.mark.slow
 def test_a_timeout_waits_for_the_births_that_a_gateway_still_has(site):
     site.start(**PLANT)
     bridge = {"addresses": [f"127.0.0.1:{site.running.port}"], "topics": [{"from": "spBv1.0/#"}], "keepalive": "12h"}
@@ -163,6 +166,7 @@ def test_the_births_of_0_5_0_time_out_unless_the_log_has_their_death(site):
     assert settled_states(site) == {"a": [True, False], "b": [True, False]}
 
 
+@pytest.mark.slow
 def test_an_added_sink_asks_connected_nodes_for_a_rebirth_and_blames_no_path(site):
     site.start()
     node, gone = EdgeNode(site), EdgeNode(site, "gone")

@@ -75,6 +75,7 @@ class Site:
         unpacked(self.centre)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))
 def test_each_sensor_has_each_of_its_readings_once_and_in_order(new_broker, seed):
     site = Site(new_broker, seed)
