@@ -278,7 +278,6 @@ class RangeReader(Reader):
             _, count, unwanted = self._counted.pop()
             self.track.lost -= count
             self.track.unwanted = max(0, self.track.unwanted - unwanted)
-        # Not up to `end`: a database sink may yet skip ahead to the position that the database has.
         self._reclaim(offset, self.next_offset)
         self.next_offset = offset
 
