@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import base64
-import json
-import math
-from datetime import datetime
-from decimal import Decimal
-from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,20 +10,15 @@ from highway.cli.admin_socket import check_topic_filter
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
-from highway.cli.output import json_option, table, wants_json
+from highway.cli.output import json_option, wants_json
 from highway.cli.positions import POSITION, parse_position
+from highway.cli.query_output import FILE_FORMATS, print_result, save_result
 from highway.cli.query_source import Request, SelectedReadings
-from highway.cli.terminal import print_data, say
+from highway.cli.terminal import say
 from highway.config.units import parse_size
-from highway.exporting.csv_text import encode_rows
 from highway.extras import install_command
 from highway.readings.decoding import Column
-from highway.readings.values import to_text
 
-if TYPE_CHECKING:
-    from highway.exporting.sql import Result
-
-MAX_TABLE_ROWS = 10_000  # a table is held in memory, to align its columns
 _MIN_MEMORY_BYTES = 32 * 1024 * 1024
 
 
@@ -39,6 +27,13 @@ def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) 
         return max(parse_size(text), _MIN_MEMORY_BYTES)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
+
+
+def _check_output(output: Path, form: str) -> None:
+    named = FILE_FORMATS.get(output.suffix.lower())
+    if named is None or form not in ("table", named):
+        endings = ", ".join(FILE_FORMATS)
+        raise click.UsageError(f"with -o, the file's name alone chooses the format: end it with one of {endings}")
 
 
 @click.command()
@@ -52,6 +47,12 @@ def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) 
 @field_option
 @time_field_option
 @click.option("--format", "form", type=click.Choice(["table", "csv", "json"]), default="table", help="Output format.")
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the rows to this .csv, .jsonl or .parquet file.  [default: stdout]",
+)
 @click.option(
     "--memory",
     metavar="SIZE",
@@ -71,6 +72,7 @@ def query(
     columns: list[Column],
     time_field: str | None,
     form: str,
+    output: Path | None,
     memory: int,
     data_dir: Path,
 ) -> int:
@@ -97,75 +99,22 @@ def query(
         raise click.UsageError("the statement is empty; try: describe readings")
     if topic is not None:
         check_topic_filter(topic)
+    form = "json" if wants_json() else form
+    if output is not None:
+        _check_output(output, form)
     request = Request(names, topic, parse_position(start), parse_position(until), time_field)
     readings = SelectedReadings(data_dir, request)
     try:
         with sql.run_query(statement, readings, columns, memory) as result:
-            if result.names:
-                _PRINTERS["json" if wants_json() else form](result)
+            if result.names and output is not None:
+                save_result(result, output)
+            elif result.names:
+                print_result(result, form)
+            elif output is not None:
+                say(f"highway: {output} isn't written, because the statement is no SELECT", err=True)
             warnings = result.take_warnings()
     except table_columns.SqlError as error:
         raise CommandError(str(error), Exit.USAGE) from error
     for line in [*warnings, *readings.warnings(), *readings.faults.values()]:
         say(f"highway: {line}", err=True)
     return Exit.DAMAGED if readings.faults else Exit.SUCCESS
-
-
-def _plain(value: Any) -> Any:
-    """Return a value of DuckDB as one that JSON has."""
-    match value:
-        case None | str() | int():
-            return value
-        case float():
-            return value if math.isfinite(value) else None
-        case datetime():
-            return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        case Decimal():
-            return int(value) if value == int(value) else float(value)
-        case bytes():
-            return base64.b64encode(value).decode()
-        case list() | tuple():
-            return list(map(_plain, value))
-        case dict():
-            return {str(key): _plain(item) for key, item in value.items()}
-    return str(value)
-
-
-def _distinct(names: list[str]) -> list[str]:
-    """Return the names of columns as keys: a statement can give two columns the same name."""
-    keys: list[str] = []
-    for name in names:
-        key = name
-        while key in keys:
-            key += "_"
-        keys.append(key)
-    return keys
-
-
-def _print_csv(result: Result) -> None:
-    print_data(encode_rows([result.names]), end=b"")
-    for rows in result.batches:
-        print_data(encode_rows(map(_plain, row) for row in rows), end=b"")
-
-
-def _print_json(result: Result) -> None:
-    keys = _distinct(result.names)
-    for rows in result.batches:
-        print_data("\n".join(json.dumps(dict(zip(keys, map(_plain, row), strict=True))) for row in rows))
-
-
-def _print_table(result: Result) -> None:
-    keys, rows = _distinct(result.names), chain.from_iterable(result.batches)
-    shown = [
-        {key: to_text(_plain(value)) or "" for key, value in zip(keys, row, strict=True)}
-        for row in islice(rows, MAX_TABLE_ROWS)
-    ]
-    for line in table(shown):
-        say(line)
-    if not shown:
-        say("no rows", err=True)
-    elif next(rows, None) is not None:
-        say(f"highway: these are the first {MAX_TABLE_ROWS:,} rows; --format csv prints all", err=True)
-
-
-_PRINTERS = {"table": _print_table, "csv": _print_csv, "json": _print_json}

@@ -178,6 +178,7 @@ class Result(NamedTuple):
     names: list[str]
     batches: Iterator[list[tuple[Any, ...]]]  # of rows; intervals are seconds
     take_warnings: Callable[[], list[str]]  # about the columns in use, after the last batch
+    tables: Iterable[pa.Table] = ()  # instead of `batches`: the rows with their types, in at least one table
 
 
 @contextmanager
@@ -209,7 +210,7 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
                     yield Result([], iter(()), table.take_warnings)
                 else:
                     with relation.to_arrow_reader(_RESULT_ROWS) as reader:
-                        yield Result(relation.columns, _rows(reader), table.take_warnings)
+                        yield Result(relation.columns, _rows(reader), table.take_warnings, _tables(reader))
             except duckdb.BinderException as error:
                 names = [*FIXED_NAMES, *(column.name for column in found.columns)]
                 hint = f"\nThe columns are: {', '.join(names)}. --field adds another field of the payloads."
@@ -223,9 +224,22 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
 
 
 def _rows(reader: pa.RecordBatchReader) -> Iterator[list[tuple[Any, ...]]]:
-    try:
+    with _as_duckdb_errors():
         for batch in reader:
             yield list(zip(*map(_values, batch.columns), strict=True))
+
+
+def _tables(reader: pa.RecordBatchReader) -> Iterator[pa.Table]:
+    with _as_duckdb_errors():
+        yield reader.schema.empty_table()
+        for batch in reader:
+            yield pa.Table.from_batches([batch])
+
+
+@contextmanager
+def _as_duckdb_errors() -> Iterator[None]:
+    try:
+        yield
     except (OSError, OverflowError, pa.ArrowException) as error:  # errors of DuckDB come through Arrow as these
         raise duckdb.Error(str(error)) from error
 
