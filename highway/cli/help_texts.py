@@ -49,7 +49,7 @@ SECTIONS = {
         "backup": "Create, verify and restore backups of a data directory.",
     },
     "Import and migrate": {
-        "import": "Import the configuration and data of another broker.",
+        "import": "Import old readings, or move in from another broker.",
         "migrate": "Move all of a broker's data from a data directory to NATS servers, or back.",
     },
     "Tools": {
@@ -108,6 +108,8 @@ highway export jsonl telemetry --from 7d > week.jsonl
 highway export parquet telemetry --from 7d -o week.parquet
 highway fetch highway/A1/telemetry 81233 > message.json
 highway import mosquitto /etc/mosquitto/mosquitto.conf --to /srv/highway
+highway import readings hall.csv --topic meter/hall
+highway import readings hall.csv --topic meter/hall --field kwh=Energy --apply
 highway log compact state
 highway log compact state --apply
 highway log dump telemetry --from -10

@@ -53,14 +53,16 @@ def save_result(result: Result, path: Path) -> None:
 
 
 def _save_parquet(result: Result, partial: Path, path: Path) -> None:
-    from highway.exporting.parquet import DurableFile  # noqa: PLC0415  optional, and slow to import
+    from pyarrow import ArrowException  # noqa: PLC0415  optional, and slow to import
+
+    from highway.exporting.parquet import DurableFile  # noqa: PLC0415
 
     try:
         with closing(DurableFile(partial)) as file:
             for rows in result.tables:
                 file.write(rows.rename_columns(_distinct(result.names)))
             file.complete(path)
-    except NotImplementedError as error:  # Arrow's error for a type such as INTERVAL
+    except ArrowException as error:  # for a type such as INTERVAL
         raise CommandError(f"a column can't be written to Parquet; cast it to text ({error})", Exit.USAGE) from error
 
 

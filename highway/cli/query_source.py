@@ -122,6 +122,14 @@ class _Log:
     def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
         """Yield each reading once."""
         yield from self._imported()
+        yield from self._published(prefers_messages=prefers_messages)
+
+    def read_for_import(self) -> Iterator[Part | BlockPart]:
+        if self._imports is not None:
+            yield from self._imports.parts(0, Period())
+            yield from self._published(prefers_messages=False)
+
+    def _published(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
         coverage = self._coverage.preferring_messages() if prefers_messages else self._coverage
         blocks, cut_span = self._wanted_blocks(coverage), coverage.cut_span
         if prefers_messages and cut_span is not None:
@@ -336,6 +344,14 @@ class SelectedReadings:
     def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
         for log in self._logs.values():
             yield from log.read(prefers_messages=prefers_messages)
+
+    def read_for_import(self) -> Iterator[Part | BlockPart]:
+        """Yield the selected readings of the logs that have a history, and the imported ones of any period.
+
+        The messages of another log expire, so they are no reason to skip a row.
+        """
+        for log in self._logs.values():
+            yield from log.read_for_import()
 
     def sample(self) -> Sample:
         filled = [log for log in self._logs.values() if log.may_have_readings]

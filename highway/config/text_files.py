@@ -78,13 +78,18 @@ def read_text(path: Path, max_bytes: int, *, errors: Literal["strict", "replace"
     return decode_text(read_bytes(path, max_bytes), str(path), errors=errors)
 
 
+def encoding_of(data: bytes) -> str:
+    """Return the encoding that the first bytes of a text show; by default UTF-8."""
+    return next((encoding for start, encoding in _ENCODINGS.items() if start.match(data)), "utf-8")
+
+
 def decode_text(data: bytes, name: str, *, errors: Literal["strict", "replace"] = "strict") -> str:
     """Return the text in `data` without a byte order mark. `name` says where it is from.
 
     Invalid bytes raise TextFileError. With `errors="replace"` they become U+FFFD, for formats whose comments may have
     any encoding.
     """
-    encoding = next((encoding for start, encoding in _ENCODINGS.items() if start.match(data)), "utf-8")
+    encoding = encoding_of(data)
     try:
         return data.decode(encoding, errors).removeprefix("\ufeff")
     except UnicodeDecodeError as error:

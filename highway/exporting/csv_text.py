@@ -19,6 +19,11 @@ def encode_rows(rows: Iterable[Iterable[Any]], *, verbatim: bool = False) -> byt
     return "".join([(line or '""') + "\n" for line in lines]).encode()  # readers skip an empty line
 
 
+def unguarded(cell: str) -> str:
+    """Return a text without the apostrophe that `encode_rows` puts in front of a formula."""
+    return cell[1:] if cell.startswith("'") and _FORMULA.match(cell, 1) else cell
+
+
 def _cell(value: Any, *, verbatim: bool) -> str:
     if value is None:
         return ""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.extensions.replay_requests import From, FromKind
-from highway.broker.history_logs import history_log_of
+from highway.broker.history_logs import history_log_of, message_log_of
 from highway.broker.logs.feed import Feed
 from highway.callbacks import result_of, scan
 from highway.descriptions import Description
@@ -16,12 +16,14 @@ from highway.readings.blocks import UnreadableBlockError
 from highway.readings.coverage import Coverage, Extent
 from highway.readings.decoding import as_columns
 from highway.readings.imports import Imports
+from highway.readings.last_values import RECENT_READINGS
 from highway.readings.runs import Run, RunMaker
 from highway.readings.selection import MAX_LEAD_MS, Period, Selection, may_use_history, searched
 from highway.record_fields import OFFSET, PAYLOAD
 from highway.storage import Log, Record
 from highway.turns import Turns
 
+from .backwards import Found, Source
 from .recent import Recent, RecentSearch
 from .running import feeds_with_history, read_coverage
 
@@ -39,6 +41,15 @@ class _History(NamedTuple):
     log: Log
     coverage: Coverage
     description: Description
+
+
+class _ImportedBlock(NamedTuple):
+    """Where a search has found imported readings. Keeping a block for each topic would take too much memory."""
+
+    last_ms: int
+    offset: int
+    history: _History
+    imports: Imports
 
 
 class Requester(NamedTuple):
@@ -63,6 +74,7 @@ class RunSearch:
         self._start, self._end, self._time_field = start, end, time_field
         self._period = Period.between(start, end)
         self._with_history: list[Feed] = []  # whose history was searched
+        self._newest_imports: dict[bytes, _ImportedBlock] = {}  # by topic
         self._turns = Turns()
         self.feeds = sorted(broker.logs.holding([topic_filter]), key=_log_start)  # may have such messages
         self.damaged = 0  # blocks that can't be read
@@ -133,11 +145,18 @@ class RunSearch:
             run = Run.in_block(payload, self._period)
             return [] if run is None else [run]
 
+        def second_pass(offset: int, topic: bytes, payload: bytes) -> list[Run]:
+            runs = imports.runs_in(offset, topic, payload)
+            newest = self._newest_imports.get(topic)
+            if runs and (newest is None or newest.last_ms <= runs[-1].times[-1]):
+                self._newest_imports[topic] = _ImportedBlock(runs[-1].times[-1], offset, history, imports)
+            return runs
+
         async with aclosing(self._in_records(history, offsets, first_pass)) as runs:
             async for found in runs:
                 yield found
         if imports.offsets:
-            async with aclosing(self._in_records(history, imports.offsets, imports.runs_in)) as runs:
+            async with aclosing(self._in_records(history, imports.offsets, second_pass)) as runs:
                 async for found in runs:
                     yield found
         extent = Extent(log.log_start_offset, log.gaps)
@@ -201,7 +220,21 @@ class RunSearch:
         for feed in self._with_history:
             recent = await RecentSearch(self._broker, self._requester.is_cancelled).in_history(feed, topics)
             found |= {topic: readings for topic, readings in recent.items() if readings.default_field.has_numbers}
+        for topic in (self._newest_imports.keys() - found.keys()).intersection(topics):
+            if (imported := await self._newest_imported(topic)).default_field.has_numbers:
+                found[topic] = imported
         return found
+
+    async def _newest_imported(self, topic: bytes) -> Recent:
+        """Return readings for the default field only. `RecentSearch` passes over imports, which are no last values."""
+        last_ms, offset, history, imports = self._newest_imports[topic]
+        source = Source(self._broker.logs.feeds[message_log_of(history.log.name)], is_history=True)
+        recent = Recent(source, Found(topic, offset, last_ms, []), history.description, None)
+        runs = [run async for _, run in self._in_records(history, range(offset, offset + 1), imports.runs_in)]
+        for run in reversed(runs):
+            for content in reversed(run.contents()[-RECENT_READINGS:]):
+                recent.default_field.add(content, last_ms)
+        return recent
 
 
 def _log_start(feed: Feed) -> int:

@@ -7,4 +7,6 @@ access          makes passwords and rules; `roles` makes them of what `dynamic_s
 defaults        lists what differs although no line mentions it
 data_directory  stores retained messages and sessions; `queues` turns queues into positions in a log
 mosquitto       does all of it, or nothing
+
+The package `readings` has `highway import readings`.
 """

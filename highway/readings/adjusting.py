@@ -1,5 +1,6 @@
 """Apply `scale` and `valid` of a field. Every reader does so here, before it converts the values to their type."""
 
+import math
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
@@ -21,6 +22,16 @@ def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]
         results = {value: _adjust(field, value) for value in set(sent)}
         return list(map(results.__getitem__, sent))
     return [_adjust(field, value) for value in sent]
+
+
+def unscaled(field: DescribedField | None, charted: Any) -> Any:
+    """Return the value that a device sends for a charted one. If no float gives exactly that, return the closest."""
+    if field is None or field.scale is None or (number := to_number(charted)) is None:
+        return charted
+    quotient = Decimal(repr(number)) / Decimal(repr(field.scale))
+    closest = float(quotient)
+    candidates = round(quotient), closest, math.nextafter(closest, math.inf), math.nextafter(closest, -math.inf)
+    return next((sent for sent in candidates if _product(sent, field.scale) == number), closest)
 
 
 def _adjust(field: DescribedField, sent: Any) -> Any:

@@ -1,6 +1,5 @@
 """The commands of docs/history.md, as printed."""
 
-import json
 import re
 import shlex
 
@@ -8,29 +7,26 @@ import duckdb
 import yaml
 
 from tests.harness.access import SiteBroker
-from tests.harness.broker_process import ROOT, wait_until
+from tests.harness.broker_process import ROOT
 from tests.harness.commands import highway
-from tests.harness.http import request
 
 GUIDE = (ROOT / "docs" / "history.md").read_text()
 
 
-def test_old_readings_go_in_and_all_come_out_after_their_messages_are_deleted(tmp_path, monkeypatch):
+def test_old_readings_go_in_and_all_come_out(tmp_path, monkeypatch):
     def run(phrase):
         (line,) = re.findall(rf"(?m)^\$ highway (.*{phrase}.*)$", GUIDE)
-        command, _, file = line.partition(" < ")
-        ran = highway(*shlex.split(command), stdin=(tmp_path / file).read_bytes() if file else b"")
+        ran = highway(*shlex.split(line))
         assert ran.code == 0, ran.err
         return ran.out
 
     monkeypatch.chdir(tmp_path)
     years = [2019, 2020, 2021, 2021]  # the last reading is a duplicate
-    lines = [json.dumps({"time": f"{year}-03-01T12:00:00Z", "kwh": 2.5}) for year in years]
-    (tmp_path / "hall.jsonl").write_text("\n".join(lines))
+    lines = ["time;kwh", *(f"01.03.{year} 12:00;2,5" for year in years)]
+    (tmp_path / "hall.csv").write_text("\n".join(lines))
     (entry,) = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", GUIDE)[1])
-    with SiteBroker(tmp_path, topics=[entry | {"retention": "1s"}]) as broker:
-        run("hall.jsonl")
-        wait_until(lambda: request(broker.data / "admin.sock", "/api/v1/logs/meter").json()["records"] == 0, every=0.1)
+    with SiteBroker(tmp_path, topics=[entry]):
+        run("hall.csv")
     assert run("select distinct").split() == [b"total", b"7.5"]
     run("meters.parquet")
     rows = duckdb.sql("select year(time), topic, kwh, payload from 'meters.parquet'").fetchall()

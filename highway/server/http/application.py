@@ -23,6 +23,7 @@ from . import (  # noqa: F401  they fill ROUTES
     devices,
     events,
     history,
+    imports,
     messages,
     metrics,
     records,

@@ -42,7 +42,13 @@ _CHANGES_WITHOUT_TOKEN = (
     "/api/v1/bridges/{bridge}/resume",
 )
 # Their handlers refuse all requests over TCP, so a token would be the wrong advice.
-_SOCKET_ONLY = ("/api/v1/config/plan", "/api/v1/reload", "/api/v1/retention/trim", "/api/v1/sinks/{sink}/trial")
+_SOCKET_ONLY = (
+    "/api/v1/config/plan",
+    "/api/v1/imports",
+    "/api/v1/reload",
+    "/api/v1/retention/trim",
+    "/api/v1/sinks/{sink}/trial",
+)
 
 
 def authorise(

@@ -1,0 +1,130 @@
+"""What `highway import readings` says about a file before it stores anything."""
+
+from collections.abc import Iterator
+from datetime import datetime
+from itertools import chain
+from typing import Any
+
+from highway.cli.admin_socket import listed
+from highway.cli.output import Row, table
+from highway.importing.readings.checked_file import CheckedFile, Layout, Sensor
+from highway.importing.readings.fields import Field
+from highway.importing.readings.plan import Plan
+from highway.importing.readings.spool import Spool
+from highway.importing.readings.table import quoted
+from highway.log_lines import counted, rfc3339
+from highway.readings.decoding import WHOLE, FieldReader, listed_fields
+from highway.readings.values import to_text
+
+_FIRST_ROWS = 5
+_CELL_CHARS = 40
+_ONLY_HISTORY = "Charts and queries read imported readings. Alarms, last values, subscribers, bridges and sinks don't."
+
+
+def preview_of(file: CheckedFile, plan: Plan, spool: Spool) -> Row:
+    """Return the preview as the object of --json."""
+    layouts = file.layouts.values()
+    first_rows = spool.first_rows(_FIRST_ROWS)
+    notes = chain(*map(_notes_on_fields, layouts), _notes_on_rows(file), _notes_on_stored(file, plan))
+    return {
+        "format": file.table.summary,
+        "topics": [sensor.topic for sensor in file.sensors.values()],
+        "time": "; ".join(dict.fromkeys(map(_how_times_are_read, layouts))),
+        "fields": {field.column: field.name for layout in layouts for field in _with_values(layout)},
+        "readings": file.readings,
+        "new": plan.new,
+        "skipped": file.readings - plan.new,
+        "superseded": plan.superseded,
+        "first_ms": file.period.from_ms,
+        "last_ms": file.period.until_ms - 1,
+        "first_rows": [_as_charted(file.sensors[sensor], time_ms, content) for sensor, time_ms, content in first_rows],
+        "notes": list(dict.fromkeys(notes)),
+    }
+
+
+def preview_lines(preview: Row) -> Iterator[str]:
+    """Yield the preview for people."""
+    fields = (
+        name if name == column else f"{'all' if name == WHOLE else name} from {quoted(column)}"
+        for column, name in preview["fields"].items()
+    )
+    yield f"file      {preview['format']}"
+    yield f"topics    {listed(preview['topics'])}"
+    yield f"time      {preview['time']}"
+    yield f"period    {rfc3339(preview['first_ms'])} to {rfc3339(preview['last_ms'])}"
+    yield f"fields    {', '.join(fields)}"
+    yield f"readings  {preview['readings']:,}: {preview['new']:,} new, {preview['skipped']:,} already stored"
+    if preview["superseded"]:
+        yield f"replaces  {counted(preview['superseded'], 'reading')} of earlier imports"
+    yield ""
+    names = dict.fromkeys(name for row in preview["first_rows"] for name in row["values"])
+    yield from table([_cells(row, list(names)) for row in preview["first_rows"]])
+    yield ""
+    yield from (f"note: {note}" for note in preview["notes"])
+    yield _ONLY_HISTORY
+
+
+def _cells(row: Row, names: list[str]) -> dict[str, str]:
+    values = {name: (to_text(row["values"].get(name)) or "-")[:_CELL_CHARS] for name in names}
+    return {"TIME": row["time"], "TOPIC": row["topic"], **values}
+
+
+def _with_values(layout: Layout) -> list[Field]:
+    return [field for field in layout.fields.by_column.values() if field and (field.charted or field.uncharted)]
+
+
+def _how_times_are_read(layout: Layout) -> str:
+    parts = [f"column {' and '.join(map(quoted, layout.time_columns))}", layout.timestamps.order]
+    if layout.has_local_times:
+        parts.append(f"in {layout.zone} (change it with --time-zone)")
+    return ", ".join(filter(None, parts))
+
+
+def _as_charted(sensor: Sensor, time_ms: int, content: Any) -> Row:
+    """Return a row as the readers of the history will decode it."""
+    description = sensor.layout.target.description
+    names = [*(field.name for field in description.fields), *dict(listed_fields(content, description))]
+    readers = {"value" if name == WHOLE else name: FieldReader(name, description) for name in names}
+    return {
+        "time": datetime.fromtimestamp(time_ms / 1000, sensor.layout.zone).isoformat(),
+        "topic": sensor.topic,
+        "values": {name: reader.convert(reader.find(content)) for name, reader in readers.items()},
+    }
+
+
+def _notes_on_fields(layout: Layout) -> Iterator[str]:
+    fields = _with_values(layout)
+    names = {field.name for field in fields}
+    if WHOLE in names:
+        return
+    if layout.fields.left_out:
+        yield f"columns that are left out unless --field names them: {listed(layout.fields.left_out)}"
+    description = layout.target.description
+    lacking = {field.name for field in description.fields} - names - {description.time_field}
+    if lacking and any(field.described is None for field in fields):
+        yield f"the entry's fields {listed(list(map(str, lacking)))} get no values; map columns with --field NAME=COLUMN"
+    for field in fields:
+        if field.first_uncharted is not None and not field.is_text:
+            line, value = field.first_uncharted
+            what = f"{field.name} has text in {counted(field.uncharted, 'row')}, first {quoted(value)} in line {line}"
+            yield f"{what}; it is stored, but charts leave it out"
+
+
+def _notes_on_rows(file: CheckedFile) -> Iterator[str]:
+    if file.without_values:
+        yield f"left out: {counted(file.without_values, 'row')} with a time but no value"
+    if file.outside_period:
+        yield f"left out: {counted(file.outside_period, 'row')} outside --from and --until"
+    if lines := [line for sensor in file.sensors.values() for line in sensor.hours.undecided]:
+        yield f"the clocks repeated the hour of line {min(lines)}, but the file has it once; it is read as summer time"
+
+
+def _notes_on_stored(file: CheckedFile, plan: Plan) -> Iterator[str]:
+    if plan.from_same_file > file.readings - plan.new:
+        yield "this file was imported before, with other times or values; add --replace, or both imports count"
+    elif plan.conflicting:
+        hint = "" if file.options.replaces else "; --replace supersedes those that were imported"
+        yield f"other values are stored for the time of {counted(plan.conflicting, 'row')}, and count as well{hint}"
+    if plan.left_over:
+        what = f"the replaced imports keep {counted(plan.left_over, 'reading')} outside the period"
+        yield f"{what}; to replace these too, widen it with --from and --until"

@@ -1,0 +1,171 @@
+"""The steps of `highway import readings`: check the file, compare it with the stored readings, and send the rest."""
+
+import base64
+import fcntl
+import hashlib
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from itertools import groupby, takewhile
+from operator import itemgetter
+from pathlib import Path
+
+from highway.broker.extensions.replay_requests import From, FromKind
+from highway.cli.admin_socket import ask
+from highway.cli.exits import CommandError, Exit
+from highway.cli.import_preview import preview_lines, preview_of
+from highway.cli.output import print_object, progress, remark, size, wants_json
+from highway.cli.query_source import Request, SelectedReadings
+from highway.cli.terminal import say
+from highway.clock import SystemClock
+from highway.config.text_files import is_special_file, why_unreadable
+from highway.descriptions import Description
+from highway.importing.readings.checked_file import CheckedFile
+from highway.importing.readings.formats import open_table
+from highway.importing.readings.options import Options, Target
+from highway.importing.readings.plan import Plan
+from highway.importing.readings.spool import Spool
+from highway.importing.readings.table import UnusableFileError
+from highway.importing.readings.time_columns import time_names_of
+from highway.log_lines import counted
+from highway.readings.imports import FILE_ID_BYTES
+from highway.readings.selection import Period
+
+_REQUEST_BYTES = 128 * 1024  # and one more record; the broker accepts 1 MiB, and appends a request without a pause
+
+
+def period_between(start: From, until: From) -> Period:
+    """Return the period of --from and --until. Raises CommandError unless they are times."""
+    if start.kind not in (FromKind.EARLIEST, FromKind.TIME) or until.kind not in (FromKind.TIME, FromKind.LATEST):
+        raise CommandError("a file has no offsets: write --from and --until as times, such as 2024-03-13", Exit.USAGE)
+    return Period.between(start, until)
+
+
+def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
+    """Print what the import of a file changes, and store that if it `applies`. Raises CommandError."""
+    with _explained_errors(path), _locked(path, options) as file_id, closing(Spool()) as spool:
+        file = _check(path, options, data_dir, spool)
+        plan = Plan(file, file_id, spool)
+        _compare(plan, file, data_dir)
+        _check_space(plan, file)
+        preview = preview_of(file, plan, spool)
+        for line in () if wants_json() else preview_lines(preview):
+            say(line)
+        if applies:
+            _send(spool, plan, data_dir)
+    print_object(preview | {"applied": applies}, [f"imported {counted(plan.new, 'reading')}"] if applies else [])
+    if not applies:
+        remark("nothing was stored; add --apply to import")
+
+
+@contextmanager
+def _explained_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except UnusableFileError as error:
+        place = path if error.line is None else f"{path}, line {error.line}"
+        raise CommandError(f"{place}: {error}; nothing was stored", Exit.USAGE) from error
+    except sqlite3.OperationalError as error:
+        hint = "set TMPDIR to a directory with free space for five times the file as CSV"
+        raise CommandError(f"the rows can't be sorted in a temporary file: {error}; {hint}") from error
+
+
+@contextmanager
+def _locked(path: Path, options: Options) -> Iterator[bytes]:
+    """Yield the id of a file. Two imports of it at the same time would both find its rows to be new."""
+    if is_special_file(path):
+        raise UnusableFileError("it is not a regular file", "save the readings to a file first")
+    try:
+        file = path.open("rb")
+    except OSError as error:
+        code = Exit.NOT_FOUND if isinstance(error, FileNotFoundError) else Exit.REFUSED
+        raise CommandError(why_unreadable(path, error), code) from error
+    with file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise CommandError(f"{path} is locked, as by another import; try again later", Exit.REFUSED) from None
+        except OSError:
+            pass  # NFS locks only files that are open for writing
+        digest = hashlib.file_digest(file, "sha256")
+        digest.update(b"%d %d" % options.period)  # replacing a part of a file must leave its other parts
+        yield digest.digest()[:FILE_ID_BYTES]
+
+
+def _target_of(data_dir: Path, topic: str) -> Target:
+    try:
+        found = ask(data_dir, "GET", "imports/target", topic=topic)
+    except CommandError as error:
+        if error.exit_code not in (Exit.NOT_FOUND, Exit.REFUSED):
+            raise
+        raise UnusableFileError(error.message) from error
+    return Target(found["log"], Description.from_json(found["description"]), found["free_bytes"])
+
+
+def _check(path: Path, options: Options, data_dir: Path, spool: Spool) -> CheckedFile:
+    time_names = list(options.time_columns)
+    if options.topic is not None:
+        time_names += time_names_of(_target_of(data_dir, options.topic).description)
+    table = open_table(path, options, time_names)
+    file = CheckedFile(table, options, partial(_target_of, data_dir), SystemClock().now_ms())
+    with progress("checking ", table.size) as advance:
+        file.read(spool, advance)
+    return file
+
+
+def _compare(plan: Plan, file: CheckedFile, data_dir: Path) -> None:
+    topic_filter = _filter_for([sensor.topic for sensor in file.sensors.values()])
+    start, until = (From(FromKind.TIME, time_ms) for time_ms in file.period)
+    with progress("comparing", file.readings) as advance:
+        stored = SelectedReadings(data_dir, Request((), topic_filter, start, until, None))
+        plan.compare_with(stored.read_for_import())
+        plan.make_records(advance)
+    for warning in [*stored.warnings(), *stored.faults.values()]:
+        say(f"highway: {warning}", err=True)
+
+
+def _filter_for(topics: list[str]) -> str:
+    """Return a topic filter that matches all these topics."""
+    if len(topics) == 1:
+        return topics[0]
+    levels = zip(*(topic.split("/") for topic in topics), strict=False)
+    common = takewhile(lambda names: len(set(names)) == 1, levels)
+    return "/".join([*(names[0] for names in common), "#"])
+
+
+def _check_space(plan: Plan, file: CheckedFile) -> None:
+    """A size limit deletes what was stored first, so old readings would displace the site's recent ones."""
+    for log, layout in file.layouts.items():
+        needed = plan.bytes_by_log[log]
+        free = layout.target.free_bytes
+        if free is not None and needed > free:
+            what = f"the readings take {size(needed)}, but the history of log {log} has only {size(free)} left"
+            hint = "raise its history_bytes, or storage.max_bytes"
+            raise CommandError(f"{what}: {hint}; nothing was stored", Exit.REFUSED)
+
+
+def _send(spool: Spool, plan: Plan, data_dir: Path) -> None:
+    with progress("storing  ", plan.bytes_by_log.total()) as advance:
+        for log, records, byte_count in _requests(spool):
+            try:
+                ask(data_dir, "POST", "imports", body=records, log=log)
+            except CommandError as error:
+                hint = "the import may be incomplete; the same command completes it, and stores nothing twice"
+                raise CommandError(f"{error.message}\n{hint}", Exit(error.exit_code)) from error
+            advance(byte_count)
+
+
+def _requests(spool: Spool) -> Iterator[tuple[str, list[tuple[str, str]], int]]:
+    """Yield a log, some of its records as the broker takes them, and their size."""
+    for log, of_log in groupby(spool.records(), key=itemgetter(0)):
+        records: list[tuple[str, str]] = []
+        byte_count = 0
+        for _, topic, payload in of_log:
+            if byte_count >= _REQUEST_BYTES:
+                yield log, records, byte_count
+                records = []
+                byte_count = 0
+            records.append((topic, base64.b64encode(payload).decode()))
+            byte_count += len(topic) + len(payload)
+        yield log, records, byte_count

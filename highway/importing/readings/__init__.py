@@ -1,0 +1,1 @@
+"""`highway import readings`: from a file of old readings to the records of a history. See README.md."""

@@ -1,0 +1,171 @@
+"""Read every row of a file into a spool, as a sensor, a time and a payload."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+
+from highway.log_lines import rfc3339
+from highway.readings.selection import Period
+from highway.readings.times import zone_named
+
+from .fields import Fields, message_columns
+from .options import Options, Target
+from .repeated_hour import RepeatedHours
+from .spool import Spool
+from .table import Advance, Cells, Table, UnusableFileError, quoted
+from .time_columns import column_named, find_time_columns, missing_column, time_names_of, zone_in_names
+from .timestamps import Timestamps
+
+# A chart expects no reading that is dated further ahead of the time at which it was stored.
+_MAX_LEAD_MS = 3_600_000
+
+
+class Layout:
+    """How the rows for one topic entry are read."""
+
+    def __init__(self, table: Table, first_row: Cells, target: Target, options: Options, now_ms: int) -> None:
+        description = target.description
+        preferred = ["time"] if message_columns(first_row) else time_names_of(description)
+        self.target = target
+        self.time_columns = find_time_columns(first_row, options.time_columns, preferred)
+        self.zone = options.time_zone or zone_in_names(self.time_columns) or zone_named(description.time_zone)
+        self.has_local_times = False  # `zone` was needed
+        self.timestamps = Timestamps(
+            options.time_format,
+            description.time_format,
+            lambda: (self.time_text(cells) for _, cells in table.rows()),
+            datetime.fromtimestamp(now_ms / 1000, UTC).date(),
+        )
+        used = [*self.time_columns, column_named("topic", first_row) or "topic"]
+        self.fields = Fields(table, first_row, used, description, options)
+
+    def time_text(self, cells: Cells) -> str:
+        """Return the timestamp of a row, or "" if a part of it is missing."""
+        parts = [cells.get(column) for column in self.time_columns]
+        return "" if None in parts or "" in parts else " ".join(map(str, parts)).strip()
+
+    def meanings_ms(self, moment: datetime) -> tuple[int, int]:
+        """Return the first and the second Unix time of a timestamp. They differ only when summer time ends."""
+        if moment.tzinfo is not None:
+            time_ms = round(moment.timestamp() * 1000)
+            return time_ms, time_ms
+        self.has_local_times = True
+        first_ms = round(moment.replace(tzinfo=self.zone).timestamp() * 1000)
+        second_ms = round(moment.replace(tzinfo=self.zone, fold=1).timestamp() * 1000)
+        if second_ms < first_ms:
+            offset = moment.replace(tzinfo=self.zone).strftime("%z")
+            what = f"the time {moment} doesn't exist in {self.zone}, because summer time began"
+            raise UnusableFileError(what, f"if the logger ignores summer time, add --time-zone={offset}")
+        return first_ms, second_ms
+
+
+@dataclass
+class Sensor:
+    """One topic of a file."""
+
+    number: int  # in the spool
+    topic: str
+    layout: Layout
+    hours: RepeatedHours = field(default_factory=RepeatedHours)
+    rows: int = 0
+    period: Period = field(default_factory=Period)  # from its first row to its last
+
+
+class CheckedFile:
+    """The readings of a file, after `read`."""
+
+    def __init__(self, table: Table, options: Options, target_of: Callable[[str], Target], now_ms: int) -> None:
+        """`target_of` raises UnusableFileError for a topic that can't have imports."""
+        self.table = table
+        self.options = options
+        self._target_of = target_of
+        self._now_ms = now_ms
+        self._by_cell: dict[str, Sensor] = {}  # by the text in the column `topic`
+        self.layouts: dict[str, Layout] = {}  # by log
+        self.sensors: dict[int, Sensor] = {}  # those with readings, by number
+        self.without_values = 0  # rows
+        self.outside_period = 0
+
+    @property
+    def readings(self) -> int:
+        return sum(sensor.rows for sensor in self.sensors.values())
+
+    @property
+    def period(self) -> Period:
+        starts, ends = zip(*(sensor.period for sensor in self.sensors.values()), strict=True)
+        return Period(min(starts), max(ends))
+
+    def read(self, spool: Spool, advance: Advance) -> None:
+        """Raises UnusableFileError for the first row that can't be imported, and for a file without readings."""
+        spool.add_rows(self._readings(advance))
+        sensors = list(self._by_cell.values())
+        for sensor in sensors:
+            for row in sensor.hours.second_passes():
+                spool.set_time(row.line, row.second_ms)
+        self.outside_period = spool.keep_only(self.options.period)
+        for number, rows, period in spool.extents():
+            sensor = self.sensors[number] = sensors[number]
+            sensor.rows = rows
+            sensor.period = period
+        self._check_chosen_columns()
+        if not self.sensors:
+            where = " between --from and --until" if self.outside_period else ""
+            raise UnusableFileError(f"the file has no readings{where}", f"it was read as {self.table.summary}")
+
+    def _readings(self, advance: Advance) -> Iterator[tuple[int, int, int, Any]]:
+        topic_column = None
+        for line, cells in self.table.rows(advance):
+            try:
+                topic_column = topic_column or self._topic_column(cells)
+                topic = str(self.table.value(topic_column, cells.get(topic_column), is_text=True) or "")
+                sensor = self._by_cell.get(topic) or self._add_sensor(topic, cells)
+                time_ms = self._time_of(sensor, line, cells)
+                content = sensor.layout.fields.content_of(line, cells)
+            except UnusableFileError as error:
+                error.line = error.line or line
+                raise
+            if content is None:
+                self.without_values += 1
+            else:
+                yield line, sensor.number, time_ms, content
+
+    def _topic_column(self, first_row: Cells) -> str:
+        column = column_named("topic", first_row)
+        if column is None and self.options.topic is None:
+            raise missing_column("'topic'", first_row, "name the sensor with --topic")
+        return column or "topic"
+
+    def _add_sensor(self, cell: str, cells: Cells) -> Sensor:
+        if self.options.topic and self._by_cell:
+            what = f"the file has several topics, {quoted(next(iter(self._by_cell)))} and {quoted(cell)}"
+            raise UnusableFileError(what, "leave out --topic, which would mix their readings")
+        topic = self.options.topic or cell
+        if not topic:
+            raise UnusableFileError("the row has no topic", "add it, or delete the row")
+        target = self._target_of(topic)
+        if target.log not in self.layouts:
+            self.layouts[target.log] = Layout(self.table, cells, target, self.options, self._now_ms)
+        self._by_cell[cell] = Sensor(len(self._by_cell), topic, self.layouts[target.log])
+        return self._by_cell[cell]
+
+    def _time_of(self, sensor: Sensor, line: int, cells: Cells) -> int:
+        text = sensor.layout.time_text(cells)
+        moment = sensor.layout.timestamps.read(text)
+        time_ms, second_ms = sensor.layout.meanings_ms(moment)
+        if time_ms <= 0 and not self.options.period.from_ms:
+            hint = "check --time-format, or leave out such rows with --from 1970-01-02"
+            raise UnusableFileError(f"the time {quoted(text)} is not after the start of 1970", hint)
+        if self._now_ms + _MAX_LEAD_MS < time_ms < self.options.period.until_ms:
+            hint = f"check --time-zone and --time-format, or leave out such rows with --until {rfc3339(self._now_ms)}"
+            raise UnusableFileError(f"the time {quoted(text)} is in the future: {moment}", hint)
+        sensor.hours.add(line, moment.date(), time_ms, second_ms)
+        return time_ms
+
+    def _check_chosen_columns(self) -> None:
+        """In JSON Lines, a key may first appear in the last line."""
+        columns = [pair for layout in self.layouts.values() for pair in layout.fields.by_column.items()]
+        imported = [column for column, found in columns if found is not None]
+        for _, column in self.options.fields:
+            if columns and column_named(column, imported) is None:
+                raise missing_column(quoted(column), dict(columns), "write --field NAME=COLUMN")

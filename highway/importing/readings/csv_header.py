@@ -1,0 +1,109 @@
+"""Find the separator and the header of a CSV file, which may have a title, and rows with units below the header.
+
+`csv.Sniffer` is misled by titles and by decimal commas. A table of readings has a surer sign: a row of names, soon followed
+by a row in which one whole cell is a timestamp.
+"""
+
+import csv
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from .numbers import numbers_in
+from .table import UnusableFileError
+from .time_columns import is_time_name
+from .timestamps import has_date, is_clock
+
+SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
+SEARCHED_LINES = 200
+ROWS_OF_UNITS = 3  # at most; Campbell loggers write two
+
+
+class Header(NamedTuple):
+    """The row that names the columns."""
+
+    separator: str
+    line: int
+    cells: list[str]
+
+    def columns(self) -> list[str]:
+        """Return a distinct name for each column."""
+        names: dict[str, None] = {}
+        for number, cell in enumerate(self.cells, 1):
+            name = " ".join(cell.lstrip("#").split()) or f"column_{number}"
+            while name in names:
+                name += f"_{number}"
+            names[name] = None
+        return list(names)
+
+
+class _Likelihood(NamedTuple):
+    """Sorts the rows that may be the header."""
+
+    is_above_dates: bool
+    names_time: bool
+    width: int  # 0 if the other two hold: then the first such row wins, so that no readings are taken for a title
+
+
+def split_rows(
+    lines: Iterable[str], separator: str, first_line: int = 1, *, strict: bool = True
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the cells of the rows that aren't empty, each with its first line."""
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
+    line = first_line
+    try:
+        for row in reader:
+            cells = list(map(str.strip, row))
+            if any(cells):
+                yield line, cells
+            line = first_line + reader.line_num
+    except csv.Error as error:
+        raise UnusableFileError(f"the row is not valid CSV: {error}", "check its quotation marks", line) from None
+
+
+def find_header(lines: list[str], time_names: Iterable[str]) -> Header:
+    """Return the header among the first lines. `time_names` are names of time columns besides the usual ones."""
+    names = {name.casefold() for name in time_names}
+    found = [one for separator in SEPARATORS if separator != " " for one in _candidates(lines, separator, names)]
+    if not any(likelihood.is_above_dates or likelihood.names_time for likelihood, _ in found):
+        found += [one for one in _candidates(lines, " ", names) if one[0].is_above_dates and one[0].names_time]
+    if not found:
+        hint = "put a line with the names of the columns, such as time,temp, above the readings"
+        raise UnusableFileError("the file has no header with at least two columns", hint)
+    return max(found, key=lambda one: one[0])[1]
+
+
+def _candidates(lines: list[str], separator: str, time_names: set[str]) -> Iterator[tuple[_Likelihood, Header]]:
+    rows: list[tuple[int, list[str]]] = []
+    with suppress(UnusableFileError):  # with the right separator, reading the rows reports it
+        rows.extend(split_rows(lines, separator, strict=False))
+    for index, (line, cells) in enumerate(rows):
+        if len(cells) < 2 or any(has_date(cell) or is_clock(cell) for cell in cells):
+            continue
+        named = [number for number, cell in enumerate(cells) if is_time_name(cell) or cell.casefold() in time_names]
+        if not named and any(map(numbers_in, cells)):
+            continue
+        header = Header(separator, line, cells)
+        is_above_dates = _is_above_dates(header, named, rows[index + 1 : index + 2 + ROWS_OF_UNITS])
+        width = 0 if is_above_dates and named else sum(map(bool, cells))
+        yield _Likelihood(is_above_dates, bool(named), width), header
+
+
+def _is_above_dates(header: Header, time_columns: list[int], below: list[tuple[int, list[str]]]) -> bool:
+    are_readings = [_is_reading(row, len(header.cells), time_columns) for _, row in below]
+    if time_columns or True not in are_readings:
+        return True in are_readings
+    # Without a usual name, the row may be a title, above a row such as `Exported,2024-04-01` or above the real header.
+    units = are_readings.index(True)
+    are_units_adjacent = not units or below[units - 1][0] == header.line + units
+    return are_units_adjacent and not any(_may_be_names(row) for _, row in below[units:] if row != header.cells)
+
+
+def _may_be_names(cells: list[str]) -> bool:
+    return sum(map(bool, cells)) > 1 and not any(has_date(cell) or numbers_in(cell) for cell in cells)
+
+
+def _is_reading(row: list[str], width: int, time_columns: list[int]) -> bool:
+    if len(row) < 2 or any(row[width:]):
+        return False
+    return any(has_date(cell) for number, cell in enumerate(row) if number in time_columns or not time_columns)

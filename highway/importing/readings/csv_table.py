@@ -1,0 +1,94 @@
+"""The rows and the values of a CSV file."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cached_property, lru_cache
+from itertools import islice, zip_longest
+from typing import Any
+
+from highway.exporting.csv_text import unguarded
+from highway.readings.values import is_nan
+
+from .csv_header import ROWS_OF_UNITS, SEARCHED_LINES, SEPARATORS, find_header, split_rows
+from .numbers import POINT, numbers_in
+from .table import Advance, Cells, UnusableFileError, quoted
+from .text_file import TextFile
+from .timestamps import has_date
+
+_MISSING = frozenset(["-", "--", "---", "NA", "N/A", "n/a", "#N/A", "null", "NULL", "None", "\\N"])
+_BOOLEANS = {"true": True, "false": False}
+_IDENTIFIER = re.compile(r"0\d+|\d+(\.\d+){3}")  # as a number, 007 would lose its zeros, and an IP address its dots
+_SURVEYED_ROWS = 100_000  # in which the decimal mark is looked for
+_CACHED_VALUES = 20_000  # a sensor has few different ones
+
+
+class CsvTable:
+    """A `Table` in a CSV file."""
+
+    def __init__(self, file: TextFile, decimal_mark: str | None, time_names: Iterable[str]) -> None:
+        self._file = file
+        self._decimal_mark = decimal_mark
+        self._header = find_header(list(islice(file.lines(), SEARCHED_LINES)), time_names)
+        self._parsed = lru_cache(_CACHED_VALUES)(self._parse)
+        self.size = file.size
+        separators = SEPARATORS[self._header.separator]
+        self.summary = f"CSV with {separators}, in {file.encoding}, header in line {self._header.line}"
+
+    def rows(self, advance: Advance | None = None) -> Iterator[tuple[int, Cells]]:
+        header = self._header
+        columns = header.columns()
+        lines = islice(self._file.lines(advance), header.line - 1, None)
+        units_left = 0
+        for line, cells in split_rows(lines, header.separator, header.line):
+            if cells == header.cells:  # loggers repeat it after a restart
+                units_left = ROWS_OF_UNITS
+            elif units_left and not any(cell[:1].isdigit() or has_date(cell) or numbers_in(cell) for cell in cells):
+                units_left -= 1
+            elif not _is_comment(cells):
+                if any(cells[len(columns) :]):
+                    what = f"the row has {len(cells)} cells, but the header in line {header.line} has {len(columns)}"
+                    raise UnusableFileError(what, f"put quotes around a value with {header.separator!r}", line)
+                units_left = 0
+                yield line, dict(zip_longest(columns, cells[: len(columns)], fillvalue=""))
+
+    def value(self, column: str, cell: Any, *, is_text: bool) -> Any:
+        if not cell:
+            return None
+        return unguarded(cell) if is_text else self._parsed(column, cell)
+
+    def _parse(self, column: str, text: str) -> Any:
+        if text in _MISSING or is_nan(text):
+            return None
+        numbers = {} if _IDENTIFIER.fullmatch(text) else numbers_in(text)
+        if not numbers:
+            return _BOOLEANS.get(text.lower(), unguarded(text))
+        if len(set(numbers.values())) == 1:
+            return next(iter(numbers.values()))
+        return numbers[self._decimal_mark or self._mark_for(column, text)]
+
+    def _mark_for(self, column: str, text: str) -> str:
+        """Return the decimal mark of a number such as 1,234: that of its column, or else that of the other columns."""
+        marks = self._marks_seen[column] or set().union(*self._marks_seen.values())
+        if len(marks) == 1:
+            return next(iter(marks))
+        # Spreadsheets that group thousands with points separate their cells with semicolons.
+        if not marks and POINT in text and self._header.separator != ";":
+            return POINT
+        meanings = " or ".join(map(str, numbers_in(text).values()))
+        what = f"{quoted(text)} in column {quoted(column)} may mean {meanings}"
+        raise UnusableFileError(what, "add --decimal point or --decimal comma")
+
+    @cached_property
+    def _marks_seen(self) -> defaultdict[str, set[str]]:
+        """The decimal marks of the numbers that allow only one, by column."""
+        marks: defaultdict[str, set[str]] = defaultdict(set)
+        for _, cells in islice(self.rows(), _SURVEYED_ROWS):
+            for column, text in cells.items():
+                if len(numbers := numbers_in(text)) == 1 and not _IDENTIFIER.fullmatch(text):
+                    marks[column].update(numbers)
+        return marks
+
+
+def _is_comment(cells: list[str]) -> bool:
+    return cells[0].startswith("#") and not any(has_date(cell) or numbers_in(cell) for cell in cells)

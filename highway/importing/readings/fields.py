@@ -1,0 +1,130 @@
+"""Turn the cells of a row into the payload that the device would have sent.
+
+Readers then need no second rule for imported values: `path`, `scale` and `valid` apply as to any reading. A key may have
+dots, so `gps.lat` needs no nested object.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any
+
+from highway.descriptions import DescribedField, Description
+from highway.readings.adjusting import unscaled
+from highway.readings.decoding import WHOLE, parse_payload
+from highway.readings.values import to_level
+
+from .options import Options
+from .table import Cells, Table, UnusableFileError, quoted
+from .time_columns import column_named
+
+WHOLE_READING = "whole_reading"  # the column in which the export of docs/history.md has each reading as JSON
+# The columns that `highway query` and `highway export` write about a message, and those by which they are recognised.
+_SIGNS_OF_EXPORT = ({"time", "topic", "log_offset", "commit_time"}, {"time", "topic", "offset", "time_ms", "qos"})
+_MESSAGE_COLUMNS = frozenset(
+    ["log", "qos", "retain", "payload", "payload_base64", "payload_bytes", "payload_time", "properties_base64"]
+)
+_BARE = "value"  # as the only field, it is stored like the payload `21.5`, which charts find as `value` and as `.`
+_ROW_NUMBERS = "column_1"  # a first column without a name, or named `#`; they differ from one download to the next
+_MAX_COLUMNS = 10_000
+
+
+def message_columns(columns: Collection[str]) -> frozenset[str]:
+    """Return the columns that are no fields if a file is one of Highway's exports; otherwise none."""
+    return next((_MESSAGE_COLUMNS | signs for signs in _SIGNS_OF_EXPORT if signs.issubset(columns)), frozenset())
+
+
+@dataclass
+class Field:
+    """Where the cells of one column go, and what they were."""
+
+    name: str
+    column: str
+    described: DescribedField | None
+    key: str  # in the payload
+    is_text: bool
+    charted: int = 0  # values that a chart can show
+    uncharted: int = 0
+    first_uncharted: tuple[int, Any] | None = None  # its line and its value
+
+    def count(self, line: int, value: Any) -> None:
+        if isinstance(value, str) and to_level(value) is None:
+            self.uncharted += 1
+            self.first_uncharted = self.first_uncharted or (line, value)
+        else:
+            self.charted += 1
+
+
+class Fields:
+    """The fields of a file for one topic entry."""
+
+    def __init__(
+        self, table: Table, first_row: Cells, used: Collection[str], description: Description, options: Options
+    ) -> None:
+        """The columns `used` have the time and the topic."""
+        self._table = table
+        self._description = description
+        self._is_raw = options.is_raw
+        self._chosen = {column_named(column, first_row) or column: name for name, column in options.fields}
+        self._ignored = {*used, *message_columns(first_row)}
+        if not self._chosen and WHOLE_READING in first_row:
+            self._chosen = {WHOLE_READING: WHOLE}
+        elif not self._chosen and "payload" in first_row and self._ignored.issuperset(first_row):
+            self._chosen = {"payload": WHOLE}
+            self._is_raw = True
+        self._is_bare = (set(self._chosen.values()) or first_row.keys() - self._ignored) == {_BARE}
+        self.by_column: dict[str, Field | None] = {}  # of all columns so far; None for one that isn't imported
+
+    @property
+    def left_out(self) -> list[str]:
+        """The columns that could be fields, but aren't imported."""
+        return [column for column, field in self.by_column.items() if field is None and column not in self._ignored]
+
+    def content_of(self, line: int, cells: Cells) -> Any:
+        """Return the parsed payload for a row; None if it has no value. Raises UnusableFileError."""
+        content: dict[str, Any] = {}
+        for column, cell in cells.items():
+            if column not in self.by_column:
+                self.by_column[column] = self._field_for(column)
+            field = self.by_column[column]
+            if field is None or (value := self._table.value(column, cell, is_text=field.is_text)) is None:
+                continue
+            if field.name == WHOLE and isinstance(value, str):
+                value = parse_payload(value.encode(errors="replace"))
+            field.count(line, value)
+            content.setdefault(field.key, value if self._is_raw else unscaled(field.described, value))
+        if self._is_bare and content.keys() == {_BARE}:
+            return content[_BARE]
+        if WHOLE not in content:
+            return content or None
+        if len(content) > 1:
+            raise UnusableFileError("one column is the whole payload, but there are others", "choose it with --field")
+        return content[WHOLE]
+
+    def _field_for(self, column: str) -> Field | None:
+        if len(self.by_column) >= _MAX_COLUMNS:
+            raise UnusableFileError(f"the file has more than {_MAX_COLUMNS:,} columns", "is it the right file?")
+        if column not in self._chosen and (self._chosen or column in self._ignored or column == _ROW_NUMBERS):
+            return None
+        # No path has an empty key, so a chart couldn't ask for `Temp.`.
+        name = self._chosen.get(column) or ".".join(filter(None, column.split("."))) or "column"
+        if name == WHOLE:
+            return Field(name, column, self._description.field(name), WHOLE, is_text=True)
+        described = self._described(name)
+        if described is None:
+            field = Field(name, column, None, name, is_text=False)
+        else:
+            key = name if name in described.paths else described.paths[0]
+            field = Field(described.name, column, described, key, is_text=described.kind == "text")
+        self._check_distinct(field)
+        return field
+
+    def _described(self, name: str) -> DescribedField | None:
+        description = self._description
+        alike = column_named(name, (field.name for field in description.fields))
+        return description.field(name) or description.field(alike or name)
+
+    def _check_distinct(self, field: Field) -> None:
+        for other in filter(None, self.by_column.values()):
+            if (other.name, other.key) == (field.name, field.key):
+                what = f"the columns {quoted(other.column)} and {quoted(field.column)} are both the field {field.name}"
+                raise UnusableFileError(what, "choose the columns with --field NAME=COLUMN")

@@ -1,0 +1,194 @@
+"""Compare a file with the stored readings, and make the records that complete the history.
+
+Rows and stored readings are compared as multisets: of three identical rows, two are new if one is stored. So an import
+that was interrupted anywhere is completed by running it again, and needs no state of its own.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import groupby, islice
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from highway.descriptions import Description
+from highway.history.topic_blocks import MAX_STORED_BYTES
+from highway.readings.block_encoding import encode_block
+from highway.readings.blocks import MAX_READINGS
+from highway.readings.decoding import WHOLE, Decoder, FieldReader, parse_payloads
+from highway.readings.imports import Replacement, imported_block
+from highway.readings.runs import BlockPart, Run
+from highway.readings.selection import NO_END, Part, Period
+from highway.readings.values import to_level, to_text
+
+from .checked_file import CheckedFile, Sensor
+from .spool import Moment, Spool
+from .table import Advance, UnusableFileError
+
+_PROGRESS_ROWS = 4096
+
+
+class _Row(NamedTuple):
+    sensor: int
+    line: int
+    time_ms: int
+    content: Any
+
+
+class Plan:
+    """What an import changes. Call `compare_with`, then `make_records`; the spool then has the records."""
+
+    def __init__(self, file: CheckedFile, file_id: bytes, spool: Spool) -> None:
+        self._file = file
+        self._file_id = file_id
+        self._spool = spool
+        self._by_topic = {sensor.topic.encode(): sensor for sensor in file.sensors.values()}
+        self._replaced_in: set[tuple[str, int]] = set()  # (log, sensor): a topic may have moved since an import
+        # Readings of earlier imports, by (sensor, file id).
+        self._superseded: Counter[tuple[int, bytes]] = Counter()
+        self._spared: Counter[tuple[int, bytes]] = Counter()
+        self.new = 0
+        self.conflicting = 0  # new readings with the time of a stored one
+        self.bytes_by_log: Counter[str] = Counter()
+
+    @property
+    def superseded(self) -> int:
+        return self._superseded.total()
+
+    @property
+    def left_over(self) -> int:
+        """The number of readings that stay of the imports that are superseded in part."""
+        return sum(self._spared[key] for key in self._superseded)
+
+    @property
+    def from_same_file(self) -> int:
+        """The number of readings that stay of earlier imports of this file."""
+        return sum(count for (_, file_id), count in self._spared.items() if file_id == self._file_id)
+
+    def compare_with(self, stored: Iterable[Part | BlockPart]) -> None:
+        """Take note of the stored readings: all imported ones, and the others at least for the period of the file."""
+        for part in stored:
+            self._spool.add_stored(self._in_messages(part) if isinstance(part, Part) else self._in_block(part))
+
+    def _in_messages(self, part: Part) -> Iterator[tuple[int, int, Any]]:
+        contents = parse_payloads(part.messages.payloads)
+        times, _ = Decoder(description=part.description).dates(part.messages, contents)
+        for topic, time_ms, content in zip(part.messages.topics, times, contents, strict=True):
+            if (sensor := self._by_topic.get(topic)) is not None:
+                yield sensor.number, time_ms, content
+
+    def _in_block(self, part: BlockPart) -> Iterator[tuple[int, int, Any]]:
+        sensor = self._by_topic.get(part.topic)
+        if sensor is None:
+            return
+        for whole in self._remaining(part, sensor):
+            run = whole.within(*sensor.period)
+            if run.times:
+                yield from ((sensor.number, *reading) for reading in zip(run.times, run.contents(), strict=True))
+
+    def _remaining(self, part: BlockPart, sensor: Sensor) -> list[Run]:
+        """Return the readings of a block that still count after the import, and count the others."""
+        runs = [part.run]
+        if part.file_id is None:
+            return runs
+        if self._file.options.replaces:
+            runs = self._replacement(sensor).spared(part.file_id, part.run)
+        spared = sum(len(run.times) for run in runs)
+        self._spared[sensor.number, part.file_id] += spared
+        if spared < len(part.run.times):
+            self._superseded[sensor.number, part.file_id] += len(part.run.times) - spared
+            self._replaced_in.add((part.log, sensor.number))
+        return runs
+
+    def _replacement(self, sensor: Sensor) -> Replacement:
+        chosen = self._file.options.period
+        until_ms = sensor.period.until_ms if chosen.until_ms == NO_END else chosen.until_ms
+        return Replacement(self._file_id, Period(chosen.from_ms or sensor.period.from_ms, until_ms))
+
+    def make_records(self, advance: Advance) -> None:
+        """`advance` gets numbers of rows. Raises UnusableFileError for a row that is too large."""
+        for log, number in sorted(self._replaced_in):
+            sensor = self._file.sensors[number]
+            self._add_record(log, sensor, self._replacement(sensor).encode())
+        for number, rows in groupby(self._new_rows(advance), key=attrgetter("sensor")):
+            self._add_blocks(self._file.sensors[number], rows)
+
+    def _add_blocks(self, sensor: Sensor, rows: Iterator[_Row]) -> None:
+        while some := list(islice(rows, MAX_READINGS)):
+            self.new += len(some)
+            for block in _blocks_of(some):
+                self._add_record(sensor.layout.target.log, sensor, imported_block(self._file_id, block))
+
+    def _add_record(self, log: str, sensor: Sensor, payload: bytes) -> None:
+        self._spool.add_record(log, sensor.topic, payload)
+        self.bytes_by_log[log] += len(sensor.topic) + len(payload)
+
+    def _new_rows(self, advance: Advance) -> Iterator[_Row]:
+        unreported = 0
+        for moment in self._spool.moments():
+            new = _unmatched(moment, self._file.sensors[moment.sensor].layout.target.description)
+            matched = len(moment.in_file) - len(new)
+            self.conflicting += min(len(new), len(moment.stored) - matched)
+            for index in new:
+                yield _Row(moment.sensor, moment.lines[index], moment.time_ms, moment.in_file[index])
+            unreported += len(moment.in_file)
+            if unreported >= _PROGRESS_ROWS:
+                advance(unreported)
+                unreported = 0
+        advance(unreported)
+
+
+def _unmatched(moment: Moment, description: Description) -> Sequence[int]:
+    """Return the indexes of the rows that aren't stored. A message may have more fields, such as its timestamp."""
+    if not moment.stored:
+        return range(len(moment.in_file))
+    if moment.stored == moment.in_file:
+        return ()
+    keys = {key for content in moment.in_file for key in _keys_of(content)}
+    readers = [_reader_of(key, description) for key in keys]
+
+    def values_of(content: Any) -> tuple[Any, ...]:
+        return tuple(_comparable(reader.find(content)) for reader in readers)
+
+    stored = Counter(map(values_of, moment.stored))
+    new = []
+    for index, values in enumerate(map(values_of, moment.in_file)):
+        stored[values] -= 1
+        if stored[values] < 0:
+            new.append(index)
+    return new
+
+
+def _keys_of(content: Any) -> Iterable[str]:
+    if isinstance(content, dict):
+        return content
+    return [WHOLE if isinstance(content, list) else "value"]
+
+
+@lru_cache(1024)
+def _reader_of(key: str, description: Description) -> FieldReader:
+    described = next((field.name for field in description.fields if key in field.paths), None)
+    return FieldReader(key) if described is None else FieldReader(described, description)
+
+
+def _comparable(value: Any) -> Any:
+    """Return a form in which 21, 21.0 and "21" are equal, and the order of keys doesn't matter."""
+    if isinstance(value, dict):
+        return frozenset((key, _comparable(item)) for key, item in value.items())
+    if isinstance(value, list):
+        return tuple(map(_comparable, value))
+    level = to_level(value)
+    return to_text(value) if level is None else level
+
+
+def _blocks_of(rows: list[_Row]) -> Iterator[bytes]:
+    """Yield the block for some rows; several if one would be too large."""
+    block = encode_block([row.time_ms for row in rows], [row.content for row in rows])
+    if len(block) <= MAX_STORED_BYTES:
+        yield block
+    elif len(rows) == 1:
+        what = f"the row takes more than {MAX_STORED_BYTES // 1024} KiB, even compressed"
+        raise UnusableFileError(what, "choose fewer columns with --field", rows[0].line)
+    else:
+        yield from _blocks_of(rows[: len(rows) // 2])
+        yield from _blocks_of(rows[len(rows) // 2 :])

@@ -1,0 +1,63 @@
+"""Decide which readings belong to the second pass of the hour that the clocks repeat when summer time ends.
+
+The order of the file decides, for each sensor. A file may list the newest reading first, so nothing is decided before its
+end.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from datetime import date
+from itertools import groupby
+from typing import NamedTuple
+
+from .table import UnusableFileError
+
+
+class Twofold(NamedTuple):
+    """A row whose local time occurs twice."""
+
+    line: int
+    first_ms: int
+    second_ms: int
+
+
+class RepeatedHours:
+    """The order of one sensor's rows."""
+
+    def __init__(self) -> None:
+        self._by_day: defaultdict[date, list[Twofold]] = defaultdict(list)
+        self._previous_ms: int | None = None
+        self._oldest_ms: int | None = None  # of the rows outside repeated hours
+        self._direction = 0  # steps forward in time, less the steps back
+        self.undecided: list[int] = []  # after `second_passes`: the first line of each hour that the file has only once
+
+    def add(self, line: int, day: date, first_ms: int, second_ms: int) -> None:
+        """Add the next row, with the two meanings of its time. Mostly they are equal."""
+        if self._previous_ms is not None:
+            self._direction += (first_ms > self._previous_ms) - (first_ms < self._previous_ms)
+        self._previous_ms = first_ms
+        if first_ms != second_ms:
+            self._by_day[day].append(Twofold(line, first_ms, second_ms))
+        elif self._oldest_ms is None or first_ms < self._oldest_ms:
+            self._oldest_ms = first_ms
+
+    def second_passes(self) -> Iterator[Twofold]:
+        """Yield the rows that have their second meaning. Raises UnusableFileError."""
+        for rows in self._by_day.values():
+            yield from self._second_pass(rows if self._direction >= 0 else rows[::-1])
+
+    def _second_pass(self, rows: list[Twofold]) -> list[Twofold]:
+        steps_back = [index for index in range(1, len(rows)) if rows[index].first_ms < rows[index - 1].first_ms]
+        if len(steps_back) > 1:
+            what = "the time is ambiguous: this hour occurs twice when summer time ends, and its rows aren't in order"
+            raise UnusableFileError(what, "put them in order, or add their UTC offsets", rows[steps_back[1]].line)
+        if steps_back:
+            return rows[steps_back[0] :]
+        # An hourly logger writes 02:00 twice in a row, and so does a sheet that was sorted by local time.
+        groups = [list(group) for _, group in groupby(rows, key=lambda row: row.first_ms)]
+        if all(len(group) % 2 == 0 for group in groups):
+            return [row for group in groups for row in group[len(group) // 2 :]]
+        if self._oldest_ms is not None and self._oldest_ms > rows[-1].second_ms:  # the file begins in the second pass
+            return rows
+        self.undecided.append(rows[0].line)
+        return []

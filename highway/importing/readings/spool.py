@@ -1,0 +1,98 @@
+"""Hold the readings of an import on disk, so that a file of any size and order needs little memory.
+
+It is a temporary database of SQLite, which sorts on disk, and whose file has no name that a crash could leave behind.
+"""
+
+import marshal
+import sqlite3
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from highway.readings.selection import Period
+
+_SCHEMA = """
+    pragma journal_mode = off;
+    create table file (line integer primary key, sensor, time, content);
+    create table stored (sensor, time, content);
+    create table records (log, topic, payload);
+"""
+
+
+class Moment(NamedTuple):
+    """The parsed payloads that one sensor has for one time."""
+
+    sensor: int
+    time_ms: int
+    lines: list[int]
+    in_file: list[Any]  # one for each of the lines
+    stored: list[Any]
+
+
+class Spool:
+    """The rows of a file, the stored readings to compare them with, and the records to send. Raises sqlite3.Error."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.executescript(_SCHEMA)
+
+    def close(self) -> None:
+        self._database.close()
+
+    def add_rows(self, rows: Iterable[tuple[int, int, int, Any]]) -> None:
+        """Add (line, sensor, time in ms, parsed payload) for rows of the file."""
+        packed = ((line, sensor, time_ms, marshal.dumps(content)) for line, sensor, time_ms, content in rows)
+        self._database.executemany("insert into file values (?, ?, ?, ?)", packed)
+
+    def set_time(self, line: int, time_ms: int) -> None:
+        self._database.execute("update file set time = ? where line = ?", (time_ms, line))
+
+    def keep_only(self, period: Period) -> int:
+        """Delete the rows outside a period, and return their number."""
+        bounds = period.from_ms, period.until_ms - 1
+        return self._database.execute("delete from file where time not between ? and ?", bounds).rowcount
+
+    def extents(self) -> Iterator[tuple[int, int, Period]]:
+        """Yield each sensor with the number and the period of its rows."""
+        statement = "select sensor, count(*), min(time), max(time) from file group by sensor"
+        for sensor, count, first_ms, last_ms in self._database.execute(statement):
+            yield sensor, count, Period(first_ms, last_ms + 1)
+
+    def first_rows(self, count: int) -> list[tuple[int, int, Any]]:
+        """Return (sensor, time in ms, parsed payload) for the top of the file."""
+        rows = self._database.execute("select sensor, time, content from file order by line limit ?", (count,))
+        return [(sensor, time_ms, _unpacked(content)) for sensor, time_ms, content in rows]
+
+    def add_stored(self, readings: Iterable[tuple[int, int, Any]]) -> None:
+        """Add (sensor, time in ms, parsed payload) for readings that the broker has."""
+        packed = ((sensor, time_ms, marshal.dumps(content)) for sensor, time_ms, content in readings)
+        self._database.executemany("insert into stored values (?, ?, ?)", packed)
+
+    def moments(self) -> Iterator[Moment]:
+        """Yield the times that the file has, sorted by sensor and time."""
+        rows = self._database.execute(
+            "select sensor, time, line, content from file union all select sensor, time, null, content from stored"
+            " order by 1, 2, 3"
+        )
+        for (sensor, time_ms), group in groupby(rows, key=itemgetter(0, 1)):
+            moment = Moment(sensor, time_ms, [], [], [])
+            for _, _, line, content in group:
+                if line is None:
+                    moment.stored.append(_unpacked(content))
+                else:
+                    moment.lines.append(line)
+                    moment.in_file.append(_unpacked(content))
+            if moment.lines:
+                yield moment
+
+    def add_record(self, log: str, topic: str, payload: bytes) -> None:
+        self._database.execute("insert into records values (?, ?, ?)", (log, topic, payload))
+
+    def records(self) -> Iterator[tuple[str, str, bytes]]:
+        """Yield (log of messages, topic, payload) in the order of `add_record`."""
+        return self._database.execute("select log, topic, payload from records order by rowid")
+
+
+def _unpacked(content: bytes) -> Any:
+    return marshal.loads(content)  # noqa: S302  this process wrote it, to a file that no other can open

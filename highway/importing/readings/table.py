@@ -1,0 +1,38 @@
+"""What the readers of all file formats share."""
+
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol, TypeAlias
+
+from highway.errors import HighwayError
+
+Cells: TypeAlias = dict[str, Any]  # by column
+Advance: TypeAlias = Callable[[int], None]  # moves a progress bar
+
+_QUOTED_CHARS = 60
+
+
+class UnusableFileError(HighwayError):
+    """A file can't be imported as it is. Whoever knows the `line` (for Parquet, the row) sets it."""
+
+    def __init__(self, detail: str, hint: str = "", line: int | None = None) -> None:
+        super().__init__(detail, hint)
+        self.line = line
+
+
+class Table(Protocol):
+    """The rows of a file. The methods raise UnusableFileError."""
+
+    size: int  # what `rows` passes to `advance` in total
+    summary: str  # how the file is read, for the preview
+
+    def rows(self, advance: Advance | None = None) -> Iterator[tuple[int, Cells]]:
+        """Yield the rows that aren't empty, each with its line. Each call starts at the top."""
+
+    def value(self, column: str, cell: Any, *, is_text: bool) -> Any:
+        """Return the JSON value of a cell; None for a missing one. With `is_text`, digits stay as they are written."""
+
+
+def quoted(cell: Any) -> str:
+    """Return the beginning of a cell, for a message."""
+    text = str(cell)
+    return repr(text if len(text) <= _QUOTED_CHARS else text[:_QUOTED_CHARS] + "...")

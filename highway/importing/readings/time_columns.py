@@ -1,0 +1,102 @@
+"""Find the columns with the time of a reading, from the names and the cells of the first row."""
+
+import re
+from collections.abc import Iterable, Sequence
+from datetime import tzinfo
+
+from highway.descriptions import Description
+
+from .table import Cells, UnusableFileError, quoted
+from .timestamps import has_date, is_calendar_date, is_clock, is_day, zone_written
+
+# A usual name, perhaps with a remark, as in `Date Time, GMT+01:00` and `time [s]`.
+_TIME_NAME = re.compile(
+    r"[#_ ]*(date|(date\W?_?)?time|time ?stamp|ts|datum|(datum\W?)?(uhr)?zeit|zeitstempel)([_ ](utc|local|ms))?"
+    r"( ?[(\[].*[)\]]|, (GMT|UTC)[-+:\d ]*)?",
+    re.IGNORECASE,
+)
+_ZONE_IN_NAME = re.compile(r"(?<![a-z])(UTC|GMT)(?![a-z])( ?[+-][01]?\d(:?[0-5]\d)?)?", re.IGNORECASE)
+_LISTED_COLUMNS = 20
+
+
+def is_time_name(name: str) -> bool:
+    """Return whether a column has a usual name for a date or a time."""
+    return _TIME_NAME.fullmatch(name) is not None
+
+
+def time_names_of(description: Description) -> list[str]:
+    """Return the names that a column with the entry's `time_field` may have."""
+    if description.time_field is None:
+        return []
+    field = description.field(description.time_field)
+    return [description.time_field, *(field.paths if field else ())]
+
+
+def column_named(name: str, columns: Iterable[str]) -> str | None:
+    """Return the column with a name; failing that, one whose name differs only in case."""
+    alike = [column for column in columns if column.casefold() == name.casefold()]
+    return name if name in alike else next(iter(alike), None)
+
+
+def missing_column(name: str, columns: Iterable[str], hint: str) -> UnusableFileError:
+    """Return the error for a column that the file lacks."""
+    listed = ", ".join(map(quoted, list(columns)[:_LISTED_COLUMNS]))
+    return UnusableFileError(f"there is no column {name}, only {listed}", hint)
+
+
+def find_time_columns(first_row: Cells, chosen: Sequence[str], preferred: Sequence[str]) -> list[str]:
+    """Return the columns whose cells, joined by spaces, are the timestamp. Raises UnusableFileError."""
+    texts = {column: str(cell) for column, cell in first_row.items()}
+    if chosen:
+        return [_chosen_column(name, texts) for name in chosen]
+    texts |= _dotted_clocks(texts)
+    main = next(filter(None, (column_named(name, texts) for name in preferred)), None) or _main_column(texts)
+    others = {column: text for column, text in texts.items() if column != main}
+    if is_clock(texts[main]):
+        return [*_only_one([column for column, text in others.items() if is_day(text)]), main]
+    if is_day(texts[main]):
+        # A column such as `Time` belongs to the date even if it can't be read, or all readings would be at midnight.
+        undated = {column: text for column, text in others.items() if not has_date(text)}
+        clocks = [column for column, text in undated.items() if is_clock(text) or is_time_name(column)]
+        return [main, *_only_one(clocks)]
+    return [main]
+
+
+def _dotted_clocks(texts: dict[str, str]) -> dict[str, str]:
+    """Return `18:00:00` for a cell `18.00.00`, which looks like a date, in a column `Time` beside a column `Date`."""
+    named = {column: text for column, text in texts.items() if is_time_name(column)}
+    dates = [column for column, text in named.items() if "dat" in column.lower() and is_day(text)]
+    with_colons = {column: text.replace(".", ":", 2) for column, text in named.items() if column not in dates}
+    return {column: text for column, text in with_colons.items() if dates and is_clock(text)}
+
+
+def _chosen_column(name: str, columns: Iterable[str]) -> str:
+    column = column_named(name, columns)
+    if column is None:
+        raise missing_column(quoted(name), columns, "correct --time-column")
+    return column
+
+
+def _main_column(texts: dict[str, str]) -> str:
+    named = [column for column in texts if is_time_name(column)]
+    dated = [column for column in named if has_date(texts[column])]
+    complete = [column for column in dated if not is_day(texts[column])]
+    candidates = complete or dated or [column for column, text in texts.items() if is_calendar_date(text)] or named
+    if not candidates:
+        raise missing_column("with a date", texts, "name it with --time-column")
+    return _only_one(candidates)[0]
+
+
+def _only_one(columns: list[str]) -> list[str]:
+    """Return at most one of some columns: the only one, or the only one with a usual name."""
+    best = [column for column in columns if is_time_name(column)] or columns
+    if len(best) > 1:
+        what = f"the time may be in column {' or '.join(map(quoted, best[:_LISTED_COLUMNS]))}"
+        raise UnusableFileError(what, "choose with --time-column; repeat it for a date and a time in two columns")
+    return best
+
+
+def zone_in_names(columns: Sequence[str]) -> tzinfo | None:
+    """Return the zone that a header such as `Time (UTC)` states."""
+    found = _ZONE_IN_NAME.search(" ".join(columns))
+    return None if found is None else zone_written(found[0])

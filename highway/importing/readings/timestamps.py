@@ -1,0 +1,203 @@
+"""Read the timestamps of a file. Nothing is guessed, and no part of a date ever comes from today's.
+
+A general date parser decides for each value alone, so it reads 12/03 and 13/03 of one file in different orders. Here a
+file has one order of day, month and year: the only one in which all its dates exist and aren't in the future.
+"""
+
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from functools import lru_cache
+
+from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms, zone_named
+
+from .table import UnusableFileError, quoted
+
+_OFFSET = r"(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?"
+_FIXED_ZONE = re.compile(rf"(?:UTC|GMT|Z)? ?(?:{_OFFSET})?", re.IGNORECASE)
+_CLOCK = re.compile(
+    r"(?P<hour>\d\d?)[:.](?P<minute>\d\d)(?:[:.](?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
+    r"\s*(?:(?P<half>[ap])\.?m\.?)?\s*(?P<zone>(?:[a-z]{1,5})? ?(?:[+-][\d:]{1,5})?)",
+    re.IGNORECASE,
+)
+_WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
+_DAY = r"(?:\d{1,4}|[a-z]{3,9})(?:[-./] ?| )(?:\d\d?|[a-z]{3,9})(?:[-./,] ?| )(?:\d{4}|\d\d?)"
+_DATE_AND_CLOCK = re.compile(rf"{_WEEKDAY}(?P<day>{_DAY})(?:(?:,?\s+|[T_])(?P<clock>{_CLOCK.pattern}))?", re.IGNORECASE)
+_COMPACT = re.compile(r"((?:19|20)\d\d[01]\d[0-3]\d)(?:[T _]?(\d\d:?\d\d(?::?\d\d)?(?:Z|[+-][\d:]+)?))?")
+_PARTS = re.compile(r"[^-./, ]+")
+
+# Patterns for the three parts of a date. Only with numbers for all of them can a date fit several.
+_CERTAIN = ("%Y %m %d", "%Y %b %d", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y", "%d %b %y", "%b %d %y")
+_DAY_FIRST = "day first"
+_ORDERS = {_DAY_FIRST: ("%d %m %Y", "%d %m %y"), "month first": ("%m %d %Y", "%m %d %y"), "year first": ("%y %m %d",)}
+_CACHED = 4096
+
+
+def zone_written(text: str) -> tzinfo:
+    """Return the zone for a name, or for an offset such as +01:00. Raises ValueError."""
+    return _fixed_zone(text) or zone_named(text)
+
+
+def _fixed_zone(text: str) -> tzinfo | None:
+    found = _FIXED_ZONE.fullmatch(text)
+    if found is None:
+        return None
+    offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))
+    return timezone(-offset if found["sign"] == "-" else offset)
+
+
+def has_date(text: str) -> bool:
+    """Return whether a text looks like a date or a timestamp."""
+    return is_calendar_date(text) or to_time_ms(text) is not None
+
+
+def is_calendar_date(text: str) -> bool:
+    """Like `has_date`, but False for Unix times, which look like any large number."""
+    return bool(_DATE_AND_CLOCK.fullmatch(text) or _COMPACT.fullmatch(text))
+
+
+def is_day(text: str) -> bool:
+    """Return whether a text looks like a date without a time of day."""
+    if found := _DATE_AND_CLOCK.fullmatch(text):
+        return found["clock"] is None
+    return is_calendar_date(text) and len(text) == len("YYYYMMDD")
+
+
+def is_clock(text: str) -> bool:
+    """Return whether a text looks like a time of day without a date."""
+    return ":" in text and _CLOCK.fullmatch(text) is not None
+
+
+class Timestamps:
+    """Reads the timestamps in one file."""
+
+    def __init__(
+        self, chosen_format: str | None, entry_format: str | None, all_texts: Callable[[], Iterable[str]], today: date
+    ) -> None:
+        """The entry's format is that of the device and not of the file, so it is the last resort."""
+        self._chosen_format = chosen_format
+        self._entry_format = entry_format
+        self._all_texts = all_texts
+        self._last_day = today + timedelta(days=1)  # in any time zone
+        self._day = lru_cache(_CACHED)(self._read_day)
+        self.order: str | None = None  # once a date has needed it
+
+    def read(self, text: str) -> datetime:
+        """Return a time, which has a zone only if the text has one. Raises UnusableFileError."""
+        if not text:
+            raise UnusableFileError("the row has no time", "add it, or delete the row")
+        with suppress(ValueError, OverflowError):
+            return _in_format(text, self._chosen_format) if self._chosen_format else self._in_usual_format(text)
+        if self._chosen_format:
+            what = f"the time {quoted(text)} doesn't fit --time-format {self._chosen_format!r}"
+            raise UnusableFileError(what, "correct the format or the row")
+        if self._entry_format and self.order is None:
+            with suppress(ValueError):
+                return _in_format(text, self._entry_format)
+        like_others = f" with the {self.order}, like the others" if self.order else ""
+        hint = "correct or delete the row, or describe the times, as in --time-format '%d.%m.%Y %H:%M'"
+        raise UnusableFileError(f"{quoted(text)} can't be read as a date{like_others}", hint)
+
+    def _in_usual_format(self, text: str) -> datetime:
+        if found := _DATE_AND_CLOCK.fullmatch(text):
+            if self.order is None and not _certain_day(found["day"]):
+                self.order = self._find_order(text, found["day"])
+            since_midnight, zone = _read_clock(found["clock"] or "0:00")
+            return datetime.combine(self._day(found["day"]), time(), zone) + since_midnight
+        if found := _COMPACT.fullmatch(text):
+            return datetime.fromisoformat(f"{found[1]}T{found[2] or '00'}")
+        number = text.replace(",", ".")
+        # Unlike `float`, this refuses 1.71E+12, to which a spreadsheet has rounded a Unix time.
+        return _unix_time(number, None) if number.replace(".", "", 1).isdigit() else datetime.fromisoformat(text)
+
+    def _read_day(self, text: str) -> date:
+        day = _certain_day(text) or _day_in(text, _ORDERS[self.order or _DAY_FIRST])
+        if day is None:
+            raise ValueError(text)
+        return day
+
+    def _find_order(self, first_text: str, first_day: str) -> str:
+        """Read ahead until the dates leave one order. Raises ValueError if the first date fits none."""
+        if "." in first_day:  # no country writes the month first with dots
+            return _DAY_FIRST
+        orders = [order for order, patterns in _ORDERS.items() if _day_in(first_day, patterns)]
+        if not orders:
+            raise ValueError(first_text)
+        for found in filter(None, map(_DATE_AND_CLOCK.fullmatch, self._all_texts())):
+            # A date that fits no order is reported when its row is read.
+            orders = [order for order in orders if self._fits(found["day"], order)] or orders
+            if len(orders) == 1:
+                return orders[0]
+        flags = " or ".join(f"--time-format '{_format_of(first_text, order)}'" for order in orders)
+        what = f"the date {quoted(first_text)} is ambiguous: every date fits with the {' and with the '.join(orders)}"
+        raise UnusableFileError(what, f"add {flags}")
+
+    def _fits(self, text: str, order: str) -> bool:
+        day = _day_in(text, _ORDERS[order])
+        return day is not None and day <= self._last_day
+
+
+def _in_format(text: str, form: str) -> datetime:
+    if form in UNITS_PER_S:
+        return _unix_time(text, form)
+    if form == ISO_8601:
+        return datetime.fromisoformat(text)
+    return datetime.strptime(text, form)  # noqa: DTZ007  the caller adds the zone
+
+
+def _unix_time(text: str, unit: str | None) -> datetime:
+    time_ms = to_time_ms(text, unit)
+    if time_ms is None:
+        raise ValueError(text)
+    return datetime.fromtimestamp(time_ms / 1000, UTC)
+
+
+def _certain_day(text: str) -> date | None:
+    return _day_in(text, _CERTAIN)
+
+
+@lru_cache(_CACHED)
+def _day_in(text: str, patterns: tuple[str, ...]) -> date | None:
+    parts = " ".join(_PARTS.findall(text))
+    for pattern in patterns:
+        with suppress(ValueError):
+            return datetime.strptime(parts, pattern).date()  # noqa: DTZ007  a day has no zone
+    return None
+
+
+@lru_cache(_CACHED)
+def _read_clock(text: str) -> tuple[timedelta, tzinfo | None]:
+    """Return the time since midnight, and the zone if there is one. Raises ValueError."""
+    found = _CLOCK.fullmatch(text)
+    assert found is not None
+    hour = int(found["hour"])
+    minute = int(found["minute"])
+    second = float(f"{found['second'] or 0}.{found['fraction'] or 0}")
+    if found["half"] and hour <= 12:
+        hour = hour % 12 + (12 if found["half"].lower() == "p" else 0)
+    since_midnight = timedelta(hours=hour, minutes=minute, seconds=second)
+    zone = _fixed_zone(found["zone"]) if found["zone"] else None
+    has_unknown_zone = found["zone"] and zone is None  # an abbreviation such as CST stands for several zones
+    if has_unknown_zone or minute >= 60 or second >= 60 or since_midnight > timedelta(days=1):  # meters write 24:00
+        raise ValueError(text)
+    return since_midnight, zone
+
+
+def _format_of(text: str, order: str) -> str:
+    """Return the value of --time-format that reads a timestamp in one of the orders."""
+    found = _DATE_AND_CLOCK.fullmatch(text)
+    assert found is not None
+    codes = iter(next(one for one in _ORDERS[order] if _day_in(found["day"], (one,))).split())
+    replacements = {
+        "day": _PARTS.sub(lambda _: next(codes), found["day"]),
+        "hour": "%I" if found["half"] else "%H",
+        "minute": "%M",
+        "second": "%S",
+        "fraction": "%f",
+        "zone": "%z",
+    }
+    for group, code in reversed(replacements.items()):
+        if found[group]:
+            text = text[: found.start(group)] + code + text[found.end(group) :]
+    return re.sub("[AaPp][Mm]", "%p", text)

@@ -1,0 +1,79 @@
+"""The broker's side of `highway import readings`. The command parses, compares and encodes, so clients don't wait."""
+
+from aiohttp import web
+from pydantic import Base64Bytes, TypeAdapter, ValidationError
+
+from highway.broker.history_logs import history_log_of, is_history_log
+from highway.broker.logs.feed import Feed
+from highway.config.history_space import free_history_bytes
+from highway.history.import_writer import append_imports
+from highway.mqtt.topics import validate_topic_name
+from highway.readings.blocks import UnreadableBlockError
+from highway.readings.imports import check_record
+from highway.server.history_holds import measured_bytes
+from highway.storage import Engine, Log
+from highway.turns import in_turns
+
+from . import models
+from .api import Api
+from .authorisation import require_unix_socket
+from .openapi import json_of, operation, query
+from .problems import Problem
+
+_RECORDS = TypeAdapter(list[tuple[str, Base64Bytes]])
+_BODY = {
+    "application/json": {"schema": {"type": "array", "description": "`[topic, payload in Base64]` of each record"}}
+}
+
+
+@operation("get", "/api/v1/imports/target", json_of("ImportTarget"), query("topic", "Topic name", required=True))
+async def import_target(api: Api, request: web.Request) -> web.Response:
+    """Tell `highway import readings` which history gets the readings of a topic."""
+    require_unix_socket(request)
+    topic = request.query.get("topic", "")
+    core = api.broker.core
+    feed = api.broker.logs.find(_sensor_topic(topic))
+    with_history = {entry.log for entry in api.reloader.settings.file.topics if entry.history is not None}
+    if not isinstance(feed, Feed) or feed.log.name not in with_history:
+        advice = "give it an entry with `history: 10y` in topics.yaml, and run `highway reload`"
+        raise Problem(409, "no history", f"the topic {topic!r} has no history: {advice}")
+    target: models.ImportTarget = {
+        "log": feed.log.name,
+        "description": core.description_of(feed.log.name).as_json(),
+        "free_bytes": await _free_bytes(core.storage, core.storage.logs[history_log_of(feed.log.name)]),
+    }
+    return web.json_response(target)
+
+
+async def _free_bytes(storage: Engine, history: Log) -> int | None:
+    histories = [log for name, log in storage.logs.items() if is_history_log(name)]
+    sizes = {log.name: await measured_bytes(log) for log in histories}
+    return free_history_bytes(history.settings, sizes, storage.max_bytes)
+
+
+@operation("post", "/api/v1/imports", None, query("log", "The log of messages", required=True), body=_BODY)
+async def store_imports(api: Api, request: web.Request) -> web.Response:
+    """Append records of `highway import readings` to the history of a log, and answer when they are durable."""
+    require_unix_socket(request)
+    try:
+        records = [(_sensor_topic(topic), payload) for topic, payload in _RECORDS.validate_json(await request.read())]
+        async for _, payload in in_turns(records):
+            check_record(payload)
+    except (ValidationError, UnreadableBlockError):
+        raise Problem(400, "bad records", "use `highway import readings` of the broker's version") from None
+    storage = api.broker.core.storage
+    log = request.query.get("log", "")
+    history = storage.logs.get(history_log_of(log))
+    if history is None:
+        raise Problem(404, "no history", f"log {log!r} has no history")
+    await append_imports(storage, history, records)
+    return web.Response(status=204)
+
+
+def _sensor_topic(text: str) -> bytes:
+    """Return a topic name that can't be taken for that of a mark. Raises Problem or MqttError."""
+    topic = text.encode(errors="surrogateescape")
+    validate_topic_name(topic)
+    if topic.startswith(b"$log/"):
+        raise Problem(400, "reserved topic", f"the topic {text!r} is reserved for the broker")
+    return topic

@@ -1,0 +1,247 @@
+"""`highway import readings` with a running broker."""
+
+import base64
+import csv
+import itertools
+import json
+import random
+import re
+import shlex
+
+import pytest
+import yaml
+
+from highway.cli import import_readings
+from highway.cli.admin_socket import ask
+from highway.cli.exits import CommandError, Exit
+from highway.readings.imports import Replacement
+from highway.readings.selection import Period
+from tests.harness.access import SiteBroker
+from tests.harness.broker_process import ROOT, wait_until
+from tests.harness.commands import highway
+from tests.harness.publisher import publish_all
+from tests.history.api import FIRST_S, get
+
+GUIDE = (ROOT / "docs/importing.md").read_text()
+ROOMS = {
+    "topic": "room/+",
+    "log": "rooms",
+    "durability": "SAFE",
+    "history": "10y",
+    "time_field": "ts",
+    "only_changes": True,
+    "fields": {"temp": {"path": "air.t", "scale": 0.1, "alarm": {"above": 30}}},
+}
+SMALL = {"topic": "small/+", "history": "10y", "history_bytes": "1MiB"}
+ENTRIES = [ROOMS, SMALL, *yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", GUIDE)[1])]
+_NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    with SiteBroker(tmp_path_factory.mktemp("imports"), topics=ENTRIES) as broker:
+        yield broker
+
+
+class Room:
+    """A sensor of its own for each test. Its readings are (hours after the start of 2025, temp)."""
+
+    def __init__(self, broker, folder):
+        self.broker = broker
+        self.topic = f"room/{next(_NUMBERS)}"
+        self.file = folder / "old.csv"
+
+    def write(self, *readings):
+        self.file.write_text("time,temp\n" + "".join(f"2025-01-01 {hour}:00,{temp}\n" for hour, temp in readings))
+
+    def run(self, *flags):
+        return self.broker.run("import", "readings", self.file, "--topic", self.topic, *flags)
+
+    def apply(self, *flags):
+        ran = self.run("--apply", "--json", *flags)
+        assert ran.code == 0, ran.err
+        return json.loads(ran.out)
+
+    def publish(self, hour, temp):
+        payload = json.dumps({"ts": FIRST_S + 3600 * hour, "air": {"t": 10 * temp}, "rssi": -70})
+        publish_all(self.broker.port, self.topic, [payload.encode()])
+
+    def readings(self):
+        """Return what both a chart and a query find."""
+        points = get(self.broker, "history", topic=self.topic, points="all")
+        charted = sorted((point["time"], point["value"]) for point in points)
+        ran = self.broker.run("query", "select epoch_ms(time), temp from readings", "--topic", self.topic, "--json")
+        assert sorted(tuple(json.loads(line).values()) for line in ran.out.splitlines()) == charted, ran.err
+        return [((time_ms // 1000 - FIRST_S) / 3600, temp) for time_ms, temp in charted]
+
+
+@pytest.fixture
+def room(broker, tmp_path):
+    return Room(broker, tmp_path)
+
+
+def test_the_guides_preview_is_real_and_stores_nothing(broker, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "hall.csv").write_text(re.search(r"(?s)```text\n(.*?)```", GUIDE)[1])
+    command, output = re.search(r"(?s)\$ highway (.*?)\n(.*?)```", GUIDE).groups()
+    assert broker.run(*shlex.split(command)).out.decode() == output
+    assert get(broker, "history", topic="meter/hall") == []
+
+
+def test_a_bad_last_row_stores_nothing(room):
+    room.write((1, 20), (25, 21))
+    ran = room.run("--apply")
+    assert (ran.code, "old.csv, line 3: '2025-01-01 25:00'" in ran.err) == (Exit.USAGE, True)
+    assert room.readings() == []
+
+
+@pytest.mark.parametrize(
+    ("topic", "remedy"), [("door/1", "`history: 10y`"), ("room/+", "wildcard"), ("$log/history", "reserved")]
+)
+def test_a_topic_that_cannot_have_imports_is_refused_with_its_line(room, topic, remedy):
+    room.file.write_text(f"topic,time,temp\n{room.topic},2025-01-01,1\n{topic},2025-01-01,1\n")
+    ran = room.broker.run("import", "readings", room.file, "--apply")
+    assert (ran.code, "line 3" in ran.err, remedy in ran.err) == (Exit.USAGE, True, True)
+    assert room.readings() == []
+
+
+def test_imports_are_no_messages_and_no_last_values(room, broker):
+    room.write((5, 20), (6, 50), (7, 21))
+    with broker.client("listener") as client:
+        client.subscribe((room.topic, 0))
+        room.apply()
+        assert not get(broker, "values", topic=room.topic).get("values")
+        room.publish(1, 35)
+        assert b"350" in client.message().payload
+    wait_until(lambda: get(broker, "alarms", topic=room.topic)["total"] == 1)
+    assert broker.run("retention", "trim", "rooms", "--before", "latest", "--apply").code == 0  # a mark follows them
+    assert get(broker, "values", topic=room.topic)["values"][0]["value"] == 35
+    assert room.readings() == [(1, 35), (5, 20), (6, 50), (7, 21)]
+
+
+def test_stored_rows_are_skipped_but_identical_rows_all_count(room):
+    room.publish(1, 20)
+    room.write((1, 20), (2, 21.5), (2, 21.5))
+    assert [room.apply()["new"] for _ in range(2)] == [2, 0]
+    room.write((2, 21.5), (2, 21.5), (1, 19), (2, 21.5))
+    assert "other values are stored for the time of 1 row" in room.apply()["notes"][0]
+    assert room.readings() == [(1, 19), (1, 20), *[(2, 21.5)] * 3]
+
+
+def test_replace_corrects_a_wrong_zone_and_leaves_other_readings(room):
+    room.publish(4, 9)
+    room.write((1, 1), (7, 7))
+    room.apply()
+    room.write((4, 20), (5, 21), (6, 22))
+    room.apply()
+    assert b"add --replace" in room.run("--time-zone", "Europe/Berlin").out
+    for _ in range(2):
+        assert room.apply("--time-zone", "Europe/Berlin", "--replace")["superseded"] == 3
+        assert room.readings() == [(1, 1), (3, 20), (4, 9), (4, 21), (5, 22), (7, 7)]
+
+
+def test_replace_with_another_file_or_a_part_takes_only_its_period(room):
+    room.write((1, 1), (2, 2), (3, 3))
+    room.apply()
+    room.apply("--replace", "--raw", "--from", "2025-01-01T03:00:00Z")
+    room.write((2, 20))
+    assert "keep 1 reading outside the period" in room.apply("--replace")["notes"][0]
+    assert room.readings() == [(1, 1), (2, 20), (3, 0.3)]
+    room.apply("--replace", "--until", "2025-01-02")
+    assert room.readings() == [(1, 1), (2, 20)]
+
+
+def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker):
+    room.write((1, 1))
+    room.apply()
+    broker.reload(topics=[ROOMS | {"topic": room.topic, "log": "moved"}, *ENTRIES])
+    assert room.apply()["new"] == 0
+    room.write((1, 2))
+    room.apply("--replace")
+    assert room.readings() == [(1, 2)]
+
+
+@pytest.mark.parametrize("flags", [[], ["--replace"]])
+def test_an_import_that_a_crash_has_interrupted_is_completed(room, broker, monkeypatch, flags):
+    def ask_and_kill(data_dir, method, path, **query):
+        answer = ask(data_dir, method, path, **query)
+        if method == "POST":
+            broker.kill()
+        return answer
+
+    readings = [(1, 20)] * 3000 + [(2, 21)]
+    room.write(*readings)
+    with monkeypatch.context() as patched:
+        patched.setattr(import_readings, "_REQUEST_BYTES", 1)
+        patched.setattr(import_readings, "ask", ask_and_kill)
+        assert "the same command completes it" in room.run("--apply").err
+    broker.start()
+    assert 0 < len(room.readings()) < 3000
+    room.apply(*flags)
+    assert room.readings() == readings
+
+
+def test_a_file_that_would_displace_other_readings_is_refused(room):
+    room.topic = "small/1"
+    room.write(*((1, random.Random(seed).randbytes(30_000).hex()) for seed in range(40)))
+    ran = room.run("--apply")
+    assert (ran.code, "raise its history_bytes" in ran.err) == (Exit.REFUSED, True)
+
+
+def test_a_backup_has_the_imports_and_a_query_finds_their_fields(room, broker, tmp_path):
+    room.file.write_text("time,co2\n2019-01-01,400\n")
+    room.apply()
+    assert broker.run("backup", "create", tmp_path / "backup").code == 0
+    assert highway("backup", "restore", tmp_path / "backup", tmp_path / "data").code == 0
+    ran = highway("query", "select * from readings", "--until", "2020-01-01", "--json", "--data-dir", tmp_path / "data")
+    assert json.loads(ran.out)["co2"] == 400
+
+
+@pytest.mark.parametrize(
+    ("topic", "payload"), [("room/x", b"I12345678"), ("$log/history", Replacement(bytes(8), Period()).encode())]
+)
+def test_the_broker_refuses_records_that_its_readers_could_not_read(broker, topic, payload):
+    with pytest.raises(CommandError, match=r"broker's version|reserved"):
+        ask(broker.data, "POST", "imports", body=[[topic, base64.b64encode(payload).decode()]], log="rooms")
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv", "jsonl"])
+def test_an_export_gives_an_empty_broker_the_same_charts_and_texts(tmp_path, monkeypatch, suffix):
+    def answers(site):
+        charts = [
+            get(site, "history", topic="meter/+", points="all", field=field) for field in ("", "mode", "p.1", ".")
+        ]
+        return charts, site.run(
+            "query", "--field=v:text", "--field=mode:text", "select v, mode from readings order by all"
+        ).out
+
+    monkeypatch.chdir(tmp_path)
+    (recipe,) = re.findall(r"\$ highway (.*meters\.parquet.*)", (ROOT / "docs/history.md").read_text())
+    entries = [ROOMS | {"topic": "meter/+"}]
+    sent = [
+        {"ts": FIRST_S + n, "air": {"t": 200 + n}, "mode": mode, "v": "1.10", "p": [1, n], "note": "=1+1"}
+        for n, mode in enumerate(["on", "off", "auto"])
+    ]
+    for name in "old", "new":
+        (tmp_path / name).mkdir()
+    with SiteBroker(tmp_path / "old", topics=entries) as old, SiteBroker(tmp_path / "new", topics=entries) as new:
+        publish_all(old.port, "meter/a", [json.dumps(one).encode() for one in sent])
+        publish_all(old.port, "meter/bare", [b"-21.5", b"offline"])
+        assert old.run(*shlex.split(recipe.replace("parquet", suffix))).code == 0
+        for site, count in (new, 5), (new, 0), (old, 0):
+            ran = site.run("import", "readings", f"meters.{suffix}", "--apply")
+            assert ran.out.endswith(b"imported %d readings\n" % count), ran.err
+        charts, texts = answers(new)
+        assert (charts, texts) == answers(old)
+    assert all(charts)
+    assert b"1.10  auto" in texts
+    if suffix == "csv":
+        assert next(csv.DictReader((tmp_path / "meters.csv").read_text().splitlines()))["note"] == "'=1+1"
+
+
+def test_a_failed_export_leaves_the_earlier_file(broker, tmp_path):
+    file = tmp_path / "out.parquet"
+    file.write_text("earlier")
+    assert broker.run("query", "select interval 1 day", "-o", file).code == Exit.USAGE
+    assert broker.run("query", "select 1", "-o", tmp_path / "out.xlsx").code == Exit.USAGE
+    assert [(one, one.read_text()) for one in tmp_path.iterdir()] == [(file, "earlier")]

@@ -1,0 +1,172 @@
+"""Files as loggers and spreadsheets save them give the right readings, or an error with the line and the remedy."""
+
+import re
+from contextlib import closing
+from datetime import UTC, datetime
+from decimal import Decimal
+from zoneinfo import ZoneInfo
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from highway.descriptions import UNDESCRIBED, DescribedField, Description
+from highway.importing.readings.checked_file import CheckedFile
+from highway.importing.readings.formats import open_table
+from highway.importing.readings.options import Options, Target
+from highway.importing.readings.spool import Spool
+from highway.importing.readings.table import UnusableFileError
+from highway.readings.adjusting import adjusted, unscaled
+
+NOW_MS = 1_798_000_000_000  # in December 2026
+BERLIN = ZoneInfo("Europe/Berlin")
+SAMPLE = [("2024-03-12 13:00", {"°C": 21.5}), ("2024-03-13 00:00", {"°C": -1234.5})]
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(data, description=UNDESCRIBED, topic="a", **flags):
+        """Return (time in UTC, payload) for each row."""
+        path = tmp_path / "file"
+        path.write_bytes(data.encode() if isinstance(data, str) else data)
+        options = Options(topic, **flags)
+        table = open_table(path, options, options.time_columns)
+        steps = []
+        with closing(Spool()) as spool:
+            CheckedFile(table, options, lambda _: Target("log", description), NOW_MS).read(spool, steps.append)
+            rows = spool.first_rows(100)
+        assert sum(steps) == table.size
+        return [(f"{datetime.fromtimestamp(ms / 1000, UTC):%F %R}", content) for _, ms, content in rows]
+
+    return read
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "time,°C\n2024-03-12T13:00:00Z,21.5\n2024-03-13T01:00+01:00,-1234.5",
+        "sep=;\r\nZeit;°C;\r\n12.03.2024 13:00;21,5;\r\n;;\r\n\r\n13.3.24;-1.234,5;\r\n",
+        'Time zone,UTC\rDate,2024-04-01\r\rWhen, °C\r3/12/2024 1:00 PM, 21.5\r3/13/2024 12:00 AM, "-1,234.5"\r',
+        'The "hall\nDate\tTime\t°C\n12/03/2024\t13.00.00\t21,5\n13/03/2024\t00.00.00\t\u22121 234,5\n',
+        "°C|time|day\n21.5|13:00|12 Mar 2024\n-1234.5|24:00|March 12, 2024\n",
+        "TOA5,site,CR1000\nTIMESTAMP,°C\nTS,Deg C\n,Avg\n2024-03-12 13:00,21.5\nTIMESTAMP,°C\n20240313,-1234.5\n",
+        "# ts,°C\n1710248400,21.5\n# battery changed\n1710280000,NaN\n1710288000000,-1.2345E3\n",
+        "date       time  °C\n2024/03/12 13:00 21.5\n2024/03/13 00:00 -1234.5\n",
+        '#,"Date Time, GMT-04:00",°C\n1,2024-03-12 09:00,21.5\n2,2024-03-12 20:00,-1234.5\n',
+        '{"time": "12.03.2024 13:00", "°C": 21.5}\n\n{"time": 1710288000, "°C": -1234.5, "rh": null}\n',
+    ],
+)
+def test_usual_layouts_give_the_same_readings(read, text):
+    assert read(text) == SAMPLE
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252"])
+def test_usual_encodings_are_detected(read, encoding):
+    assert read("time,°C\n2024-03-12 13:00,21.5\n".encode(encoding)) == SAMPLE[:1]
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "phrase"),
+    [
+        ("time,v\n01/02/2024,1\n02/02/2024,1", 2, "--time-format '%d/%m/%Y' or --time-format '%m/%d/%Y'"),
+        ("time,v\n24/03/13,1", 2, "year first"),
+        ("time,v\n13/02/2024,1\n\n02/14/2024,1", 4, "with the day first, like the others"),
+        ("time,v\n2024-02-30,1", 2, "can't be read as a date"),
+        ("time,v\n12:00,1", 2, "can't be read as a date"),
+        ("time,v\n13.03. 12:00,1", 2, "can't be read as a date"),
+        ("time,v\n1.71E+12,1", 2, "can't be read as a date"),
+        ("time,v\n2024-03-13 12:00 CST,1", 2, "can't be read as a date"),
+        ("date,time,v\n2024-03-13,noon,1", 2, "can't be read as a date"),
+        ("date,time,v\n2024-03-13,12:00,1\n2024-03-13,,1", 3, "has no time"),
+        ("time,v\n2024-03-13,1\nTotal,1", 3, "delete the row"),
+        ("time,v\n2034-03-13,1", 2, "in the future"),
+        ("time,v\n1969-03-13,1", 2, "1970"),
+        ("time,v\n2024-03-31 02:30,1", 2, "--time-zone=+0100"),
+        ("start,end,v\n2024-03-13,2024-03-14,1", 2, "--time-column"),
+        ("time;v\n2024-03-13;1.234", 2, "--decimal"),
+        ("time,v\n2024-03-13,1\n2024-03-14,21,5", 3, "has 3 cells"),
+        ('time,v\n2024-03-13,"1\n2024-03-14,2\n', 2, "quotation marks"),
+        ("time,topic,v\n2024-03-13,a,1\n2024-03-13,b,1", 3, "leave out --topic"),
+        ('{"time": "2024-03-13", "v": 1}\n{"v": 1}', 2, "has no time"),
+        ('[{"time": "2024-03-13", "v": 1}]', 1, "not a JSON object"),
+        (b"time,v\n2024-03-13,\x81", 2, "--encoding"),
+        ("2024-03-13,1\n2024-03-14,2", None, "no header"),
+        ("time,v\n", None, "no readings"),
+        ("\n", None, "empty"),
+        ("PK\x03\x04", None, "save the sheet as CSV"),
+        ("PAR1 cut off", None, "Parquet file can't be read"),
+    ],
+)
+def test_a_doubtful_file_is_refused(read, text, line, phrase):
+    with pytest.raises(UnusableFileError, match=re.escape(phrase)) as refusal:
+        read(text, time_zone=BERLIN)
+    assert refusal.value.line == line
+
+
+def test_the_formats_that_an_ambiguous_date_suggests_work(read):
+    text = "date,time,v\n1/2/2024,1:00:00.5 PM,1"
+    with pytest.raises(UnusableFileError) as refusal:
+        read(text)
+    forms = re.findall("'(.*?)'", refusal.value.hint)
+    assert [read(text, time_format=form)[0][0] for form in forms] == ["2024-02-01 13:00", "2024-01-02 13:00"]
+
+
+@pytest.mark.parametrize(("later", "mark", "number"), [("0,5", None, 1234), ("0.5", None, 1.234), ("5", ",", 1234)])
+def test_other_numbers_or_the_flag_decide_the_decimal_mark(read, later, mark, number):
+    assert read(f"time;v\n2024-03-13;1.234\n2024-03-14;{later}", decimal_mark=mark)[0][1] == {"v": number}
+
+
+@pytest.mark.parametrize("direction", [1, -1])
+@pytest.mark.parametrize(
+    ("local", "in_utc"),
+    [
+        ("01:30 02:00 02:30 02:00 02:30 03:00", "23:30 00:00 00:30 01:00 01:30 02:00"),
+        ("01:00 02:00 02:00 03:00", "23:00 00:00 01:00 02:00"),
+        ("01:30 02:10 02:10 02:50 02:20 03:00", "23:30 00:10 00:10 00:50 01:20 02:00"),
+        ("02:00 02:00 02:30 02:30", "00:00 01:00 00:30 01:30"),
+        ("02:30 03:00", "01:30 02:00"),
+        ("01:30 02:00", "23:30 00:00"),
+    ],
+)
+def test_each_sensors_order_resolves_the_repeated_hour(read, local, in_utc, direction):
+    rows = [f"27.10.2024 {clock},{topic},1" for clock in local.split()[::direction] for topic in "ab"]
+    found = read("\n".join(["time,topic,v", *rows]), Description(time_zone="Europe/Berlin"), topic=None)
+    assert [time[-5:] for time, _ in found] == [clock for clock in in_utc.split()[::direction] for _ in "ab"]
+
+
+def test_a_shuffled_repeated_hour_is_refused(read):
+    rows = [f"27.10.2024 02:{minute},1" for minute in (30, 10, 40, 20, 50)]
+    with pytest.raises(UnusableFileError, match="occurs twice"):
+        read("\n".join(["time,v", *rows]), time_zone=BERLIN)
+
+
+def test_cells_become_what_the_device_would_send(read):
+    fields = DescribedField("temp", ("air.t", "t"), "float", scale=0.1), DescribedField("version", "fw", "text")
+    entry = Description(fields, "at")
+    text = "time,at,Temp,version,id,note\n2020-01-01,2024-03-13,21.5,1.10,007,'=1+1"
+    sent = {"time": "2020-01-01", "air.t": 215, "fw": "1.10", "id": "007", "note": "=1+1"}
+    assert read(text, entry) == [("2024-03-13 00:00", sent)]
+    chosen = read(text, entry, is_raw=True, fields=(("temp", "temp"),), time_columns=("time",))
+    assert chosen == [("2020-01-01 00:00", {"air.t": 21.5})]
+    with pytest.raises(UnusableFileError, match="no column 'tmp'"):
+        read(text, entry, fields=(("temp", "tmp"),))
+
+
+@pytest.mark.parametrize("scale", [0.1, 0.001, 1000, 0.0625, -0.5, 3.6, 1 / 3])
+def test_a_value_that_a_device_can_send_is_charted_unchanged(scale):
+    field = DescribedField("v", "v", "float", scale=scale)
+    charted = adjusted(field, [number / 10 for number in range(-300, 300)])
+    assert adjusted(field, [unscaled(field, value) for value in charted]) == charted
+
+
+def test_parquet_types_become_json_values(read):
+    columns = {
+        "time": pa.array([1_710_248_400_000_000_001], pa.timestamp("ns", "Europe/Berlin")),
+        "temp": pa.array([21.3], pa.float32()),
+        "kwh": [Decimal("2.50")],
+        "gps": [{"lat": 52.5}],
+        "rh": [float("nan")],
+    }
+    file = pa.BufferOutputStream()
+    pq.write_table(pa.table(columns), file)
+    assert read(file.getvalue().to_pybytes()) == [("2024-03-12 13:00", {"temp": 21.3, "kwh": 2.5, "gps.lat": 52.5})]
