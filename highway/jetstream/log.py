@@ -37,7 +37,7 @@ from .format import Entry, Position, Put, Stored, batches, decode_entry
 from .index import TopicIndex, weight_of
 from .link import READ_MESSAGES, time_ms
 from .node import Node, called_back
-from .sizes import Sizes
+from .sizes import Sizes, bytes_to_delete
 from .start_offsets import position_before
 from .stream import NS_PER_MS, EntryStream
 from .tail import Tail
@@ -571,8 +571,7 @@ class StreamLog(EntryStream):
     async def _retained_from(self, settings: LogSettings) -> int:
         """Return the first offset that retention would keep under `settings`."""
         start = self.log_start_offset
-        if settings.retention_bytes is not None and self.stored_bytes > settings.retention_bytes:
-            excess = self.stored_bytes - settings.retention_bytes
+        if excess := bytes_to_delete(self.stored_bytes, settings):
             start = self._offset_after(self.totals().records * excess // self.stored_bytes)
         if settings.retention_ms is not None:
             start = max(start, await self._offset_at(self._node.time.now_ms() - settings.retention_ms))

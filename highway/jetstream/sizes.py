@@ -22,6 +22,12 @@ def _step_of(settings: LogSettings) -> int:
     return min((settings.retention_bytes or 0) // _STEPS, settings.segment_bytes)
 
 
+def bytes_to_delete(stored_bytes: int, settings: LogSettings) -> int:
+    """Return how much the size limit takes from a stream: its excess, and one step so that deletions are rare."""
+    limit = settings.retention_bytes
+    return stored_bytes - limit + _step_of(settings) if limit and stored_bytes > limit else 0
+
+
 class Sizes:
     """Tracks the sizes of a stream's messages. Pass each new message to `add`; older messages are read on demand."""
 
@@ -54,12 +60,12 @@ class Sizes:
 
         `state` is the stream's state from STREAM.INFO.
         """
-        sequence, last, limit = state["first_seq"], state["last_seq"], settings.retention_bytes
-        if not limit or state["bytes"] <= limit:
+        sequence, last = state["first_seq"], state["last_seq"]
+        excess = bytes_to_delete(state["bytes"], settings)
+        if not excess:
             return sequence
         self.begin_at(sequence)
         runs = list(self._runs_for(settings))
-        excess = state["bytes"] - limit + self._step
         enough = max(0, excess - _MAX_READ_BYTES)
         followed = min(runs[0][0], last) if runs else last
         while sequence < followed:

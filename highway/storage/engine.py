@@ -437,12 +437,13 @@ class Storage:
         done: Callable[[dict[str, Deletion] | StorageError], None],
         *,
         only_new: bool = False,
+        max_bytes: int | None = None,
     ) -> None:
         configured = {item.name: item for item in logs}
         found = [(log, find_settings(configured, name)) for name, log in self.logs.items()]
-        changes = [(log, item) for log, item in found if item is not None]
+        changes = [(log, item or log.settings) for log, item in found if item is not None or max_bytes is not None]
         soon_ms = SOON_MS + self.settings.reaper_interval_ms if only_new else 0
-        run(self._reaper.preview(changes, only_new=only_new, soon_ms=soon_ms), done)
+        run(self._reaper.preview(changes, only_new=only_new, soon_ms=soon_ms, max_bytes=max_bytes), done)
 
     def trim(
         self, name: str, offset: int, done: Callable[[Deletion | StorageError | None], None], *, dry_run: bool = False

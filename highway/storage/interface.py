@@ -495,11 +495,13 @@ class Engine(Protocol):
         done: Callable[[dict[str, Deletion] | StorageError], None],
         *,
         only_new: bool = False,
+        max_bytes: int | None = None,
     ) -> None:
         """Call `done`, later, with what retention would delete with these settings, by log; nothing is deleted.
 
         With `only_new`, leave out what the current settings delete anyway, and include what the new ones would delete
-        within about a minute.
+        within about a minute. With `max_bytes`, add what that limit for all logs would take, including from logs that
+        aren't given. A shared engine has no such limit.
         """
 
     def trim(

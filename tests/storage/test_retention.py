@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
@@ -10,7 +11,8 @@ import pytest
 
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.storage import LogSettings
-from highway.storage.log.retention import AGE, ORDER, SIZE, SOON_MS, facts_of, plan
+from highway.storage.log.retention import AGE, ORDER, SIZE, SOON_MS, plan
+from highway.storage.log.segment_facts import facts_of
 from tests.harness.clock import ManualClock
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash
@@ -325,8 +327,8 @@ def test_retention_runs_again_after_an_unexpected_error(monkeypatch):
     harness = opened()
     fill(harness, seconds=3)
     with monkeypatch.context() as patch:
-        patch.setattr(harness.log("a"), "settings", None)
-        with pytest.raises(AttributeError):
+        patch.setattr(harness.log("a"), "settings", replace(harness.log("a").settings, retention_ms="wrong"))
+        with pytest.raises(TypeError):
             reap(harness)
     reap(harness)
     assert harness.log("a").log_start_offset > 0
@@ -550,3 +552,30 @@ def test_the_plan_includes_everything_while_the_clock_is_in_doubt():
     harness.storage.change_logs([shorter])
     harness.advance(1500, step=5)
     assert found.to_offset == harness.log("a").log_start_offset
+
+
+@pytest.mark.parametrize("limit", ["retention_bytes", "max_bytes"])
+@pytest.mark.parametrize("percent", [95, 50, 20])
+def test_a_lowered_size_limit_takes_what_it_needs_of_a_large_segment_as_planned(limit, percent):
+    settings = LogSettings("a", SAFE, retention_ms=None, flush_bytes=4096, merges_frames=False)
+    harness = opened(settings)
+    for number in range(100):
+        harness.store("a", random.Random(number).randbytes(5000))
+    before = harness.contents("a")
+    harness.close()
+    limit_bytes = 5000 * percent
+    if limit == "max_bytes":
+        harness.settings = replace(harness.settings, max_bytes=limit_bytes)
+    else:
+        settings = replace(settings, retention_bytes=limit_bytes, segment_bytes=limit_bytes // 8)
+    storage = harness.open([settings])
+
+    planned = ask(storage.plan_retention, [settings], harness=harness, max_bytes=storage.max_bytes)["a"]
+    harness.advance(200, step=5)
+
+    assert 0.75 * limit_bytes < harness.log("a").stored_bytes <= limit_bytes
+    assert storage.metrics()["deleted_messages_total"] == {("a", SIZE): planned.records}
+    harness.power_cut()
+    harness.reopen()
+    assert harness.contents("a") == {offset: before[offset] for offset in range(planned.to_offset, 100)}
+    assert abs(planned.records - planned.to_offset) <= 1

@@ -1,5 +1,7 @@
 """Retention: deleting whole sealed segments, the oldest first, by age and by size.
 
+Only an oversized segment is deleted in parts (`segment_facts`). The plans treat each part like a segment.
+
 The time of a segment is the commit time of its newest record, never the time of the file. It is never later than the
 time of the segments after it, so that a single wrong time can't keep old segments. Its age is the one that
 `CommitTime` trusts.
@@ -17,15 +19,14 @@ unreadable earlier.
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from highway.clock import END_OF_TIME_MS
 from highway.coroutines import answer_to, run, wait_for_all
-from highway.errors import CorruptionError, StorageError
+from highway.errors import StorageError
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
@@ -34,7 +35,9 @@ from highway.storage.settings import LogSettings
 
 from .deletions import AGE, ORDER, SIZE
 from .log import Log
+from .segment_facts import SegmentFacts, facts_of, is_oversized, joined_parts, parts_of
 from .size_limit import choose_segments
+from .writer import roll_bytes
 
 # The preview of a new retention includes messages that will expire within this time: an operator who notices a mistake
 # could not correct it earlier.
@@ -46,17 +49,8 @@ T = TypeVar("T")
 _logger = logging.getLogger(__name__)
 
 
-class SegmentFacts(NamedTuple):
-    """The properties of a segment that retention depends on."""
-
-    base_offset: int
-    length: int
-    records: int
-    last_ms: int  # commit time of the newest record, but never later than that of the segments after it
-
-
 class Deletion(NamedTuple):
-    """Whole segments of one log that are deleted, or would be, with all offsets in [from_offset, to_offset)."""
+    """Segments of one log that are deleted, or would be, with all offsets in [from_offset, to_offset)."""
 
     log: str
     segments: int
@@ -64,27 +58,6 @@ class Deletion(NamedTuple):
     bytes: int
     from_offset: int
     to_offset: int
-
-
-def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
-    """Return the facts of a log's segments; `last_ms` is the commit time of its newest record, or 0 if it isn't known.
-
-    Call it in the pool, because it may read indexes from the disk. Raises OSError if a file can't be opened now.
-    """
-    facts = []
-    last_ms = last_ms or END_OF_TIME_MS
-    for segment in reversed(segments):
-        records = length = 0
-        try:
-            index = segment.index
-        except (CorruptionError, OSError):
-            with suppress(FileNotFoundError):  # deleted meanwhile, by retention or by an operator
-                length = segment.file_size()
-        else:
-            records, length, last_ms = index.records, segment.length, min(last_ms, index.last_ms or last_ms)
-        facts.append(SegmentFacts(segment.base_offset, length, records, last_ms))
-    facts.reverse()
-    return facts
 
 
 def plan(
@@ -117,7 +90,7 @@ def _deletion(log: Log, facts: Sequence[SegmentFacts], first: int, until: int) -
     start = max(log.log_start_offset, gone[0].base_offset)
     return Deletion(
         log.name,
-        sum(1 for fact in gone if fact.length),  # the tail has none
+        sum(1 for fact in joined_parts(gone) if fact.length),  # the tail has none
         sum(fact.records for fact in gone),
         sum(fact.length for fact in gone),
         start,
@@ -127,6 +100,36 @@ def _deletion(log: Log, facts: Sequence[SegmentFacts], first: int, until: int) -
 
 # A log, the facts of its segments, and a reason for each segment to delete, from the oldest on.
 _Plan: TypeAlias = "tuple[Log, list[SegmentFacts], list[str]]"
+
+
+def _units(log: Log, segments: Sequence[Segment], settings: LogSettings, max_bytes: int | None) -> list[SegmentFacts]:
+    """Return the facts of a log's segments, with the oversized ones in parts. Call it in the pool."""
+    units: list[SegmentFacts] = []
+    for segment, whole in zip(segments, facts_of(segments, log.last_ms), strict=True):
+        if whole.records and is_oversized(segment, settings, max_bytes):
+            units += parts_of(segment, whole, log.log_start_offset, roll_bytes(settings, max_bytes))
+        else:
+            units.append(whole)
+    return units
+
+
+def _plan_total(plans: Sequence[_Plan], limit: int) -> tuple[Counter[str], bool]:
+    """Return how many more segments of each log `max_bytes` takes, and whether that meets the limit."""
+    lengths = {}
+    kept_bytes = 0
+    for log, facts, reasons in plans:
+        left = [fact.length for fact in facts[len(reasons) :]]
+        if log.settings.cleanup == "compact":
+            kept_bytes += sum(left)  # the oldest records of a compacted log may be the only ones of their topics
+        elif left:
+            # An empty segment takes the place of the active one.
+            header_bytes = min(SEGMENT_HEADER_BYTES, left[-1])
+            kept_bytes += header_bytes
+            left[-1] -= header_bytes
+            lengths[log.name] = left
+    chosen = choose_segments(lengths, limit, kept_bytes)
+    left_bytes = sum(sum(segments[chosen[name] :]) for name, segments in lengths.items())
+    return chosen, kept_bytes + left_bytes <= limit
 
 
 class Reaper:
@@ -177,35 +180,42 @@ class Reaper:
         return plans
 
     async def preview(
-        self, changes: Sequence[tuple[Log, LogSettings]], *, only_new: bool, soon_ms: int = 0
+        self, changes: Sequence[tuple[Log, LogSettings]], *, only_new: bool, soon_ms: int, max_bytes: int | None
     ) -> dict[str, Deletion]:
         """Return what retention would delete with other settings; see `Engine.plan_retention`.
 
         This includes what a shorter retention would delete within the next `soon_ms`.
         """
 
-        def count(log: Log, facts: list[SegmentFacts], settings: LogSettings) -> int:
-            """Return how many of the oldest segments retention will delete if nothing more is appended."""
+        def reasons_for(log: Log, facts: list[SegmentFacts], settings: LogSettings) -> list[str]:
+            """Return a reason for each segment that retention will delete if nothing more is appended."""
             before_ms, retention_ms = log.settings.retention_ms, settings.retention_ms
             is_shorter = retention_ms is not None and (before_ms is None or retention_ms < before_ms)
             expired_ms = self._expired_ms(retention_ms, soon_ms if is_shorter else 0)
             # By age it deletes the last segment too, because it seals that first.
-            return len(plan([*facts, SegmentFacts(0, 0, 0, 0)], expired_ms, settings.retention_bytes))
+            return plan([*facts, SegmentFacts(0, 0, 0, 0)], expired_ms, settings.retention_bytes)
 
-        stored = await self._facts([log for log, _ in changes])
-        found = {}
+        stored = await self._facts(changes, max_bytes or self._core.settings.max_bytes)
+        plans = []
         for (log, settings), facts in zip(changes, stored, strict=True):
             if log.tail.bytes:  # the tail counts as one more segment, without a length
                 facts.append(SegmentFacts(log.tail.segment_end, 0, log.tail.count_records(), log.last_ms))
-            first = count(log, facts, log.settings) if only_new else 0
-            deletion = _deletion(log, facts, first, count(log, facts, settings))
+            plans.append((log, facts, reasons_for(log, facts, settings)))
+        for_total: Counter[str] = Counter()
+        if max_bytes is not None:
+            for_total, _ = _plan_total(plans, max_bytes)
+        found = {}
+        for log, facts, reasons in plans:
+            first = len(reasons_for(log, facts, log.settings)) if only_new else 0
+            deletion = _deletion(log, facts, first, len(reasons) + for_total[log.name])
             if deletion is not None:
                 found[log.name] = deletion
         return found
 
     async def trim(self, log: Log, offset: int, *, dry_run: bool) -> Deletion | None:
         """Delete the sealed segments that lie completely below `offset`, for an operator; see `Engine.trim`."""
-        (facts,) = await self._facts([log])
+        (units,) = await self._facts([(log, log.settings)], self._core.settings.max_bytes)
+        facts = joined_parts(units)
         count = sum(fact.base_offset <= offset for fact in facts[1:])
         deletion = _deletion(log, facts, 0, count)
         if deletion is None or dry_run or await self._delete([(log, facts, [ORDER] * count)]):
@@ -215,10 +225,10 @@ class Reaper:
             "the next round of retention deletes them",
         )
 
-    async def _facts(self, logs: Sequence[Log]) -> list[list[SegmentFacts]]:
-        current = [(list(log.writer.segments), log.last_ms) for log in logs]
+    async def _facts(self, logs: Sequence[tuple[Log, LogSettings]], max_bytes: int | None) -> list[list[SegmentFacts]]:
+        current = [(log, list(log.writer.segments), settings) for log, settings in logs]
         try:
-            return await self._core.pool.call(lambda: [facts_of(*item) for item in current])
+            return await self._core.pool.call(lambda: [_units(*item, max_bytes) for item in current])
         except Exception as error:
             raise StorageError(f"can't read the segments now: {error}", "try again later") from error
 
@@ -229,7 +239,9 @@ class Reaper:
             are_old = await pool.call(_read_each(logs, lambda log, segments: log.writer.is_old(segments[-1], now_ms)))
             await wait_for_all([log.roll for log, is_old in are_old if is_old])
         plans = []
-        for log, facts in await pool.call(_read_each(logs, lambda log, segments: facts_of(segments, log.last_ms))):
+        max_bytes = self._core.settings.max_bytes
+        read_units = _read_each(logs, lambda log, segments: _units(log, segments, log.settings, max_bytes))
+        for log, facts in await pool.call(read_units):
             expired_ms = self._expired_ms(log.settings.retention_ms)
             reasons = plan(facts, expired_ms, log.settings.retention_bytes, log.expirable_end)
             # `Log` has made them unreadable, or an operator's deletion had to wait for a checkpoint.
@@ -247,21 +259,8 @@ class Reaper:
         limit = self._core.settings.max_bytes
         if limit is None:
             return []
-        lengths = {}
-        kept_bytes = 0
-        for log, facts, reasons in plans:
-            left = [fact.length for fact in facts[len(reasons) :]]
-            if log.settings.cleanup == "compact":
-                kept_bytes += sum(left)  # the oldest records of a compacted log may be the only ones of their topics
-                continue
-            # An empty segment takes the place of the active one.
-            header_bytes = min(SEGMENT_HEADER_BYTES, left[-1])
-            kept_bytes += header_bytes
-            left[-1] -= header_bytes
-            lengths[log.name] = left
-        chosen = choose_segments(lengths, limit, kept_bytes)
-        left_bytes = sum(sum(segments[chosen[name] :]) for name, segments in lengths.items())
-        self._warn_of_limit(is_reachable=kept_bytes + left_bytes <= limit)
+        chosen, is_reachable = _plan_total(plans, limit)
+        self._warn_of_limit(is_reachable=is_reachable)
         in_use = []
         for log, facts, reasons in plans:
             sealed = len(facts) - 1 - len(reasons)
@@ -321,9 +320,14 @@ class Reaper:
             return False
         gone = []
         for log, facts, reasons in plans:
-            planned = {fact.base_offset: (fact, why) for fact, why in zip(facts, reasons, strict=False)}
-            segments = log.remove_segments(facts[len(reasons)].base_offset)
+            why = {fact.base_offset: reason for fact, reason in zip(facts, reasons, strict=False)}
+            deleted = joined_parts(facts[: len(reasons)])
+            planned = {fact.base_offset: (fact, why[fact.base_offset]) for fact in deleted}
+            first_kept = facts[len(reasons)]
+            segments = log.remove_segments(first_kept.base_offset)
             gone += [(log, segment, *planned[segment.base_offset]) for segment in segments]
+            if first_kept.continues:
+                await self._cut_first_segment(log, deleted[-1], reasons[-1])
         try:
             await self._core.pool.call(partial(self._delete_files, [segment for _, segment, _, _ in gone]))
         except OSError as error:
@@ -333,6 +337,16 @@ class Reaper:
             fields = log.name, segment.path.name, reason, fact.records, fact.length
             _logger.info("segment deleted: log=%s segment=%s reason=%s messages=%d bytes=%d", *fields)
         return True
+
+    async def _cut_first_segment(self, log: Log, deleted: SegmentFacts, reason: str) -> None:
+        """Have maintenance free the deleted parts of a log's first segment. It rewrites only sealed segments."""
+        first = log.writer.segments[0]
+        first.tidy = False
+        if first is log.writer.segments[-1]:
+            await wait_for_all([partial(log.roll, at_once=True)])
+        self._core.deletions.count(log.name, reason, deleted.records, deleted.length)
+        fields = log.name, first.path.name, reason, deleted.records, deleted.length
+        _logger.info("start of a segment deleted: log=%s segment=%s reason=%s messages=%d bytes=%d", *fields)
 
     def _delete_files(self, segments: Sequence[Segment]) -> None:
         for segment in segments:

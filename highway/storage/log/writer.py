@@ -52,6 +52,13 @@ def roll_age_ms(settings: LogSettings) -> int:
     return max(1000, min(settings.segment_age_ms, settings.retention_ms // 8))
 
 
+def roll_bytes(settings: LogSettings, max_bytes: int | None) -> int:
+    """Return the size at which an active segment is sealed."""
+    if max_bytes is None:
+        return settings.segment_bytes
+    return min(settings.segment_bytes, max_bytes // _SEGMENTS_IN_LIMIT)
+
+
 class LogWriter:
     """The writer of one log. `write` and `roll` run in the pool, one at a time; `busy` is set meanwhile."""
 
@@ -114,11 +121,9 @@ class LogWriter:
         return active
 
     def _is_full(self, active: Segment, now_ms: int) -> bool:
-        if active.length >= self.settings.segment_bytes or active.small_frames >= _MAX_SMALL_FRAMES:
+        if active.length >= roll_bytes(self.settings, self._max_bytes) or active.small_frames >= _MAX_SMALL_FRAMES:
             return True
         if active.has_large_postings:
-            return True
-        if self._max_bytes is not None and active.length >= self._max_bytes // _SEGMENTS_IN_LIMIT:
             return True
         try:
             return self.is_old(active, now_ms) and active.next_offset > active.base_offset

@@ -1,4 +1,4 @@
-"""Maintenance of segments: merging small frames, compaction, and rebuilding topic postings.
+"""Maintenance of segments: merging small frames, compaction, freeing deleted parts, and rebuilding topic postings.
 
 Only the loop thread uses this module.
 """
@@ -9,10 +9,12 @@ from contextlib import closing
 from functools import partial
 
 from highway.errors import CorruptionError
+from highway.record_fields import OFFSET
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.log.deletions import COMPACTION
 from highway.storage.log.log import Log
+from highway.storage.log.segment_facts import is_oversized
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import KIB, MIB, LogSettings
 
@@ -84,7 +86,7 @@ class Maintainer(Background):
 
     def _use(self, log: Log, rewritten: Rewritten) -> None:
         log.replace_segment(rewritten.segment)
-        if rewritten.removed_records:
+        if rewritten.removed_records and log.settings.cleanup == "compact":  # retention counts its own deletions
             self._core.deletions.count(log.name, COMPACTION, rewritten.removed_records, rewritten.saved_bytes)
 
     def _work_for(self, log: Log) -> Rewriting | None:
@@ -96,7 +98,17 @@ class Maintainer(Background):
         if log.settings.cleanup == "compact":
             return Compactor(self._core, log).run(settled) if is_due(settled) else None
         untidy = [segment for segment in settled if not segment.tidy]
+        if untidy and self._is_cut(log, untidy[0]):
+            return self._drop_deleted(log, untidy[0], log.log_start_offset)
         return self._merge_frames(log, untidy) if untidy and log.settings.merges_frames else None
+
+    def _is_cut(self, log: Log, segment: Segment) -> bool:
+        """Return whether a size limit has deleted the first parts of a segment."""
+        has_deleted = segment.base_offset < log.log_start_offset
+        return has_deleted and is_oversized(segment, log.settings, self._core.settings.max_bytes)
+
+    def _drop_deleted(self, log: Log, segment: Segment, log_start: int) -> Rewriting:
+        yield from rewrite(segment, self._core.filesystem, log.settings, lambda record: record[OFFSET] >= log_start)
 
     def _merge_frames(self, log: Log, segments: Sequence[Segment]) -> Rewriting:
         for segment in segments:

@@ -175,7 +175,8 @@ class _Copy:
             return True  # epoch and times matter only between records
         base_ms = self._records[0][COMMIT_MS]
         return (
-            header.epoch == self._epoch
+            self._settings.merges_frames
+            and header.epoch == self._epoch
             and 0 <= records[0][COMMIT_MS] - base_ms <= header.max_ms - base_ms <= MAX_DELTA_MS
             and len(self._records) + len(records) <= FRAME_RECORDS
             and self._bytes + size <= _MAX_BYTES

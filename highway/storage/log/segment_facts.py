@@ -1,0 +1,89 @@
+"""The units in which retention deletes: whole segments, and the parts of oversized ones.
+
+A segment is oversized if it was written before a size limit was lowered. Deleting it whole could take a whole log for a
+small excess. So retention sees it as several parts, and moves the log start into it. Maintenance then rewrites the file
+without the deleted records.
+
+Call these functions in the pool, because they may read indexes from the disk.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from highway.clock import END_OF_TIME_MS
+from highway.errors import CorruptionError
+from highway.storage.segment.segment import Segment
+from highway.storage.settings import LogSettings
+
+from .writer import roll_bytes
+
+
+class SegmentFacts(NamedTuple):
+    """The properties of a segment, or of a part of one, that retention depends on."""
+
+    base_offset: int
+    length: int
+    records: int  # of a part: estimated from its length
+    last_ms: int  # commit time of the segment's newest record, but never later than that of the segments after it
+    continues: bool = False  # it is a later part of the segment before it
+
+
+def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
+    """Return the facts of a log's segments; `last_ms` is the commit time of its newest record, or 0 if it isn't known.
+
+    Raises OSError if a file can't be opened now.
+    """
+    facts = []
+    last_ms = last_ms or END_OF_TIME_MS
+    for segment in reversed(segments):
+        records = length = 0
+        try:
+            index = segment.index
+        except (CorruptionError, OSError):
+            with suppress(FileNotFoundError):  # deleted meanwhile, by retention or by an operator
+                length = segment.file_size()
+        else:
+            records, length, last_ms = index.records, segment.length, min(last_ms, index.last_ms or last_ms)
+        facts.append(SegmentFacts(segment.base_offset, length, records, last_ms))
+    facts.reverse()
+    return facts
+
+
+def is_oversized(segment: Segment, settings: LogSettings, max_bytes: int | None) -> bool:
+    """Return whether a size limit deletes a segment in parts. Its index must have been loaded."""
+    has_limit = settings.retention_bytes is not None or max_bytes is not None
+    if not has_limit or settings.cleanup == "compact" or segment.damaged:
+        return False
+    # The last write may take any segment beyond the size at which it is sealed.
+    return segment.length > 2 * roll_bytes(settings, max_bytes) + settings.flush_bytes
+
+
+def parts_of(segment: Segment, whole: SegmentFacts, log_start: int, part_bytes: int) -> Iterator[SegmentFacts]:
+    """Yield the parts of a segment that has records, without the frames below the log start."""
+    index = segment.index
+    entries = range(max(index.locate(log_start), 0), len(index))
+    base_offset = whole.base_offset
+    start, _ = index.region(entries.start)
+    for entry in entries:
+        _, end = index.region(entry)
+        is_last = entry == entries[-1]
+        if end - start < part_bytes and not is_last:
+            continue
+        records = whole.records * end // whole.length - whole.records * start // whole.length
+        yield SegmentFacts(base_offset, end - start, records, whole.last_ms, base_offset != whole.base_offset)
+        if not is_last:
+            base_offset = index.offset_of(entry + 1)
+            start = end
+
+
+def joined_parts(facts: Sequence[SegmentFacts]) -> list[SegmentFacts]:
+    """Return one item for each segment, with the totals of its parts."""
+    joined: list[SegmentFacts] = []
+    for fact in facts:
+        if fact.continues and joined:
+            before = joined[-1]
+            joined[-1] = before._replace(length=before.length + fact.length, records=before.records + fact.records)
+        else:
+            joined.append(fact)
+    return joined
