@@ -102,6 +102,9 @@ HEALTH_RECEIPT = _add(b"O/", "record of a notified health problem")  # `server.h
 # `server.history_holds`
 HISTORY_LIMITS = _add(b"X/", "accepted limits of the history of log {}", Trait.OF_NEW_BROKER)
 
+# `history.ends`
+HISTORY_END = _add(b"Z/", "end of the history of log {}", Trait.OF_NEW_BROKER)
+
 # `history.writer`
 HISTORY_MARK = _add(b"z/", "copy of the last mark in the history of log {}")
 

@@ -37,7 +37,7 @@ def retention() -> None:
 def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
     """Print what would be deleted now from LOG or from all logs: segments, records, bytes and offsets.
 
-    Without --before, the command shows the data that exceeds `retention` and `retention_bytes`. The broker deletes this
+    Without --before, the command shows the data that exceeds `retention` or a size limit. The broker deletes this
     data within `storage.reaper_interval`.
     """
     if before is not None and log is None:

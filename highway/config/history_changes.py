@@ -16,7 +16,6 @@ from highway.config.topic_moves import Move, Route, moved_topics
 from highway.config.units import format_size
 from highway.descriptions import UNDESCRIBED, Description
 from highway.matching import DOLLAR_TOPICS
-from highway.storage.log.size_limit import spared_history_bytes
 
 
 class HistoryRules(NamedTuple):
@@ -45,7 +44,7 @@ class StoredHistories:
     logs: Collection[str]  # those that aren't empty, of messages and of histories
     routes: Sequence[Sequence[Route]] = ()  # of each earlier configuration, the oldest first
     descriptions: Mapping[str, Description] = field(default_factory=dict)  # including logs whose entry is gone
-    total_bytes: int = 0
+    cut_percents: Mapping[str, int] = field(default_factory=dict)  # what a new `max_bytes` deletes of each history
 
 
 def routes_of(settings: Settings) -> list[Route]:
@@ -58,6 +57,7 @@ def history_warnings(old: HistoryRules, new: HistoryRules, stored: StoredHistori
     comparison = _Comparison(old, new, stored or StoredHistories(old.descriptions))
     warnings = [
         *comparison.ended_histories(),
+        *comparison.readings_left_behind(),
         *comparison.lower_limits(),
         *comparison.unapplied_fields(),
         *comparison.changed_timestamps(),
@@ -106,6 +106,23 @@ class _Comparison:
                     "give it an entry with `history`"
                 )
 
+    def readings_left_behind(self) -> Iterator[str]:
+        """Yield the warnings of topics that get their first history, which lacks their messages in another log."""
+        old, new = self._old, self._new
+        moves = list(moved_topics(old.routes, new.routes)) if new.limits else []
+        # The topics may have moved in an earlier edit than the one that adds `history`.
+        added = new.limits.keys() - old.limits.keys()
+        for routes in self._stored.routes if added else ():
+            moves += [move for move in moved_topics(routes, new.routes) if move.new_log in added]
+        for topics, old_log, new_log in moves:
+            is_copied = old_log in new.limits or self._has_readings(old_log)
+            has_messages = old_log in self._stored.logs and topics.encode() != DOLLAR_TOPICS
+            if new_log in new.limits and has_messages and not is_copied:
+                yield (
+                    f"topics.{new_log}: its history gets only new readings of {topics}; any that log {old_log} has stay "
+                    "there, and expire with their messages; to keep them, give that log's entry `history` too"
+                )
+
     def lower_limits(self) -> Iterator[str]:
         """Yield the warnings of readings that are deleted sooner, even if none is due yet."""
         old, new = self._old, self._new
@@ -118,11 +135,10 @@ class _Comparison:
             # The size limit of another log is for another number of sensors, so only the ages compare.
             if before and after and (step := HistoryLimits(after.age_ms).lowered_from(before)):
                 yield f"topics.{new_log}: {topics} gets a shorter history than in log {old_log} ({step})"
-        limit = new.max_bytes
-        if limit is not None and limit != old.max_bytes and self._stored.total_bytes > spared_history_bytes(limit):
+        for log, percent in self._stored.cut_percents.items():
             yield (
-                f"storage.max_bytes: the histories take more than three quarters of {format_size(limit)}, so this "
-                "limit deletes their oldest readings"
+                f"storage.max_bytes: the histories take more than three quarters of {format_size(new.max_bytes or 0)}, "
+                f"so this limit deletes their oldest readings, about {percent}% of all in log {log}"
             )
 
     def unapplied_fields(self) -> Iterator[str]:

@@ -13,12 +13,15 @@ from typing import Any
 
 from highway.broker import Broker
 from highway.broker.history_logs import is_history_log, message_log_of
+from highway.broker.logs.feed import messages_between
 from highway.broker.logs.retention_hooks import RetentionHooks
 from highway.broker.recent_losses import Part, loss_puts
 from highway.errors import StorageError
 from highway.log_lines import counted
 from highway.storage import AGE, SIZE
 
+from .ends import logs_with_writer
+from .running import feeds_with_history
 from .writer import Writer
 
 logger = logging.getLogger("highway.history")
@@ -59,8 +62,10 @@ class Histories:
             storage.cluster.handlers[_WANTED] = self._want
 
     def use_entries(self) -> None:
-        """Start and stop writers, as the topic entries in force say."""
-        names = [name for name, log in self._core.storage.logs.items() if log.settings.is_held]
+        """Start and stop writers, as the topic entries in force say. A history that has ended keeps its writer."""
+        stored = logs_with_writer(self._core.storage.meta)
+        logs = [feed.log for feed in feeds_with_history(self._broker)]
+        names = [log.name for log in logs if log.settings.is_held or log.name in stored]
         for name in self._by_log.keys() - names:
             del self._by_log[name]
             self._tasks.pop(name).cancel()
@@ -109,7 +114,7 @@ class Histories:
                 timer = loop.call_at(min(timer.when(), loop.time() + _INTERVAL_S), history.wake.set)
 
         def on_messages() -> None:
-            if writer.feed.visible_end >= end:
+            if writer.end >= end:
                 look_soon()
 
         writer.feed.watch(on_messages)
@@ -154,7 +159,14 @@ class Histories:
         """Make retention by age wait for the writer, unless it has long been unable to write."""
         writer = history.writer
         is_stuck = bool(history.error) and self._core.clock.monotonic() - history.failing_since > _PATIENCE_S
-        self._core.storage.keep_from(writer.log.name, _ALL_OFFSETS if is_stuck else writer.needed_from)
+        self._core.storage.keep_from(
+            writer.log.name, _ALL_OFFSETS if is_stuck or writer.is_retired else writer.needed_from
+        )
+
+    def reaches(self, log: str, end: int) -> bool:
+        """Return whether the history of a log has the messages below an offset, or will get them."""
+        history = self._by_log.get(log)
+        return history is not None and (history.writer.final_end is None or end <= history.writer.final_end)
 
     async def write_below(self, log: str, end: int, longest_s: float = _LONGEST_WAIT_S) -> None:
         """Return when the history of a log has the messages below an offset, or can't be written.
@@ -166,7 +178,7 @@ class Histories:
             return
         await (self._want((log, end)) if cluster is None else cluster.ask_each(_WANTED, (log, end)))
         writer, deadline = history.writer, self._core.clock.monotonic() + longest_s
-        while writer.position < end and writer.lag_records and not history.error:
+        while messages_between(writer.log, writer.needed_from, min(end, writer.end)) and not history.error:
             if self._core.clock.monotonic() > deadline:
                 what = f"the history of log {log} still lacks {counted(writer.lag_records, 'message')}"
                 raise StorageError(what, "try again when `highway status` shows that it has them")
@@ -207,7 +219,7 @@ class Histories:
     # For operators.
 
     def status(self) -> list[dict[str, Any]]:
-        """Return the state of each writer."""
+        """Return the state of each writer that has work left."""
         return [
             {
                 "log": name,
@@ -218,6 +230,7 @@ class Histories:
                 "error": history.error or None,
             }
             for name, history in self._by_log.items()
+            if not history.writer.is_retired
         ]
 
     def problems(self) -> Iterator[tuple[str, str]]:

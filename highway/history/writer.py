@@ -23,11 +23,13 @@ from highway.log_lines import counted
 from highway.readings.blocks import head_of
 from highway.readings.coverage import Coverage
 from highway.readings.marks import MARK_TOPIC, Mark, Span, Summary, time_keys_of
-from highway.storage import CORRUPTION, SAFE, skip_gaps
+from highway.storage import CORRUPTION, SAFE, LogSettings, skip_gaps
 from highway.stored_keys import HISTORY_MARK
 
+from .ends import read_end
 from .pace import Pace
 from .progress import listed_spans, lost_between, with_cancelled
+from .refill import span_to_refill
 from .running import coverage_after, last_mark
 from .spans import SpanMessages, messages_in_full_span
 
@@ -76,25 +78,54 @@ class Writer:
         self._grown_at = 0.0  # when that last moved; monotonic
         self._coverage = Coverage()
         self._span_start: int | None = None  # while a span is being written
+        self._refill: tuple[Mark, Span] | None = None  # a span to write again, as long as that mark is the last one
+        self._refill_settings: LogSettings | None = None  # of the history, when such a span was last looked for
+        self.final_end: int | None = None  # of a history that has ended: see `ends`
         self.position = 0  # the messages from this offset on are in no block that counts
         self.wanted_end = 0  # the messages below it are written without waiting for more
 
     # The state.
 
     def look(self) -> None:
-        """Find `position` anew. It moves back if the time keys have changed, a clock was wrong, or blocks are damaged."""
+        """Find `position` anew. It moves back if the time keys have changed, a clock was wrong, or blocks are lost."""
         self._coverage = coverage_after(self._mark, self._core, self.log, self.history)
+        if (span := self._refilled_span) is not None and span.start < self._coverage.messages.stop:
+            self._coverage = self._coverage.until(span)
+        self.final_end = read_end(self._core.storage.meta, self.log.name)
         start = self.log.log_start_offset if self._mark is None else self._coverage.messages.stop
         self.position = skip_gaps(self.log.gaps, start)
 
     @property
+    def _refilled_span(self) -> Span | None:
+        return self._refill[1] if self._refill is not None and self._refill[0] == self._mark else None
+
+    @property
+    def _may_refill(self) -> bool:
+        """Whether the oldest messages have lost their blocks, and the limits may have been raised since."""
+        has_new_settings = self._refill_settings != self.history.settings
+        return has_new_settings and self._coverage.messages.start > self.log.log_start_offset
+
+    @property
+    def end(self) -> int:
+        """The end of the messages that the history can get now."""
+        visible_end = self.feed.visible_end
+        return visible_end if self.final_end is None else min(visible_end, self.final_end)
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the history has ended, and has all of its messages."""
+        return self.final_end is not None and not messages_between(self.log, self.needed_from, self.final_end)
+
+    @property
     def needed_from(self) -> int:
         """The first offset that retention must keep. The mark of a span cancels all later blocks, whatever changes meanwhile."""
+        if self._may_refill:
+            return self.log.log_start_offset
         return self.position if self._span_start is None else min(self.position, self._span_start)
 
     @property
     def lag_records(self) -> int:
-        return messages_between(self.log, self.position, self.feed.visible_end)
+        return messages_between(self.log, self.position, self.end)
 
     @property
     def lag_ms(self) -> int:
@@ -118,7 +149,7 @@ class Writer:
             self._core.store(loss_puts(self._core, Part.HISTORY, self.log.name, count, total=lost))
 
     def _newly_lost(self) -> int:
-        return lost_between(self.log, self._coverage.messages.stop, self.feed.visible_end)
+        return lost_between(self.log, self._coverage.messages.stop, self.end)
 
     @property
     def span_ms(self) -> int:
@@ -159,6 +190,8 @@ class Writer:
             return True
         if not self.lag_records:
             return False
+        if self.final_end is not None or self._refilled_span is not None:
+            return True
         is_overtaken = position < max(self.wanted_end, self.log.log_start_offset)
         return is_overtaken or self.lag_ms >= self.span_ms or self._is_near_size_limit()
 
@@ -192,7 +225,7 @@ class Writer:
         """Return for how many seconds no span can become due, unless the messages reach the returned offset."""
         lag = self.lag_records
         growth = min(lag // _GROWTH_PARTS + 1, _MAX_GROWTH)
-        end = self.feed.visible_end + growth
+        end = self.end + growth
         is_unseen = bool(lag) and self._oldest is None  # they came during the last look
         if is_unseen or self._is_urgent() or lag + growth >= self._worthy_count(is_quiet=True):
             return 0, end
@@ -203,6 +236,7 @@ class Writer:
 
     async def write_if_due(self) -> bool:
         """Write the next span if it is time for that; return whether the history has advanced. Raises StorageError."""
+        await self._look_for_refill()
         if self._unrecorded(self.lost) and await self._is_in_charge():
             self._record_loss(self.lost)  # the next mark may be far off
         if not (self._is_urgent() or self._is_worthy(self.lag_records)):
@@ -221,6 +255,19 @@ class Writer:
             finally:
                 self._span_start = None
         return self._mark is not before
+
+    async def _look_for_refill(self) -> None:
+        """Look once after a start and once for new limits, so that the writer never competes with retention."""
+        settings = self.history.settings
+        if self._may_refill:
+            if not await self._is_in_charge():
+                return
+            mark = self._mark
+            assert mark is not None  # without a mark, no message is covered
+            span = await span_to_refill(self._core.storage, self.log, self.history, mark)
+            self._refill = None if span is None else (mark, span)
+            self.look()
+        self._refill_settings = settings
 
     async def _is_in_charge(self) -> bool:
         """Return whether this node writes. If so, it now knows all blocks and marks of the nodes before it."""
@@ -285,7 +332,7 @@ class Writer:
 
     async def _gather(self, messages: SpanMessages, start: int, pace: Pace) -> tuple[range, int]:
         """Add the messages of the span at `start`. Return their offsets, and how many were lost up to its end."""
-        log, end = self.log, self.feed.visible_end
+        log, end = self.log, self.end
         first = position = min(skip_gaps(log.gaps, max(start, log.log_start_offset)), max(start, end))
         lost = lost_between(log, start, first)
         async with aclosing(scan(log, range(first, end))) as batches:

@@ -2,18 +2,21 @@
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 
-from highway.broker.history_logs import is_history_log
+from highway.broker.history_logs import is_history_log, message_log_of
 from highway.broker.logs.routing_epochs import stored_epochs
+from highway.callbacks import result_of
 from highway.config import Settings, Source
 from highway.config.history_changes import HistoryRules, StoredHistories, history_warnings
 from highway.config.last_run import LAST_GOOD, LastRun, descriptions_of, read_last_run
 from highway.config.topic_moves import Route
 from highway.descriptions import Description, entry_of
-from highway.storage import Engine
+from highway.errors import StorageError
+from highway.storage import Deletion, Engine
 
 from .cluster.shared_topics import SharedTopics
-from .history_holds import HistoryHolds, has_records, measured_bytes
+from .history_holds import HistoryHolds, has_records, percent_of
 
 logger = logging.getLogger("highway.server")
 
@@ -25,18 +28,32 @@ def logs_with_messages(storage: Engine) -> set[str]:
 
 
 async def stored_histories(
-    storage: Engine, descriptions: Mapping[str, Description], *, with_size: bool
+    storage: Engine, descriptions: Mapping[str, Description], *, new_max_bytes: int | None
 ) -> StoredHistories:
     """Return what the storage knows. `descriptions` are those that the logs last ran with.
 
-    The size costs a read of every index, and matters only if `storage.max_bytes` changes.
+    `new_max_bytes` is `storage.max_bytes` if it changes. Planning its deletions costs a read of every index.
     """
     epochs = stored_epochs(storage.meta)
     routes = [[Route(rule.topic_filter, rule.log) for rule in epoch.entries] for epoch in epochs]
-    logs = {entry_of(name): log for name, log in storage.logs.items() if has_records(log)}
-    with_size = with_size and not storage.is_shared  # a cluster ignores the limit
-    sizes = [await measured_bytes(log) for name, log in logs.items() if with_size and is_history_log(name)]
-    return StoredHistories(set(logs), routes, descriptions, sum(sizes))
+    logs = {entry_of(name) for name, log in storage.logs.items() if has_records(log)}
+    cut = {} if new_max_bytes is None else await _cut_percents(storage, new_max_bytes)
+    return StoredHistories(logs, routes, descriptions, cut)
+
+
+async def _cut_percents(storage: Engine, max_bytes: int) -> dict[str, int]:
+    """Return how much of each history a limit for all logs deletes, by log of messages."""
+    preview = partial(storage.plan_retention, [], only_new=True, max_bytes=max_bytes)
+    try:
+        deletions: dict[str, Deletion] = await result_of(preview)
+    except StorageError as error:  # one unreadable log must not prevent a start
+        logger.warning("configuration: can't tell which readings storage.max_bytes deletes: %s", error)
+        return {}
+    return {
+        message_log_of(name): await percent_of(storage.logs[name], deletion)
+        for name, deletion in deletions.items()
+        if is_history_log(name)
+    }
 
 
 async def check_histories(
@@ -64,7 +81,8 @@ async def check_histories(
     holds.change_logs(settings.logs)
 
     descriptions = descriptions_of(settings.data_dir, storage.meta)
-    stored = await stored_histories(storage, descriptions, with_size=settings.storage.max_bytes != last.max_bytes)
+    new_max_bytes = None if settings.storage.max_bytes == last.max_bytes else settings.storage.max_bytes
+    stored = await stored_histories(storage, descriptions, new_max_bytes=new_max_bytes)
     last_routes = stored.routes[-1] if stored.routes else []
     old = HistoryRules(last_routes, last_limits, stored.descriptions, last.max_bytes)
     for warning in (*history_warnings(old, HistoryRules.of(settings), stored), *holds.warnings().values()):

@@ -18,8 +18,9 @@ import asyncio
 import json
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ from highway.broker.logs.feed import messages_between
 from highway.callbacks import result_of
 from highway.config.history import HistoryLimits, history_limits
 from highway.errors import StorageError
+from highway.history.ends import end_put, logs_with_writer, read_end
 from highway.log_lines import rfc3339
 from highway.storage import SAFE, Deletion, Engine, KeyValues, Log, LogSettings
 from highway.stored_keys import HISTORY_LIMITS
@@ -83,16 +85,25 @@ def without_history_limits(logs: Iterable[LogSettings]) -> tuple[LogSettings, ..
     return tuple(HistoryLimits().applied_to(log) if is_history_log(log.name) else log for log in logs)
 
 
+def waiting_for_writers(logs: Iterable[LogSettings], names: Container[str]) -> tuple[LogSettings, ...]:
+    """Return settings in which retention waits for the writers of some logs, even if their `history` is removed."""
+    return tuple(replace(log, is_held=True) if log.name in names and not log.per_topic else log for log in logs)
+
+
 def has_records(log: Log) -> bool:
     """Return whether a log has messages, or a history has blocks. Even an empty history has a mark."""
     least = 2 if is_history_log(log.name) else 1
     return messages_between(log, log.log_start_offset, log.log_end_offset) >= least
 
 
-async def measured_bytes(log: Log) -> int:
-    """Return the size of a log. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
-    totals = await asyncio.to_thread(log.totals)
-    return totals.stored_bytes + log.journal_bytes
+async def percent_of(history: Log, deletion: Deletion) -> int:
+    """Return the share of a history that a deletion takes, rounded up. It goes by bytes, because blocks differ in size."""
+    if deletion.to_offset >= history.high_watermark:
+        return 100
+    # At a start, `Log.stored_bytes` lacks the segments that nothing has read yet.
+    totals = await asyncio.to_thread(history.totals)
+    size_bytes = max(1, deletion.bytes, totals.stored_bytes + history.journal_bytes)
+    return max(1, math.ceil(100 * deletion.bytes / size_bytes))
 
 
 class HistoryHolds:
@@ -144,20 +155,14 @@ class HistoryHolds:
         history = self._storage.logs.get(history_log_of(log))
         if history is None or not (has_records(history) or has_records(self._storage.logs[log])):
             return 0
-        share = 0.0
-        size_bytes = await measured_bytes(history)
-        if limits.size_bytes is not None and size_bytes > limits.size_bytes:
-            share = 1 - limits.size_bytes / size_bytes
         if limits.age_ms is not None:
-            at_end = HistoryLimits(max(1, limits.age_ms - HOLD_MS)).applied_to(history.settings)
-            preview = partial(self._storage.plan_retention, [at_end], only_new=True)
-            try:
-                deletions: dict[str, Deletion] = await result_of(preview)
-            except StorageError:
-                return 100  # in doubt, keep the readings
-            blocks = messages_between(history, history.log_start_offset, history.log_end_offset)
-            share = max(share, sum(one.records for one in deletions.values()) / max(1, blocks))
-        return min(100, math.ceil(100 * share))
+            limits = limits._replace(age_ms=max(1, limits.age_ms - HOLD_MS))
+        preview = partial(self._storage.plan_retention, [limits.applied_to(history.settings)], only_new=True)
+        try:
+            deletions: dict[str, Deletion] = await result_of(preview)
+        except StorageError:
+            return 100  # in doubt, keep the readings
+        return await percent_of(history, deletions[history.name]) if deletions else 0
 
     def needing_consent(self, logs: Iterable[LogSettings]) -> list[LogSettings]:
         """Return new settings without the history limits that are configured already: a reload leaves those on hold."""
@@ -172,13 +177,16 @@ class HistoryHolds:
     # Applying.
 
     def store(self, decisions: Mapping[str, Decision]) -> None:
-        """Replace all stored decisions."""
+        """Replace all stored decisions. A history that has none any more ends after the messages stored so far."""
         last = read_decisions(self._storage.meta)
-        puts = [
+        puts: list[tuple[bytes, bytes | None]] = [
             decision_put(log, decisions[log]) if log in decisions else (HISTORY_LIMITS + log.encode(), None)
             for log in sorted({*last, *decisions})
             if decisions.get(log) != last.get(log)
         ]
+        logs = self._storage.logs
+        puts += [end_put(log, logs[log].log_end_offset) for log in last if log not in decisions and log in logs]
+        puts += [end_put(log, None) for log in decisions if read_end(self._storage.meta, log) is not None]
         if puts:
             with suppress(StorageError):  # the engine reports a failed disk, and the accepted limits stay
                 self._storage.put(puts, SAFE)
@@ -187,6 +195,7 @@ class HistoryHolds:
         """Call `Engine.change_logs`, with no history limit below the accepted one. `logs` must have all histories."""
         self._configured = [log for log in logs if is_history_log(log.name)]
         self._applied = read_decisions(self._storage.meta)
+        logs = waiting_for_writers(logs, logs_with_writer(self._storage.meta))
         self._storage.change_logs([self._in_force(log) if is_history_log(log.name) else log for log in logs], released)
         self._has_changed.set()
 

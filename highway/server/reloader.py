@@ -160,8 +160,8 @@ class Reloader:
         of_holds = self.holds.warnings(decisions)
         # A limit that needs consent is refused, and not put on hold.
         warnings = [text for log, text in of_holds.items() if history_log_of(log) not in deletions]
-        with_size = new.storage.max_bytes != before.storage.max_bytes
-        histories = await stored_histories(core.storage, core.settings.descriptions, with_size=with_size)
+        new_max_bytes = None if new.storage.max_bytes == before.storage.max_bytes else new.storage.max_bytes
+        histories = await stored_histories(core.storage, core.settings.descriptions, new_max_bytes=new_max_bytes)
         stored = logs_with_messages(core.storage)
         users = self.stored_users.names()
 

@@ -11,7 +11,7 @@ import shutil
 from dataclasses import replace
 from functools import partial
 
-from highway.broker.history_logs import history_log_of
+from highway.broker.history_logs import history_log_of, is_history_log
 from highway.callbacks import result_of
 from highway.config import Settings, Source
 from highway.config.history import higher_limit
@@ -20,7 +20,7 @@ from highway.errors import ConfigError, StorageError
 from highway.log_lines import counted
 from highway.storage import Deletion, Engine, LogSettings
 
-from .history_holds import without_history_limits
+from .history_holds import waiting_for_writers, without_history_limits
 
 logger = logging.getLogger("highway.server")
 
@@ -38,7 +38,8 @@ class RetentionCheck:
             # The directory was migrated or copied, and may have kept everything so far.
             self._last = LastRun({})
             self._may_delete = source.path is not None
-        self._logs = without_history_limits(settings.logs)
+        had_history = {} if self._last is None else self._last.history_limits()
+        self._logs = waiting_for_writers(without_history_limits(settings.logs), had_history)
         self.careful_settings = replace(settings, logs=tuple(map(self._careful, self._logs)))
 
     def _careful(self, log: LogSettings) -> LogSettings:
@@ -86,22 +87,21 @@ class RetentionCheck:
         limit = self._settings.storage.max_bytes
         if limit is None or higher_limit(limit, last.max_bytes) == limit:
             return
-        logs = list(storage.logs.values())
-        totals = await asyncio.to_thread(lambda: [log.totals() for log in logs])
-        stored_bytes = sum(total.stored_bytes for total in totals)
-        if stored_bytes > limit:
-            lost = sum(total.records for total in totals) * (stored_bytes - limit) // stored_bytes
-            logger.warning("configuration: the lower storage.max_bytes deletes about %s", counted(lost, "message"))
+        if losses := await _losses(storage, [], limit):
+            logger.warning("configuration: the lower storage.max_bytes deletes about %s", losses)
 
 
-async def _losses(storage: Engine, shortened: list[LogSettings]) -> str:
+async def _losses(storage: Engine, shortened: list[LogSettings], max_bytes: int | None = None) -> str:
     """Return how many messages of which logs the settings delete, or "" if they delete none."""
+    preview = partial(storage.plan_retention, shortened, only_new=True, max_bytes=max_bytes)
     try:
-        deletions: dict[str, Deletion] = await result_of(partial(storage.plan_retention, shortened, only_new=True))
+        deletions: dict[str, Deletion] = await result_of(preview)
     except StorageError as error:
         return f"messages that can't be counted ({error})"
     counts: dict[str, int] = {}
     for name, deletion in deletions.items():
+        if is_history_log(name):
+            continue  # `history_check.py` announces their readings
         entry = name.partition("/")[0]  # a `per_topic` entry may have thousands of logs
         counts[entry] = counts.get(entry, 0) + deletion.records
     return _by_log(counts)

@@ -45,9 +45,9 @@ class EditedSite:
     def stop(self):
         self._run(self._stack.aclose())
 
-    def restart(self, *entries, allow_trim=False):
+    def restart(self, *entries, allow_trim=False, **keys):
         self.stop()
-        self.files.write_config({"topics": entries})
+        self.files.write_config({"topics": entries, **keys})
         source = Source(self.files.config, environ={}, allows_trim=allow_trim)
         self._caplog.clear()
         self.reloader, _ = self._run(self._stack.enter_async_context(lifecycle.serving(source.load(), source, print)))

@@ -76,11 +76,23 @@ def test_harmless_edits_get_no_warning(before, after):
     assert warnings_of(before, after) == []
 
 
-def test_rejected_topics_and_a_low_total_get_a_warning():
+def test_rejected_topics_get_a_warning():
     assert "because no entry matches them" in warnings_of([ROOMS], [LONG_LAB], unmatched="reject")[0]
-    stored = StoredHistories({"_history-rooms"}, total_bytes=80 << 20)
-    assert "deletes their oldest readings" in warnings_of([ROOMS], [ROOMS], stored, storage={"max_bytes": "100MiB"})[0]
-    assert not warnings_of([ROOMS], [ROOMS], stored, storage={"max_bytes": "110MiB"})
+
+
+def test_an_empty_log_leaves_no_readings_behind():
+    assert not warnings_of([PLAIN], [LONG_LAB, PLAIN], StoredHistories(set()))
+
+
+@pytest.mark.parametrize("how", ["reload", "restart"])
+@pytest.mark.parametrize("between", [[PLAIN], [LAB, PLAIN]], ids=["one edit", "two edits"])
+def test_a_first_history_warns_of_the_readings_that_stay_in_another_log(site, how, between):
+    site.restart(PLAIN)
+    site.publish("room/lab", [{"n": 1}])
+    site.reload(*between)
+    (warning,) = getattr(site, how)(LONG_LAB, PLAIN)
+    assert "only new readings of room/lab; any that log rooms has stay there" in warning
+    assert getattr(site, how)(LONG_LAB, PLAIN) == []
 
 
 def test_a_diff_counts_a_single_path_as_one_entry():

@@ -92,7 +92,7 @@ def test_a_smaller_size_is_held(old):
     old.restart(ENTRY | {"history_bytes": "1MiB"})
     assert "(history_bytes: 10GiB -> 1MiB)" in holds(old)[0]
     assert readings_after(old, 6) == 123
-    assert readings_after(old, 1) == 80
+    assert readings_after(old, 1) == 100
 
 
 @pytest.mark.parametrize("entries", [[], [{"topic": "room/+", "log": "rooms"}], [TYPO | {"log": "renamed"}]])

@@ -103,9 +103,6 @@ class Run:
             reading.kept_days = min(reading.kept_days, DAYS[history])
         elif history is not None and reading.end_day > self.day:
             reading.kept_days = max(reading.kept_days, DAYS[history])
-        has_ended = says(warnings, reading.log, "stops getting") or any("no topic entry" in one for one in warnings)
-        if history is None and has_ended and reading.is_pending:
-            reading.kept_days = 0
         if consents:
             reading.held_until = 0
 

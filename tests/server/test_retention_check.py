@@ -40,11 +40,19 @@ def test_a_shorter_retention_is_announced_once_and_then_applies(broker):
     assert warning.endswith("the shorter retention deletes 100 messages of the log a")
 
 
-def test_compaction_and_a_lower_total_are_announced(broker):
+def test_compaction_is_announced_and_spares_its_log_from_a_lower_total(broker):
     broker.write_config({"topics": [ENTRY | {"cleanup": "compact"}], "storage": {"max_bytes": "1MiB"}})
     with broker:
         assert broker.lines("compaction keeps only .* of 100 messages of the log a")
-        assert broker.lines("the lower storage.max_bytes deletes about 47 messages")
+        assert not broker.lines("the lower storage.max_bytes")
+
+
+def test_a_lower_total_deletes_what_it_announces(broker):
+    broker.write_config({"topics": [ENTRY], "storage": {"max_bytes": "1MiB", "reaper_interval": "2s"}})
+    with broker:
+        deleted = broker.wait_for_line("segment deleted: log=a").partition("messages=")[2].split()[0]
+        assert broker.lines(f"the lower storage.max_bytes deletes about {deleted} messages of the log a")
+    assert int(deleted) < 100
 
 
 @pytest.mark.parametrize("change", [{"retention": "1s"}, {"cleanup": "compact"}])

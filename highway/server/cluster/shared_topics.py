@@ -25,7 +25,7 @@ from highway.config.settings import to_settings
 from highway.config.topic_entries import OTHER_LOG
 from highway.config.yaml_output import to_tree
 from highway.errors import NodeExpelledError, StorageError
-from highway.server.history_holds import HistoryHolds, without_history_limits
+from highway.server.history_holds import HistoryHolds, waiting_for_writers, without_history_limits
 from highway.storage import Cluster, Durability, Engine, LogSettings, unconfigured
 
 logger = logging.getLogger("highway.server")
@@ -174,7 +174,8 @@ class SharedTopics:
         if self.is_file_in_force():
             self.at_start = own
             removed = {log.name for log in before.logs} - {log.name for log in own.logs}
-            storage.change_logs(without_history_limits(own.logs), removed)
+            logs = waiting_for_writers(own.logs, history_limits(before.logs))
+            storage.change_logs(without_history_limits(logs), removed)
         else:
             logger.warning("configuration: %s", self.warning)
         if isinstance(storage.fault, NodeExpelledError):

@@ -71,7 +71,8 @@ async def retention(api: Api, request: web.Request) -> web.Response:
         return await _delete_before(api, request, dry_run=True)
     names = [request.query["log"]] if "log" in request.query else [*api.broker.core.storage.logs]
     logs = [_log_named(api, name).settings for name in names]
-    found: dict[str, Deletion] = await result_of(partial(api.broker.core.storage.plan_retention, logs))
+    storage = api.broker.core.storage
+    found: dict[str, Deletion] = await result_of(partial(storage.plan_retention, logs, max_bytes=storage.max_bytes))
     return web.json_response([found[name]._asdict() for name in names if name in found])
 
 
@@ -103,8 +104,11 @@ async def _delete_before(api: Api, request: web.Request, *, dry_run: bool) -> we
     if not dry_run:
         await api.reloader.histories.write_below(log.name, offset)
     deletion: Deletion | None = await result_of(partial(storage.trim, log.name, offset, dry_run=dry_run))
-    history = {"history": history_log_of(log.name)} if history_log_of(log.name) in storage.logs else {}
-    return web.json_response([] if deletion is None else [deletion._asdict() | history])
+    if deletion is None:
+        return web.json_response([])
+    is_kept = api.reloader.histories.reaches(log.name, deletion.to_offset)
+    history = {"history": history_log_of(log.name)} if is_kept else {}
+    return web.json_response([deletion._asdict() | history])
 
 
 async def _offset_in_history(api: Api, history: Log, text: str) -> int:
