@@ -78,6 +78,7 @@ class Description(NamedTuple):
     readings: str | None = None  # the path of the list in a message with several readings, or SENML
     only_changes: bool = False  # a value holds until the next one
     earlier: tuple[EarlierKeys, ...] = ()  # oldest first; only for a log with a history
+    by_arrival: bool = False  # `alarm_time: arrival`: alarms and current values ignore the timestamps
 
     @classmethod
     def from_json(cls, members: dict[str, Any]) -> "Description":
@@ -92,7 +93,7 @@ class Description(NamedTuple):
         Exports and alarms compare it with what they have stored, so keys that 0.4.0 lacks are left out unless they are set.
         """
         members = self._asdict() | {"fields": [field.as_json() for field in self.fields]}
-        for key in ("only_changes", "earlier"):
+        for key in ("only_changes", "earlier", "by_arrival"):
             if not members[key]:
                 del members[key]
         return members

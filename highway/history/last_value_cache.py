@@ -8,7 +8,7 @@ Owner: the event loop.
 
 import asyncio
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from typing import NamedTuple
@@ -110,6 +110,11 @@ class LastValueCache:
             found = {topic: row.held for topic, row in rows.items() if row.held is not None}
             await self._search_held(search, found)
             return found
+
+    def is_complete(self, found: Mapping[bytes, HeldSearch]) -> bool:
+        """Return whether no search has stopped early, in what `find` has just returned."""
+        are_final = (held.is_done and not held.last.may_be_outdated for held in found.values())
+        return self._hurried.isdisjoint(found) and all(are_final)
 
     def _extent_of(self, feed: Feed) -> _Extent:
         log = feed.log

@@ -32,7 +32,6 @@ class Recent:
         self.last = LastValues(description, horizon_ms or 0)
         self.readings = 0
         self.stopped_at: int | None = None  # the oldest offset that was read; None if the search has read all
-        self.is_behind_backlog = False  # it has reached its limit, and an earlier message could have a newer value
         self._has_values = horizon_ms is not None
 
     def add(self, reading: Reading) -> None:
@@ -45,7 +44,7 @@ class Recent:
 
     def stop(self, offset: int) -> None:
         self.stopped_at = offset
-        self.is_behind_backlog = self.readings >= MAX_READINGS and self.last.may_find_newer
+        self.last.note_stop()
 
     @property
     def has_enough(self) -> bool:
@@ -116,6 +115,8 @@ class RecentSearch:
 
     async def _search(self, source: Source, offsets: range, wanted: set[bytes]) -> dict[bytes, Recent]:
         description = self._core.description_of(source.feed.log.name)
+        if self._horizon_ms is None:  # the search is for a chart, which shows historical values too
+            description = description._replace(by_arrival=False)
         # A block is sorted by time, so a backlog can hide newer readings only in other blocks.
         most = RECENT_READINGS if source.is_history else None
         recents: dict[bytes, Recent] = {}

@@ -113,12 +113,13 @@ async def sensors(api: Api, request: web.Request) -> web.Response:
         skip = max(0, skip - len(topics))
     async with limited(api, MAX_SEARCH_S, "ask for fewer rows"):
         found = await api.last_values.find(page, partial(is_gone, request))
+    has_all_values = api.last_values.is_complete(found)
     last_values = {topic: search.last for topic, search in found.items()}
     evaluations = await api.monitor.values.evaluations.of(page)
     answer: models.Sensors = {
         "total": sum(map(len, by_state.values())),
         "states": {state: len(topics) for state, topics in by_state.items()},
-        "complete": api.monitor.devices.is_complete,
+        "complete": api.monitor.devices.is_complete and has_all_values,
         "sensors": [
             _describe(api, topic, state, last_values.get(topic), evaluations.get(topic), alarms)
             async for topic, state in in_turns(page.items())
