@@ -37,6 +37,7 @@ class Alarm(NamedTuple):
     serial: int = 0  # tells alarms apart that have the same `since_ms`; it is in no message
     last_ms: int | None = None  # of the sensor's last message
     silent_after_ms: int | None = None  # of its topic entry
+    stale: bool = False  # the message repeats an open alarm with the value that has fired it, not the current one
 
     @classmethod
     def from_stored(cls, members: Sequence[Any]) -> "Alarm":
@@ -119,6 +120,8 @@ def encode_alarm(alarm: Alarm) -> bytes:
         members["unit"] = alarm.unit
     if alarm.urgent:
         members["urgent"] = True
+    if alarm.stale:
+        members["stale"] = True
     return json.dumps(members, ensure_ascii=False).encode()
 
 
@@ -162,6 +165,7 @@ def _alarm_of(topic_name: bytes, members: dict[str, Any]) -> Alarm | None:
         urgent=members.get("urgent") is True,
         last_ms=last_ms if _is_time(last_ms) else None,
         silent_after_ms=silent_after_ms if _is_time(silent_after_ms) else None,
+        stale=members.get("stale") is True,
     )
 
 

@@ -158,6 +158,10 @@ class DescriptionKeys(Section):
     """Declares that the sensors report by exception, so each value remains valid until the next reading. Values are
     drawn as step charts, and alarm timers keep running between readings. An omitted field counts as unchanged, and
     raises no `missing` alarm."""
+    alarm_time: Literal["timestamp", "arrival"] | None = None
+    """Which time alarms and current values follow. With `arrival`, the last message to arrive is the current one,
+    whatever the device's clock says. Use it for sensors that send each reading at once. Charts, queries and history
+    still use `time_field`. Default: `timestamp`, which suits data loggers that upload old readings."""
 
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarms by the name of their field."""
@@ -166,9 +170,11 @@ class DescriptionKeys(Section):
     def description(self) -> Description:
         """Return the keys as the readers of payloads take them."""
         fields = tuple(field.described(name) for name, field in (self.fields or {}).items())
+        time_keys = self.time_field, self.time_format, self.time_zone
         if self.readings == SENML:
-            return Description(fields, SENML_TIME, "s", None, SENML, self.only_changes)
-        return Description(fields, self.time_field, self.time_format, self.time_zone, self.readings, self.only_changes)
+            time_keys = SENML_TIME, "s", None
+        by_arrival = self.alarm_time == "arrival"
+        return Description(fields, *time_keys, self.readings, self.only_changes, by_arrival=by_arrival)
 
 
 def check_description(document: Document, path: KeyPath, entry: DescriptionKeys) -> None:

@@ -1,9 +1,12 @@
 """Turn stored messages into the input of `state.fold`: parsed readings in their order, each with its stamp.
 
+`alarm_time: arrival` takes effect here. Its readings get the stamps of an entry without `time_field`, and its historical
+values are left out, since nothing would tell them from live ones afterwards.
+
 Messages are decoded as columns. Any thread may do so.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from highway.broker.devices import is_retained_deletion
@@ -13,8 +16,8 @@ from highway.storage import Columns, Record
 
 from .batched_readings import EmptyList, split
 from .decoding import Decoder, arrival_times, as_columns, parse_payloads
-from .quality import BAD_PROPERTY, with_nulls
-from .state import DATED, EMPTY, FOLLOWED, FORWARDED, UNPACKED, WILL, Stamp
+from .quality import BAD_PROPERTY, HISTORICAL_PROPERTY, is_historical, with_nulls, without_historical
+from .state import DATED, EMPTY, FOLLOWED, FORWARDED, TIME, UNPACKED, WILL, Stamp
 from .times import CLOCK_TOLERANCE_MS
 
 
@@ -34,20 +37,39 @@ def stamped_readings(
     """Yield the readings of some messages, in parts. `wall_ms` returns the wall-clock time of a commit time."""
     messages = as_columns(records)
     if not all(messages.payloads):
-        deletions = map(is_retained_deletion, messages.flags, messages.payloads)
-        messages = messages.select([index for index, is_deletion in enumerate(deletions) if not is_deletion])
+        messages = _without(messages, map(is_retained_deletion, messages.flags, messages.payloads))
+    if description.by_arrival and HISTORICAL_PROPERTY in b"".join(messages.properties):
+        messages = _without(messages, map(is_historical, messages.flags, messages.properties))
     wall_times = {commit_ms: wall_ms(commit_ms) for commit_ms in set(messages.times)}
     messages = messages._replace(times=list(map(wall_times.__getitem__, messages.times)))
     for part in split(messages, description, keep_empty=True):
         stamped = _stamp(part, description)
         has_lists = len(set(part.offsets)) < len(part.offsets)
-        yield _sort_lists(stamped) if has_lists else stamped
+        if has_lists:
+            stamped = _sort_lists(stamped)
+        yield _at_arrival(stamped) if description.by_arrival else stamped
+
+
+def _without(messages: Columns, are_unwanted: Iterable[bool]) -> Columns:
+    return messages.select([index for index, is_unwanted in enumerate(are_unwanted) if not is_unwanted])
+
+
+def _at_arrival(readings: Stamped) -> Stamped:
+    """Return the readings in the same order, as if they had no timestamps."""
+    kept_bits = ~(DATED | FOLLOWED)
+    stamps = [
+        (arrival_ms, arrival_ms, commit_ms, origin & kept_bits) for _, arrival_ms, commit_ms, origin in readings.stamps
+    ]
+    return readings._replace(stamps=stamps, reported_ms=[stamp[TIME] for stamp in stamps])
 
 
 def _stamp(readings: Columns, description: Description) -> Stamped:
     contents = parse_payloads(readings.payloads)
-    if BAD_PROPERTY in b"".join(readings.properties):
+    all_properties = b"".join(readings.properties)
+    if BAD_PROPERTY in all_properties:
         contents = list(map(with_nulls, contents, readings.flags, readings.properties))
+    if description.by_arrival and HISTORICAL_PROPERTY in all_properties:
+        contents = list(map(without_historical, contents, readings.flags, readings.properties))
     decoder = Decoder(description=description)
     reported, undated = decoder.dates(readings, contents)
     origins = _origins(readings, DATED if decoder.has_time_in_payload else 0)

@@ -3,8 +3,10 @@
 import asyncio
 import json
 
+from highway.alarms.silence.watch import DeviceWatch
 from highway.alarms.values.check import ValueAlarms
 from highway.config.sources import Source
+from highway.history.last_value_cache import LastValueCache
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
 
@@ -95,6 +97,24 @@ class Site:
 
     def changes(self):
         return [(one["state"], one["value"]) for one in self.alarms()]
+
+
+class WatchedSite(Site):
+    """A site that knows its devices and, if it has any, its outages."""
+
+    has_outages = True
+
+    def kill(self, *entries):
+        if entries:
+            self._configure(entries)
+        self.harness.kill()
+        self.watch = DeviceWatch(self.harness.broker, lambda: self.settings)
+        watch = self.watch if self.has_outages else None
+        self.values = ValueAlarms(self.harness.broker, lambda: self.settings, watch)
+        self.polled = LastValueCache(self.harness.broker)
+        self.run(self.watch._load())
+        while self.run(self.watch._read_newest(self.watch._unread)):
+            pass
 
 
 def shown(site, cache, *topics):

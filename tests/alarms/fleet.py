@@ -23,6 +23,7 @@ class Fleet:
             topic: Topic(FIELDS, only_changes=topic.startswith("door"), silent_after=self.silent_after[topic[:4]])
             for topic in topics
         }
+        self.keys = {}  # further ones for all entries
         self.rules = {}  # by group and field
         self.levels = defaultdict(lambda: 15)  # by topic and field
         self.story = defaultdict(list)  # what has happened to each topic, for the report of a failure
@@ -59,6 +60,7 @@ class Fleet:
             {
                 "topic": f"{group}/+",
                 **place,
+                **self.keys,
                 "time_field": "at",
                 "readings": "all",
                 "only_changes": group == "door",
@@ -87,8 +89,9 @@ class Fleet:
         """Give the model a message that the broker has stored."""
         self.story[topic].append((arrival_ms, payload, "will" * is_will, gateway_lag))
         contents = sorted(payload.get("all", [payload]), key=lambda one: one.get("at"))
+        uses_timestamps = not is_will and self.keys.get("alarm_time") != "arrival"
         for content in contents:
-            is_dated = not is_will and content.get("at", NEVER) <= arrival_ms + (gateway_lag or 0) + MINUTE
+            is_dated = uses_timestamps and content.get("at", NEVER) <= arrival_ms + (gateway_lag or 0) + MINUTE
             timestamp = content["at"] if is_dated else arrival_ms
             is_newest = content.get("at") == contents[-1].get("at")
             values = {name: value_or_bad(content[name]) for name in FIELDS if name in content}

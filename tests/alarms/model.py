@@ -127,9 +127,19 @@ class Clock:
             if abs(self.now - by_timestamp) < SECOND:
                 self.now, self.time = by_timestamp, new.timestamp
             return
-        if self.dated.is_dated and new.timestamp >= previous:
+        if self.dated.is_dated and new.timestamp >= previous and abs(new.timestamp - self.dated.timestamp) <= 5 * YEAR:
             self.now = by_timestamp
         self.dated, self.at_dated, self.time = new, self.now, new.timestamp
+
+    def hear_of_another_field(self, new):
+        """Its timestamp can hold this clock back, but not advance it."""
+        to_time = self.time - self.now
+        step = new.timestamp - self.dated.timestamp
+        if new.is_dated and self.dated.is_dated and 0 < step <= new.arrival - self.dated.arrival:
+            self.dated = new
+            self.at_dated += step
+        self.now = self.at(new.arrival)
+        self.time = self.now + to_time
 
 
 class Field:
@@ -161,7 +171,13 @@ class Field:
         """The kind of the threshold alarm that waits for its `for`."""
         return self.change.kind if self.change and self.evaluated_by == self.rule else None
 
+    @property
+    def ignores_bad(self):
+        return self.only_changes and self.rule.missing_after == NEVER
+
     def read(self, new, *, is_newest):
+        if new.value == BAD and self.ignores_bad:
+            new = replace(new, value=OMITTED)
         old = self.sample.reading
         if old is None and new.value == OMITTED and self.rule.missing_after in (None, NEVER):
             return  # nothing is known or expected of the field yet
@@ -170,7 +186,10 @@ class Field:
         if not is_current and not (new.value == OMITTED and is_newest):
             return
         to_time = self.clock.time - self.clock.now
-        self.clock.advance(new, old if is_current else None)
+        if self.only_changes and not is_current:
+            self.clock.hear_of_another_field(new)
+        else:
+            self.clock.advance(new, old if is_current else None)
         now = self.clock.now
         self._expire_held(held_value, now, to_time)
         if new.value not in (BAD, OMITTED):
@@ -192,8 +211,11 @@ class Field:
         for timer in filter(None, (self.change, self.lack, self.last_good)):
             timer.start += duration
 
-    def adopt(self, sample, *, was_good):
-        self.sample = copy(sample)
+    def adopt(self, sample, good):
+        was_good = good.reading is not None
+        if self.ignores_bad and not was_good:
+            return
+        self.sample = copy(good if self.ignores_bad and sample.reading.value == BAD else sample)
         self.follows_will = sample.reading.is_will
         self.is_expected = self.only_changes and was_good
         self.clock.advance(sample.reading, None)
@@ -332,7 +354,7 @@ class Topic:
             self.fields[name] = Field(rule, self, self.sent[name])
             sample = self.page[name]
             if sample.reading and (self.only_changes or sample.reading in self.wills):
-                self.fields[name].adopt(sample, was_good=self.good[name].reading is not None)
+                self.fields[name].adopt(sample, self.good[name])
         self.fields[name].edit(rule, now)
         if rule is None:
             del self.fields[name]

@@ -8,45 +8,29 @@ from collections import defaultdict
 import pytest
 
 from highway.alarms.board import Board
-from highway.alarms.silence.watch import DeviceWatch
 from highway.alarms.values import check, checkpoints, rule_edit, steps
 from highway.broker.extensions.bridge_properties import IS_WILL
 from highway.broker.operations import broker_uptime
 from highway.callbacks import result_of
 from highway.history.last_value_cache import LastValueCache
-from tests.alarms.cold_store import Site, cold, shown
+from tests.alarms.cold_store import WatchedSite, cold, shown
 from tests.alarms.fleet import FIELDS, Fleet, as_in_the_model
 from tests.alarms.model import MINUTE, NEVER, SECOND, YEAR
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors
 from tests.harness.depth import seeds
 
 
-class WatchedSite(Site):
-    """A site that knows its devices and, if it has any, its outages."""
-
-    has_outages = True
-
-    def kill(self, *entries):
-        if entries:
-            self._configure(entries)
-        self.harness.kill()
-        self.watch = DeviceWatch(self.harness.broker, lambda: self.settings)
-        watch = self.watch if self.has_outages else None
-        self.values = check.ValueAlarms(self.harness.broker, lambda: self.settings, watch)
-        self.polled = LastValueCache(self.harness.broker)
-        self.run(self.watch._load())
-        while self.run(self.watch._read_newest(self.watch._unread)):
-            pass
-
-
 class Campaign:
     """Takes random steps with a site, and compares it with the model."""
+
+    KEYS = ()
 
     def __init__(self, site, chance, topics, unit_ms):
         self.site = site
         self.chance = chance
         self.topics = topics
         self.fleet = Fleet(chance, topics, unit_ms)
+        self.fleet.keys.update(self.KEYS)
         self.got = defaultdict(list)  # by topic and field
         self.since = {}  # by topic, field and kind
         self.acknowledged = set()  # items of `since`
@@ -237,6 +221,16 @@ class Nights(Campaign):
             self.switch_the_link()
 
 
+class NightsByArrival(Nights):
+    """The same with `alarm_time: arrival`, for which the model ignores the timestamps."""
+
+    KEYS = (("alarm_time", "arrival"),)
+
+    def compare_pages(self):
+        self.future_dated.clear()
+        super().compare_pages()
+
+
 class Backlogs(Campaign):
     """Loggers send lists of old readings, some late, while the rules and the logs change and the check is behind."""
 
@@ -307,7 +301,12 @@ def site(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("campaign", "seed"), [*((Nights, seed) for seed in seeds(12)), *((Backlogs, seed) for seed in seeds(3))]
+    ("campaign", "seed"),
+    [
+        (campaign, seed)
+        for campaign, count in ((Nights, 12), (NightsByArrival, 3), (Backlogs, 3))
+        for seed in seeds(count)
+    ],
 )
 def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed):
     run = campaign(site, random.Random(seed))

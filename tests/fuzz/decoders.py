@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 from highway.config.unpack import UnpackSection
 from highway.mqtt import validate_topic_name
-from highway.readings.quality import mark_bad
+from highway.readings.quality import mark_fields
 from highway.sinks.unpack.births import Progress
 from highway.sinks.unpack.json_format import JsonFormat
 from highway.sinks.unpack.line_protocol import InfluxFormat
@@ -175,7 +175,7 @@ def check_sparkplug(seed):
     if math.isfinite(*struct.unpack("<f", bits)):
         assert struct.pack("<f", json.loads(reading.payload)["f"]) == bits
     else:
-        assert reading.marks == mark_bad(["f"])
+        assert reading.marks == mark_fields(["f"])
     nested = sparkplug.payload(sparkplug.metric("t", sparkplug.TEMPLATE, metrics), bd_seq=1)
     for _ in range(10):
         topic = rng.choice(["NBIRTH/n", "NDATA/n", "NDEATH/n", "DBIRTH/n/d", "DDATA/n/d", "DDATA/n/d", "DDEATH/n/d"])

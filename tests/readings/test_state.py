@@ -3,7 +3,7 @@
 import pytest
 
 from highway.descriptions import DescribedField, Description
-from highway.readings.quality import BAD, QualityReader, mark_bad, with_nulls
+from highway.readings.quality import BAD, QualityReader, mark_fields, with_nulls
 from highway.readings.state import DATED, FOLLOWED, FORWARDED, WILL, fold
 
 NOW_S = 1_800_000_000
@@ -59,7 +59,7 @@ def test_a_reading_is_current_unless_it_is_backfill(only_changes, readings, expe
         ("value", "float", [1, None, "x", {"other": 1}], [1, BAD, BAD, None]),
         (("t", "temp"), "float", [{"t": None, "temp": 1}, {"temp": None}, {}], [1, BAD, None]),
         ("t", "float", [[{"n": "t", "v": None}], [{"n": "u", "v": None}]], [BAD, None]),
-        ("t", "float", [with_nulls({}, 0, mark_bad([name])) for name in "tu"], [BAD, None]),
+        ("t", "float", [with_nulls({}, 0, mark_fields([name])) for name in "tu"], [BAD, None]),
     ],
 )
 def test_a_sent_but_invalid_value_is_bad(path, kind, contents, expected):

@@ -321,3 +321,19 @@ def test_a_person_always_knows_what_is_open(site, seed):
             if is_open[one] and muted_until_ms[one] <= now_ms:
                 assert believed[one]
                 assert one in acknowledged or now_ms - told_ms[one] <= 90 * MINUTE_MS
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (1, 'cold/1: temp no longer counts as missing. Its alarm "above 5" has been open.'),
+        (7, "cold/1: temp is 7, above the limit of 5."),
+    ],
+)
+def test_a_repaired_probe_is_not_reported_with_its_old_value(site, value, text):
+    site.reload(cold(above=5, missing_after="1m", **{"for": "1m"}))
+    site.notify()
+    site.temps(9, 9, None, None)
+    assert "missing" in site.told()[-1]
+    site.temps(value, minute=4)
+    assert site.told() == [text]

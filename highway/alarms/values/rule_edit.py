@@ -67,10 +67,13 @@ class RuleEdit:
 
     def _is_new(self, log: str, rule: Rule) -> bool:
         """Return whether an earlier epoch has lacked a rule, and so may have passed over a held sample."""
+        by_arrival = self.epochs[-1].entries[log].description.by_arrival
         for epoch in self.epochs[:-1]:
             old = epoch.entries[log].rules.get(rule.field.name) if log in epoch.entries else None
             if old is None or not rule.holds_as(old):
                 return True
+            if by_arrival and not epoch.entries[log].description.by_arrival:
+                return True  # it may have taken the last change for backfill
         return False
 
     async def advance(self, *, is_behind: bool) -> bool:
@@ -144,7 +147,7 @@ class RuleEdit:
         fields = tuple(
             rule.field
             for name, rule in place.entry.rules.items()
-            if (may_have_moved or rule in self._new) and self._sensors.lacks_sample(topic_name, name)
+            if rule in self._new or (may_have_moved and self._sensors.lacks_sample(topic_name, name))
         )
         if not fields:
             return None

@@ -1,14 +1,14 @@
 """How much time passes for the timers of one field, whatever the clock of its device does.
 
 Timers run in *moments*. Moments follow the device's timestamps while these advance, so a backlog gives the alarms that
-live readings would have given. Across a will, an undated reading, a stopped clock or a reset, they follow the arrivals.
-Only differences between moments have a meaning.
+live readings would have given. Across a will, an undated reading, a stopped clock, a reset or a step of years, they
+follow the arrivals. Only differences between moments have a meaning.
 """
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from highway.readings.state import DATED, FOLLOWED, TICK_MS, Sample, Stamp
+from highway.readings.state import DATED, FOLLOWED, TICK_MS, UNSET_CLOCK_MS, Sample, Stamp
 
 
 class Timer(NamedTuple):
@@ -49,10 +49,11 @@ class Timeline:
 
         previous_ms = self.timestamp_ms if replaced is None else replaced.timestamp_ms
         has_advanced = time_ms > previous_ms and time_ms > self.timestamp_ms > 0
-        if not has_advanced:
+        is_years_apart = abs(time_ms - self.timestamp_ms) > UNSET_CLOCK_MS
+        if is_years_apart or not has_advanced:
             if self._stands_still(time_ms, origin, replaced):
                 return self._advance_by_arrival(time_ms, arrival_ms)
-            is_another_clock = not self.timestamp_ms or time_ms < previous_ms
+            is_another_clock = is_years_apart or not self.timestamp_ms or time_ms < previous_ms
             if is_another_clock:
                 self.from_timestamp_ms = arrival_ms + self.from_arrival_ms - time_ms
 
@@ -61,6 +62,22 @@ class Timeline:
         self.to_time_ms = -self.from_timestamp_ms
         self.timestamp_ms = time_ms
         return moment_ms
+
+    def pass_other_field(self, stamp: Stamp) -> int:
+        """Return the moment of a reading that says nothing about a held field.
+
+        Another clock may have dated it, so its timestamp never makes time pass faster than the arrivals do. But it may show
+        that a backlog has only come so far, and that the field's next change is still on its way.
+        """
+        time_ms, arrival_ms, _, origin = stamp
+        by_arrival_ms = arrival_ms + self.from_arrival_ms
+        by_timestamp_ms = time_ms + self.from_timestamp_ms
+        has_advanced = origin & DATED and time_ms > self.timestamp_ms > 0
+        if not has_advanced or by_timestamp_ms > by_arrival_ms:
+            return by_arrival_ms
+        self.from_arrival_ms = by_timestamp_ms - arrival_ms
+        self.timestamp_ms = time_ms
+        return by_timestamp_ms
 
     def _stands_still(self, time_ms: int, origin: int, replaced: Sample | None) -> bool:
         if replaced is None:

@@ -10,11 +10,16 @@ from highway.log_lines import printable
 
 MAX_PAYLOAD_CHARS = 1000
 _MAX_NAME_CHARS = 200  # of a topic, a field or a value
+_STILL_OPEN = (
+    '{sensor}: {field} no longer counts as missing ({time}). Its alarm "{condition}" has been open since {since}.'
+)
 
 
 def sentence_of(alarm: Alarm) -> str:
     """Return what the message of an alarm says."""
-    return _sentence(alarm, alarm.kind.sentence if alarm.is_open else _all_clear(alarm))
+    if not alarm.is_open:
+        return _sentence(alarm, _all_clear(alarm))
+    return _sentence(alarm, _STILL_OPEN if alarm.stale else alarm.kind.sentence)
 
 
 def lasting_sentence(alarm: Alarm) -> str:
@@ -45,6 +50,7 @@ def _sentence(alarm: Alarm, form: str) -> str:
         field=_line(alarm.field, _MAX_NAME_CHARS),
         value=_quantity(alarm.value, alarm.unit or ""),
         limit=_quantity(alarm.limit, alarm.unit or ""),
+        condition=_line(alarm.condition, _MAX_NAME_CHARS),
         time=_time(alarm.time_ms),
         since=_time(alarm.since_ms),
     )

@@ -37,6 +37,7 @@ _MESSAGES = {
         ("alias", 2, "uint64"),
         ("timestamp", 3, "uint64"),
         ("datatype", 4, "uint32"),
+        ("is_historical", 5, "bool"),
         ("is_transient", 6, "bool"),
         ("is_null", 7, "bool"),
         ("properties", 9, "bytes"),
@@ -105,7 +106,8 @@ def metrics_in(payload: Any, names: dict[int, str], *, with_all: bool = False) -
     """Yield each metric with its name, and its time or 0. Raises UnfitError.
 
     `names` has the names by alias; the name is None if it isn't known. The members of a template follow it, with names
-    such as `motor/speed`; those of a template that is left out only `with_all`.
+    such as `motor/speed`; those of a template that is left out only `with_all`. The members of a historical template
+    are historical too.
     """
     for count, found in enumerate(_named(payload.metrics, names, "", payload.timestamp, 0, with_all=with_all), 1):
         if count > MAX_METRICS:
@@ -130,6 +132,9 @@ def _named(
             if depth == _MAX_TEMPLATE_DEPTH:
                 raise UnfitError(f"templates are nested more than {_MAX_TEMPLATE_DEPTH} deep")
             template = _parse_with_metrics("Template", metric.template_value)
+            if metric.is_historical:
+                for member in template.metrics:
+                    member.is_historical = True
             if not template.is_definition:
                 yield from _named(template.metrics, names, f"{name}/", time_ms, depth + 1, with_all=with_all)
 

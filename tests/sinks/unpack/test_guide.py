@@ -114,7 +114,15 @@ def test_the_recipes_use_the_timestamps_of_the_devices_and_the_preview_is_as_pri
     def dated():
         return {topic.split("/")[0] for topic, times in shown(broker, "time").items() if then_ms in times.values()}
 
-    wait_until(lambda: dated() == {"v3", "application", "plc", "hosts", "plant"}, every=0.1)
+    def charted():
+        topics = [topic for topic in shown(broker, "time") if not topic.startswith("$")]
+        charts = {topic: ask(broker, f"history?topic={topic}") for topic in topics}
+        return {
+            topic.split("/")[0] for topic, chart in charts.items() if any(point["time"] == then_ms for point in chart)
+        }
+
+    wait_until(lambda: charted() == {"v3", "application", "plc", "hosts", "plant"}, every=0.1)
+    assert dated() == {"hosts"}, "only Telegraf buffers readings"
     assert json.dumps(TAGS) in section(GUIDE, "A list of tags")
     publish(broker, TAGS_TOPIC, json.dumps(TAGS).encode())
     (console,) = blocks(GUIDE, "console")
