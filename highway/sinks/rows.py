@@ -9,7 +9,7 @@ from highway.config.sinks import SinkSection
 from highway.descriptions import UNDESCRIBED, Description
 from highway.mqtt.topics import matches
 from highway.readings.batched_readings import split
-from highway.readings.decoding import Column, Decoder, as_columns, path_of
+from highway.readings.decoding import COMMIT_TIME, Column, Decoder, as_columns, path_of
 from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Columns, Record
 
@@ -71,7 +71,22 @@ class RowMaker:
         # InfluxDB can't store a point without fields.
         tags = section.influxdb.tags if section.influxdb is not None and not section.has_payload else section.columns
         self._fields = [number for number, name in enumerate(section.columns) if name not in tags]
+        # The columns of which a useful row has at least one; none if the payload is written too.
+        self._measured = [
+            number
+            for number in self._fields or range(len(section.columns))
+            if not section.has_payload and self.decoder.columns[number].field != COMMIT_TIME
+        ]
         self._dated = dated
+        self._has_values = False
+        self._valueless = 0
+
+    def take_valueless(self) -> tuple[bool, int]:
+        """Return whether a reading since the last call had a value for a column, and else how many messages came."""
+        result = self._has_values, 0 if self._has_values else self._valueless
+        self._has_values = False
+        self._valueless = 0
+        return result
 
     def portions(self, records: Mapping[str, Iterable[Record]]) -> Iterator[Portion]:
         """Yield the rows of the records, by log, in at least one portion."""
@@ -91,22 +106,29 @@ class RowMaker:
         yield portion
 
     def _add(self, portion: Portion, log: str, readings: Columns, commit_times: Mapping[int, int]) -> None:
-        times, columns = self.decoder.decode(readings)
+        decoder = self.decoder
+        faults_before = decoder.unconverted.total() + decoder.empty
+        times, columns = decoder.decode(readings)
+        faults = decoder.unconverted.total() + decoder.empty - faults_before
         rows: list[Row] = []
         lacking: set[int] = set()
-        empty: set[int] = set()
+        without_fields = 0
         for record, time_ms, *values in zip(readings.records(), times, *columns, strict=True):
             offset, flags, _, topic, properties, payload = record
             if None in values and any(values[number] is None for number in self._required):
                 lacking.add(offset)
             elif None in values and self._fields and all(values[number] is None for number in self._fields):
-                empty.add(offset)
+                without_fields += 1
             else:
                 rows.append(
                     Row(log, (offset, flags, time_ms, topic, properties, payload), values, commit_times[offset])
                 )
-        if empty:
-            lacking |= empty - {row.record[OFFSET] for row in rows}
+        # The decoder finds no fault in a reading that has only tags, or only values outside their `valid` range.
+        decoder.empty += max(0, without_fields - faults)
+        if any(columns[number].count(None) < len(times) for number in self._measured):
+            self._has_values = True
+        elif self._measured:
+            self._valueless += len(set(readings.offsets) - lacking)
         if lacking and self._can_retry:  # a retry writes all readings of a message
             rows = [row for row in rows if row.record[OFFSET] not in lacking]
         portion.rows.extend(rows)

@@ -45,6 +45,9 @@ class Rejections(NamedTuple):
     last_ms: int = 0
     has_written: bool = False  # any message before them; releases up to 0.5.0 did not store this
 
+    def plus(self, count: int, now_ms: int) -> "Rejections":
+        return self._replace(messages=self.messages + count, first_ms=self.first_ms or now_ms, last_ms=now_ms)
+
 
 _NO_REJECTIONS = Rejections(has_written=True)
 
@@ -60,6 +63,8 @@ class Sink(Forwarder):
         super().__init__(broker, name, section, client_id, [address], selectors)
         self._rows = RowMaker(section, broker.core.storage.time.dated, broker.core.description_of)
         self._generations = broker.core.generations
+        # The last messages, if none had a value for any column. They are no loss, so this isn't stored.
+        self.valueless = Rejections(has_written=self.rejections.has_written)
 
     @property
     def rejections(self) -> Rejections:
@@ -75,14 +80,15 @@ class Sink(Forwarder):
     def _count_rejected(self, count: int) -> None:
         if count:
             self.counters.skipped += count
-            now_ms = self._broker.core.time.now_ms()
-            earlier = self.rejections
-            self.positions.memory.rejections = earlier._replace(
-                messages=earlier.messages + count, first_ms=earlier.first_ms or now_ms, last_ms=now_ms
-            )
+            self.positions.memory.rejections = self.rejections.plus(count, self._broker.core.time.now_ms())
 
     def _report_unconverted(self) -> None:
         """Count and log the values that the last rows lack."""
+        has_values, valueless = self._rows.take_valueless()
+        if has_values:
+            self.valueless = _NO_REJECTIONS
+        elif valueless:
+            self.valueless = self.valueless.plus(valueless, self._broker.core.time.now_ms())
         names = ", ".join(sorted(self._rows.decoder.unconverted)) or "any column"
         count, _ = self._rows.decoder.take_faults()
         if count:

@@ -188,12 +188,13 @@ def test_points_have_fields_and_tags(new_sink: Callable[..., Sinking], database:
     assert found[1:] == [82.5, 4, True, note, "no 7, east/", "plant/a b,c=d"]
 
 
-def test_messages_that_influxdb_can_not_store_are_skipped(
+def test_messages_that_influxdb_can_not_store_are_counted(
     new_sink: Callable[..., Sinking], database: Influxdb, target: dict[str, Any]
 ):
     sink = new_sink(**target)
     sink.publish("plant/a", {"gear": 1}, b"no JSON", {"site": "east"}, {"gear": 2})
-    assert sink.wait_until_sent()["skipped"] == 2
+    status = sink.wait_until_sent()
+    assert (status["unconverted"], status["skipped"]) == (2, 0)
     # The measurement has the field `gear` as an integer now, so it refuses floats.
     sink.reload(columns={"gear": {"type": "float"}}, influxdb={"url": database.url})
     sink.publish("plant/a", {"gear": 3})

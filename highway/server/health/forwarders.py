@@ -12,7 +12,7 @@ from .finding import Finding, as_sentence
 from .kinds import Kind
 
 MIN_REJECTED = 5  # messages in a row; one stray message on a quiet sink means nothing
-REJECTED_FOR_MS = 600_000
+REJECTED_FOR_MS = 600_000  # from the first to the last; one burst of unrelated messages means nothing either
 _DAY_MS = 86_400_000
 
 
@@ -27,6 +27,8 @@ def findings(broker: Broker, bridges: Bridges) -> Iterator[Finding]:
     for name, forwarder in bridges.by_name.items():
         yield from _progress(forwarder, has_failing_urls=name in with_failing_urls)
         yield from _rejections(broker, forwarder)
+        if isinstance(forwarder, Sink):
+            yield from _lack_of_values(broker, forwarder)
 
 
 def _progress(forwarder: Forwarder, *, has_failing_urls: bool) -> Iterator[Finding]:
@@ -65,12 +67,22 @@ def _rejects_all(broker: Broker, sink: Sink) -> bool:
     messages, first_ms, last_ms, _ = sink.rejections
     if messages < MIN_REJECTED:
         return False
-    age_ms = broker.core.time.age_ms
-    if age_ms(last_ms) >= _DAY_MS and not sink.set_aside:
+    if broker.core.time.age_ms(last_ms) >= _DAY_MS and not sink.set_aside:
         return False  # the sender is gone, and nothing is left to retry
-    # The time since the last rejection doesn't count while the broker was down: no better message could come then.
-    quiet_ms = min(age_ms(last_ms), broker.uptime_s * 1000)
-    return last_ms - first_ms + quiet_ms >= REJECTED_FOR_MS
+    return last_ms - first_ms >= REJECTED_FOR_MS
+
+
+def _lack_of_values(broker: Broker, sink: Sink) -> Iterator[Finding]:
+    """Yield a finding if a sink gets only messages without any of its columns, as after a typing error."""
+    messages, first_ms, last_ms, has_written = sink.valueless
+    if messages < MIN_REJECTED or broker.core.time.age_ms(last_ms) >= _DAY_MS:
+        return
+    if not has_written or last_ms - first_ms >= REJECTED_FOR_MS:
+        text = (
+            f"Sink {sink.name} has found no value for any column in its last {messages:,} messages; "
+            "compare `columns` with the payloads"
+        )
+        yield Finding(Kind.SINK_WITHOUT_VALUES, text, when_ms=broker.core.time.wall_ms(first_ms))
 
 
 def _are_foreign(forwarder: Forwarder) -> bool:

@@ -20,6 +20,7 @@ _ACCEPTS = "The broker accepts messages again"
 _RENEWED = "{} is renewed, or no longer in use"
 _NODE_IS_SETTLED = "The node on {} is back, replaced or no longer expected"
 _WORKS = "{} no longer fails"
+_HOLDS_UP_NONE = "Gateway {} no longer holds up an alarm"
 
 
 @dataclass(eq=False)
@@ -67,6 +68,7 @@ class Kind(Enum):
     FORWARDER_BEHIND = Row("bridge", "warning", NEVER)
     SINK_REJECTS_ALL = Row("bridge", "warning", AT_ONCE, "{} no longer rejects all messages")
     SET_ASIDE = Row("bridge", "warning", NEVER)
+    SINK_WITHOUT_VALUES = Row("bridge", "warning", NEVER)
     REBIRTH_NEEDED = Row("bridge", "warning", NEVER)
     STOPPED_CLOCK = Row("bridge", "warning", NEVER)
 
@@ -90,7 +92,8 @@ class Kind(Enum):
     # Sensors. Their alarms are messages, which the sinks send themselves.
     OPEN_ALARM = Row("alarm", "warning", NEVER)
     SILENT_TOPIC = Row("silent", "warning", NEVER)
-    GATEWAY_ABSENT = Row("bridge", "warning", AT_ONCE, "Gateway {} no longer holds up an alarm")
+    GATEWAY_ABSENT = Row("bridge", "warning", AT_ONCE, _HOLDS_UP_NONE)
+    GATEWAY_ABSENT_URGENT = Row("bridge", "warning", AT_ONCE, _HOLDS_UP_NONE, is_urgent=True)
     UNCHECKED = Row("unchecked", "warning", NEVER)
 
     # A cluster.

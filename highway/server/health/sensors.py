@@ -45,11 +45,12 @@ def unchecked(monitor: Monitor, incomplete_logs: Container[str]) -> Iterator[Fin
         yield Finding(Kind.UNCHECKED, text)
 
 
-def absent_gateways(monitor: Monitor) -> Iterator[Finding]:
-    """Yield the gateways whose absence keeps an alarm from firing."""
-    for name in map(short_name, monitor.values.absent_gateways()):
-        text = f"Gateway {name} is not connected, and a pending alarm behind it is overdue; see the Sensors page"
-        yield Finding(Kind.GATEWAY_ABSENT, text, name)
+def absent_gateways(monitor: Monitor, kind: Kind) -> Iterator[Finding]:
+    """Yield the gateways whose absence keeps an alarm from firing. The finding stands for it, so it is as urgent."""
+    alarm = "an urgent alarm" if kind.row.is_urgent else "a pending alarm"
+    for name in map(short_name, monitor.values.absent_gateways(urgent=kind.row.is_urgent)):
+        text = f"Gateway {name} is not connected, and {alarm} behind it is overdue; see the Sensors page"
+        yield Finding(kind, text, name)
 
 
 def silent(monitor: Monitor) -> Iterator[Finding]:

@@ -44,8 +44,9 @@ class Trouble:
     finding: Finding  # the newest
     began_at: float
     gone_at: float | None = None  # of the first look that hasn't found it
-    # When each listener was last notified, by key and level, so that a certificate is reported again once it expires.
-    told: dict[tuple[Hashable, str], float] = field(default_factory=dict)
+    # When each listener was last notified, by key, level and urgency. So a problem that gets worse is reported again, such
+    # as a certificate once it expires.
+    told: dict[tuple[Hashable, str, bool], float] = field(default_factory=dict)
     delivered: dict[str, float] = field(default_factory=dict)  # by sink; only for problems of the site
 
 
@@ -101,12 +102,12 @@ class Troubles:
         row = finding.kind.row
         for key, listener in listeners.items():
             text = finding.text_to_tell or finding.text
-            told_at = trouble.told.get((key, row.level), trouble.delivered.get(listener.name))
+            told_at = trouble.told.get((key, row.level, row.is_urgent), trouble.delivered.get(listener.name))
             if told_at is not None:
                 if now - told_at < _remind_s(listener, is_urgent=row.is_urgent):
                     continue
                 text += f" (reminder, after {_roughly(now - trouble.began_at)})"
-            trouble.told[key, row.level] = now
+            trouble.told[key, row.level, row.is_urgent] = now
             on_sent = partial(self._note_delivery, trouble, listener.name, now)
             listener.tell(f"{sender}: {text}", urgent=row.is_urgent, on_sent=on_sent)
 
@@ -135,10 +136,11 @@ class Troubles:
             self._send_all_clear(trouble, listeners, sentence)
 
     def _send_all_clear(self, trouble: Trouble, listeners: Listeners, sentence: str) -> None:
-        told = {key for key, _ in trouble.told}
+        told = {key for key, _, _ in trouble.told}
+        was_urgent = trouble.finding.kind.row.is_urgent or any(is_urgent for _, _, is_urgent in trouble.told)
         for key, listener in listeners.items():
             if key in told or listener.name in trouble.delivered:
-                listener.tell(sentence, urgent=trouble.finding.kind.row.is_urgent)
+                listener.tell(sentence, urgent=was_urgent)
         if trouble.delivered and self._store is not None:
             trouble.delivered.clear()
             self._store(trouble)

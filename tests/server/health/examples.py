@@ -244,7 +244,9 @@ def sink_rejects_all(site):
     site.publish(*[RENAMED] * 5)
     site.wait_for_counter("billing", "skipped", 5)
     site.pass_time(600)
-    yield "Sink billing has rejected all of its last 5 messages"
+    assert not site.found(Kind.SINK_REJECTS_ALL), "one burst"
+    site.publish(RENAMED)
+    yield "Sink billing has rejected all of its last 6 messages"
     site.publish(GOOD)
 
 
@@ -256,6 +258,14 @@ def set_aside(site):
     yield "Sink billing has set 1 message aside"
     site.answer()
     site.command("sink", "retry", "billing")
+
+
+@example(Kind.SINK_WITHOUT_VALUES)
+def sink_without_values(site):
+    site.start(sinks={"billing": site.http_sink(columns={"kwh": {"type": "float"}})})
+    site.publish(*[RENAMED] * 5)
+    yield "Sink billing has found no value for any column in its last 5 messages"
+    site.publish(GOOD)
 
 
 @example(Kind.REBIRTH_NEEDED)
@@ -421,8 +431,19 @@ def silent_topic(site):
 @example(Kind.GATEWAY_ABSENT)
 def gateway_absent(site):
     site.start(topics=[WITH_ALARM])
-    with site.patched("highway.alarms.values.holding.HeldValues.absent_gateways", lambda *_: ["site7"]):
+    with site.patched(
+        "highway.alarms.values.holding.HeldValues.absent_gateways", lambda *_, urgent: [] if urgent else ["site7"]
+    ):
         yield "Gateway site7 is not connected"
+
+
+@example(Kind.GATEWAY_ABSENT_URGENT)
+def gateway_absent_with_urgent_alarm(site):
+    site.start(topics=[WITH_ALARM])
+    with site.patched(
+        "highway.alarms.values.holding.HeldValues.absent_gateways", lambda *_, urgent: ["site7"] if urgent else []
+    ):
+        yield "Gateway site7 is not connected, and an urgent alarm"
 
 
 @example(Kind.UNCHECKED)

@@ -162,6 +162,22 @@ def test_a_parquet_sink_that_writes_one_of_its_logs_does_not_reject_everything(s
         wait_until(lambda: not site.found(Kind.SINK_REJECTS_ALL))
 
 
+def test_messages_without_optional_columns_are_no_loss_but_are_named_if_nothing_else_comes(site):
+    site.web.answer = lambda _: (204, {})
+    influxdb = {"url": f"http://{site.web.address}/write", "tags": ["id"]}
+    columns = {"kwh": {"type": "float"}, "id": {"type": "text"}}
+    site.start(sinks={"charts": {"topics": ["meter/+"], "columns": columns, "influxdb": influxdb}})
+    site.publish(GOOD)
+    site.wait_for_counter("charts", "acknowledged", 1)
+    site.publish(RENAMED, RENAMED, {"id": "a"}, {"kwh": None}, {"kwh": "error"})
+    site.wait_for_counter("charts", "unconverted", 5)
+    site.expire()
+    assert not site.found()
+    site.publish(RENAMED)
+    site.wait_for_counter("charts", "unconverted", 6)
+    assert [one.kind for one in site.found()] == [Kind.SINK_WITHOUT_VALUES]
+
+
 OWN, FOREIGN = {"id": 7, "kwh": 1}, {"code": "4c729"}
 
 
@@ -199,6 +215,9 @@ def test_an_unpack_sink_warns_from_the_fifth_message_if_nothing_fits(radio):
     assert [one.kind for one in radio.found()] == [Kind.SET_ASIDE]
     radio.restart()
     radio.pass_time(200)
+    assert [one.kind for one in radio.found()] == [Kind.SET_ASIDE]
+    radio.publish(FOREIGN)
+    radio.wait_for_counter("radio", "set_aside", 6)
     assert [one.kind for one in radio.found()] == [Kind.SINK_REJECTS_ALL]
     radio.expire()
     radio.pass_time(DAY_S)

@@ -44,6 +44,14 @@ def test_a_short_failure_is_not_told_but_one_with_short_breaks_is():
     assert told == [[], [], [], [], [], ["down"]]
 
 
+def test_a_problem_that_becomes_urgent_is_told_again_and_has_an_urgent_all_clear():
+    looks, absent = Looks(), Finding(Kind.GATEWAY_ABSENT, "door", "site7")
+    assert looks.during(60, absent) == ["door"]
+    assert looks.during(60, absent._replace(kind=Kind.GATEWAY_ABSENT_URGENT, text="leak")) == ["leak!"]
+    assert looks.during(60, absent) == []
+    assert looks.during(60) == ["Gateway site7 no longer holds up an alarm, after 3m!"]
+
+
 def test_a_warning_that_becomes_an_error_is_told_again():
     looks, ending = Looks(), Finding(Kind.CERTIFICATE_EXPIRES, "expires", "It")
     assert looks.during(60, ending) == ["expires"]
