@@ -177,6 +177,13 @@ def test_messages_without_optional_columns_are_no_loss_but_are_named_if_nothing_
     site.wait_for_counter("charts", "unconverted", 6)
     assert [one.kind for one in site.found()] == [Kind.SINK_WITHOUT_VALUES]
 
+    columns["kwh"]["field"] = next(iter(RENAMED))
+    site.write(sinks=site.config["sinks"])
+    site.command("reload")
+    site.command("sink", "seek", "charts", "--to", "earliest")
+    wait_until(lambda: sum(one.path.startswith("/write") for one in site.web.requests) == 2)
+    assert not site.found()
+
 
 OWN, FOREIGN = {"id": 7, "kwh": 1}, {"code": "4c729"}
 
