@@ -19,7 +19,7 @@ _LEAST_SHARE = 4  # so these may always use a quarter of the limit
 _LEAST_SHARE_OF_MESSAGES = 16  # and messages a sixteenth, even if histories take that quarter
 
 
-def _spared_history_bytes(limit_bytes: int) -> int:
+def spared_history_bytes(limit_bytes: int) -> int:
     """Return the size up to which the histories together lose nothing to `max_bytes`."""
     return limit_bytes * 3 // 4
 
@@ -34,7 +34,7 @@ def choose_segments(lengths: Mapping[str, Sequence[int]], limit_bytes: int, fixe
     allowed_bytes = max(limit_bytes - fixed_bytes, limit_bytes // _LEAST_SHARE)
 
     message_bytes = sum(map(sum, messages.values()))
-    for_histories = max(allowed_bytes - message_bytes, _spared_history_bytes(limit_bytes))
+    for_histories = max(allowed_bytes - message_bytes, spared_history_bytes(limit_bytes))
     chosen = _from_largest(histories, for_histories)
 
     history_bytes = sum(sum(segments[chosen[name] :]) for name, segments in histories.items())
