@@ -61,6 +61,7 @@ RANKS = {
     "durations": 0,
     "errors": 0,
     "ranges": 0,
+    "typos": 0,
     "record_fields": 0,
     "stored_keys": 0,
 }

@@ -15,7 +15,7 @@ from highway.config.passwords import PasswordFileError, Passwords, load_password
 from highway.config.problems import KeyPath, Mark
 from highway.config.rule_warnings import rule_warnings
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
-from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret
+from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
 from highway.config.yaml_loader import Document
 from highway.log_lines import counted
 
@@ -52,7 +52,7 @@ class HttpTokens:
 def read_tokens(http: HttpSection | None) -> HttpTokens:
     """Return the tokens that `http:` names. Raises SecretError."""
     sections = () if http is None else (http.token, http.read_token)
-    return HttpTokens(*(None if section is None else read_secret(Path(section.file)) for section in sections))
+    return HttpTokens(*(None if section is None else read_token(Path(section.file)) for section in sections))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,13 +1,19 @@
-"""Warns of topic filters, names and files that are legal, but that probably don't mean what the operator thinks."""
+"""Warns of values and files that are legal, but that probably don't mean what the operator thinks."""
 
 import re
 from collections.abc import Iterator
 
+from highway.broker.access.authorisation import ALARMS
 from highway.config.problems import KeyPath, Mark, Problem
-from highway.config.schema import ConfigFile
-from highway.config.yaml_loader import Document
+from highway.config.schema import ConfigFile, TopicSection
+from highway.config.yaml_errors import comment_mistake
+from highway.config.yaml_loader import Document, Node
+from highway.mqtt.topics import intersection
+from highway.typos import SEPARATOR, character_mistake, filter_mistake
 
-_SEPARATOR = re.compile(r"[,;|]")
+_CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
+_ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
+_BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
 # A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
 _PLACEHOLDER = re.compile(r"%[uc]|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
@@ -15,15 +21,27 @@ _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Note
 
 def warn_of_likely_mistakes(document: Document, model: ConfigFile) -> None:
     """Add a warning for each such value of a valid configuration."""
-    for path, topic_filter in _topic_filters(model):
-        if mistake := _filter_mistake(topic_filter) or _placeholder_mistake(topic_filter, is_rule=path[0] == "auth"):
+    warned: set[KeyPath] = set()
+    for path, mistake in _mistakes(document, model):
+        if mistake and path not in warned:
+            warned.add(path)
             document.warn(path, mistake)
+    _warn_of_unread_files(document)
+
+
+def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the result of each check, which is "" for a good value. For one value, the likeliest cause comes first."""
+    yield from _wrong_characters(document.root)
+    for path, topic_filter in _topic_filters(model):
+        yield path, filter_mistake(topic_filter) or _placeholder_mistake(topic_filter, is_rule=path[0] == "auth")
     for number, rule in enumerate(model.auth.acl or ()):
         for key, name in ("user", rule.user), ("client", rule.client):
-            mistakes = map(_item_mistake, name) if isinstance(name, list) else [name and _name_mistake(key, name)]
-            if mistake := next(filter(None, mistakes), ""):
-                document.warn(("auth", "acl", number, key), mistake)
-    _warn_of_unread_files(document)
+            mistakes = map(_item_mistake, name) if isinstance(name, list) else [_name_mistake(key, name or "")]
+            yield ("auth", "acl", number, key), next(filter(None, mistakes), "")
+    for number, entry in enumerate(model.topics):
+        yield from _entry_mistakes(("topics", number), entry)
+    yield from _missed_alarms(model)
+    yield from _other_spellings(model)
 
 
 def _warn_of_unread_files(document: Document) -> None:
@@ -55,20 +73,75 @@ def _topic_filters(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
                 yield (*path, "exclude", place), excluded
 
 
-def _filter_mistake(text: str) -> str:
-    """Return what is probably wrong with a topic filter and what to do, or ""."""
-    if "*" in text or text.rpartition("/")[2] == ">":
-        sign = "*" if "*" in text else ">"
-        return f"{sign!r} in {text!r} is not a wildcard, and matches only itself; write + for one level, or # for all below"
-    if text != text.strip():
-        return f"the space at the start or end of {text!r} is part of the topic; remove it"
-    # Names such as `home/living room/+` are common, so a space counts only after the same first level.
-    first_level = text.partition("/")[0]
-    parts = _SEPARATOR.split(text)
-    is_list = len(parts) > 1 and (all("/" in part for part in parts) or parts[1].startswith(" "))
-    if is_list or f" {first_level}/" in text:
-        return f"{text!r} is one topic filter, not several; give each filter an item of its own"
-    return ""
+def _wrong_characters(node: Node, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
+    if isinstance(node.value, str) and not node.is_secret:
+        yield path, character_mistake(node.value) or comment_mistake(node.raw or "")
+    elif path != ("auth", "plugins"):  # their options may be anything
+        for key, child in node.children():
+            yield from _wrong_characters(child, (*path, key))
+
+
+def _entry_mistakes(path: KeyPath, entry: TopicSection) -> Iterator[tuple[KeyPath, str]]:
+    for name, field in (entry.fields or {}).items():
+        if field.alarm is not None and isinstance(field.alarm.equals, str):
+            yield (*path, "fields", name, "alarm", "equals"), _equals_mistake(field.alarm.equals)
+        if isinstance(field.path, str) and SEPARATOR.search(field.path):
+            remedy = "write alternatives as [temperature, t], and a nested field as gps.lat"
+            yield (*path, "fields", name, "path"), f"{field.path!r} is one path; {remedy}"
+    if letters := _BARE_TIME_LETTERS.search(entry.time_format or ""):
+        yield (*path, "time_format"), f"{letters[0]!r} has no '%', and matches only itself; write a time as %H:%M:%S"
+
+
+def _equals_mistake(text: str) -> str:
+    if _CONDITION.search(text):
+        remedy = "`equals` has no patterns or operators: name the value that raises the alarm"
+    elif _ALTERNATIVES.search(text):
+        remedy = "for several values, give each its own field with the same `path`"
+    elif text != text.strip():
+        remedy = "remove the space at its start or end"
+    else:
+        return ""
+    return f"the alarm fires only for the whole text {text!r}; {remedy}"
+
+
+def _other_spellings(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the filters of sinks and access rules that begin almost like a topic entry, but like none exactly."""
+    roots = {_root_of(entry.topic) for entry in model.topics}
+    by_letters = {_letters_of(root): root for root in sorted(roots) if any(map(str.isalpha, root))}
+    for path, topic_filter in _topic_filters(model):
+        root = _root_of(topic_filter)
+        if path[0] != "bridges" and root not in roots and (other := by_letters.get(_letters_of(root))):
+            yield path, f"begins with {root!r}, but a topic entry with {other!r}; these are different topics"
+
+
+def _root_of(topic_filter: str) -> str:
+    """Return the first level, together with a slash before it."""
+    return topic_filter[:1] + topic_filter[1:].partition("/")[0]
+
+
+def _letters_of(root: str) -> str:
+    """Return the same for `cold`, `/cold`, `Cold`, `colds` and `clod`, but not for `site12` and `site21`."""
+    folded = root.casefold().removeprefix("/").removesuffix("s")
+    return "".join(sorted(folded)) if folded.isalpha() else folded
+
+
+def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the filters of `notify` sinks that seem to be meant for the alarms of this broker, and get none."""
+    watched = [entry.topic.encode() for entry in model.topics if entry.silent_after or entry.alarms()]
+    filters: dict[KeyPath, bytes] = {
+        ("sinks", name, "topics", number): text.encode()
+        for name, sink in model.sinks.items()
+        for number, text in enumerate(sink.topics)
+        if sink.notify is not None and watched
+    }
+    has_alarm_filter = any(ALARMS in topic_filter for topic_filter in filters.values())
+    for path, topic_filter in filters.items():
+        sensors = topic_filter.removeprefix(ALARMS)
+        is_watched = any(intersection(sensors, one) is not None for one in watched)
+        if topic_filter.startswith(ALARMS) and not is_watched and sensors != b"#":
+            yield path, f"no topic entry with `alarm` or `silent_after` matches {sensors.decode()!r}"
+        elif is_watched and not has_alarm_filter:
+            yield path, f"notifies of every reading, and of no alarm; for alarms, write {(ALARMS + sensors).decode()!r}"
 
 
 def _placeholder_mistake(text: str, *, is_rule: bool) -> str:
@@ -88,7 +161,7 @@ def _name_mistake(key: str, name: str) -> str:
         return (
             f"{name!r} is not a pattern, and matches only a {key} of this very name; a rule without `{key}` is for all"
         )
-    if _SEPARATOR.search(name) and "=" not in name:  # CN=anna,O=plant is one name
+    if SEPARATOR.search(name) and "=" not in name:  # CN=anna,O=plant is one name
         or_list = ", or a list such as [anna, ben]" if key == "user" else ""
         return f"{name!r} is one name, not several; write a rule for each {key}{or_list}"
     return ""

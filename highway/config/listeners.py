@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
+from highway.config.access import read_tokens
 from highway.config.certificates import check_files
 from highway.config.problems import KeyPath
 from highway.config.schema import HttpSection, ListenerSection, TlsSection
@@ -91,11 +92,14 @@ def _check_http(document: Document, seen: dict[tuple[str, int], KeyPath]) -> Non
     http = _valid(HttpSection, document.tree.get("http"), document)
     if http is None:
         return
-    tokens = {"token": http.token, "read_token": http.read_token}
-    for key, token in tokens.items():
-        if token is not None and not re.fullmatch(r"[\x21-\x7e]{16,}", token.read()):
-            document.add(("http", key, "file"), f"{token.file}: a token has 16 or more letters, digits and signs")
-    if http.read_token is not None and (http.token is None or http.token.read() == http.read_token.read()):
+    tokens = read_tokens(http)
+    for key, token in ("token", tokens.full), ("read_token", tokens.read_only):
+        if token is not None and not re.fullmatch(r"[\x21-\x7e]{16,}", token.value):
+            document.add(
+                ("http", key, "file"),
+                f"{token.path}: a token has 16 or more letters, digits and signs, on one line without spaces",
+            )
+    if tokens.read_only is not None and (tokens.full is None or tokens.full.value == tokens.read_only.value):
         document.add(("http", "read_token"), "restricts nothing unless `token` is set to a different secret")
     elif http.token is None and not is_loopback(http.bind):
         document.add(

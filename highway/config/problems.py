@@ -4,12 +4,12 @@ All checks add their problems to one list and continue, so that the operator see
 `file:line:column: key.path: what is wrong`.
 """
 
-import difflib
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from highway.log_lines import HIDDEN, hide_credentials
+from highway.typos import nearest
 
 KeyPath = tuple[str | int, ...]
 
@@ -17,6 +17,7 @@ KeyPath = tuple[str | int, ...]
 MAX_PROBLEMS = 50
 # Of a key or a sentence. They may quote a value, which in a wrong file can have megabytes.
 _MAX_CHARACTERS = 800
+_CLOSE = 0.7  # a suggestion with less likeness is often wrong
 
 ENVIRONMENT = "environment "  # the start of a variable's mark
 _SECRET_NAME = re.compile(r"secret|passw|passphrase|token|private|credential|(^|_|api)(key|pass|pwd?)$", re.IGNORECASE)
@@ -102,8 +103,7 @@ def render_path(path: KeyPath) -> str:
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return `; did you mean 'retention'?`, or the list of possible words if none is similar."""
     choices = sorted(known)
-    folded = {choice.casefold().replace("-", "_"): choice for choice in choices}
-    near = difflib.get_close_matches(word[:_MAX_CHARACTERS].casefold().replace("-", "_"), folded, n=1, cutoff=0.6)
-    if near:
-        return f"; did you mean {folded[near[0]]!r}?"
+    if meant := nearest(word, choices):
+        is_close = nearest(word, choices, likeness=_CLOSE) == meant
+        return f"; did you mean {meant!r}?" + ("" if is_close else f" The choices are {', '.join(choices)}")
     return f"; one of {', '.join(choices)} is expected" if choices else ""

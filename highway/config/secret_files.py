@@ -79,3 +79,8 @@ def read_secret(path: Path) -> Secret:
     if not value:
         raise SecretError(f"{path} is empty")
     return Secret(path, value)
+
+
+def read_token(path: Path) -> Secret:
+    """Like `read_secret`, but without white space at either end. A password may have some, and an HTTP header can't."""
+    return Secret(path, read_secret(path).value.strip())

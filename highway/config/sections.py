@@ -115,6 +115,8 @@ def valid_filter(text: str) -> str:
         validate_topic_filter(text.encode())
     except (MqttError, UnicodeEncodeError) as error:
         remedy = "; give each filter an item of its own" if re.search(r"[#+][,; ]+\S", text) else ""
+        if not remedy and re.search(r"[^/][#+]|\+[^/]|#.", text):
+            remedy = "; write wildcards as in cold/+/temp or cold/#"
         raise ValueError(f"{text!r} is not a valid topic filter: {error}{remedy}") from None
     return text
 

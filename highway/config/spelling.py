@@ -33,7 +33,7 @@ def respell(node: Node, types: tuple[Any, ...] = (ConfigFile,)) -> None:
 
 
 def _respell_section(node: Node, section: type[Section]) -> None:
-    types = _types_by_key(section)
+    types = types_by_key(section)
     if section is TopicSection and "fields" in node.value:
         _name_fields(node.value["fields"])
     for key, child in node.value.items():
@@ -43,7 +43,8 @@ def _respell_section(node: Node, section: type[Section]) -> None:
 
 
 @cache
-def _types_by_key(section: type[Section]) -> dict[str, tuple[Any, ...]]:
+def types_by_key(section: type[Section]) -> dict[str, tuple[Any, ...]]:
+    """Return the types that each key of a section allows."""
     return {field.alias or name: _alternatives(field.annotation) for name, field in section.model_fields.items()}
 
 

@@ -6,16 +6,17 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from highway.config.bridges import TOPIC_TAGS
-from highway.config.problems import MAX_PROBLEMS, KeyPath, did_you_mean, hide_named_secret, is_secret_name
-from highway.config.schema import ConfigFile
-from highway.config.sections import Section
-from highway.config.yaml_errors import MISSING_SPACE
-from highway.config.yaml_loader import Document
+from highway.config.misplaced_keys import all_keys, explain_unknown_key, section_advice
+from highway.config.problems import MAX_PROBLEMS, KeyPath, hide_named_secret, is_secret_name
+from highway.config.yaml_errors import MISSING_SPACE, NO_COMMA, comment_mistake
+from highway.config.yaml_loader import MISSING_VALUE, Document
 from highway.log_lines import HIDDEN, hide_credentials
+from highway.typos import character_mistake
 
 _SHOWN_LENGTH = 80  # of a value
 _MAX_EXPLAINED = 20_000  # the details of an error take a kilobyte
 _KEY_WITHOUT_SPACE = re.compile(r"([a-z_]+):(?!//)\S")
+_NUMBER_WITH_COMMA = re.compile(r"-?\d+,\d+ ?\w*")
 
 _SECTION = "a section with keys of its own is expected here, not {!r}"
 
@@ -45,15 +46,21 @@ def add_model_problems(document: Document, error: ValidationError) -> None:
         document.add((), f"{error.error_count():,} values are wrong; are these the right files?")
         return
     explained = {problem.mark for problem in document.problems}
+    added = 0
     for detail in error.errors(include_url=False):
         path: KeyPath = tuple(part for part in detail["loc"] if part not in ("[key]", *TOPIC_TAGS))
         is_unknown = detail["type"] == "extra_forbidden"
         mark = document.key_mark_of(path) if is_unknown or "[key]" in detail["loc"] else document.mark_of(path)
         if mark in explained:
             continue
-        if len(document.problems) > len(explained) + MAX_PROBLEMS:
+        if added > MAX_PROBLEMS:
             return
-        document.add(path, _unknown_key(path) if is_unknown else _wrong_value(document, path, detail), mark)
+        added += 1
+        if is_unknown:
+            # What isn't a key needs no value.
+            document.problems = [one for one in document.problems if (one.path, one.text) != (path, MISSING_VALUE)]
+        text = explain_unknown_key(document, path) if is_unknown else _wrong_value(document, path, detail)
+        document.add(path, text, mark)
 
 
 def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str:
@@ -68,9 +75,13 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
         text == _SECTION
         and isinstance(given, str)
         and (key := _KEY_WITHOUT_SPACE.match(given))
-        and key[1] in _all_keys()
+        and key[1] in all_keys()
     ):
         return MISSING_SPACE.format(key[1])
+    if detail["type"] == "string_type" and isinstance(given, list):
+        text = "text is expected here, not {}; this key takes one value, and no list"
+    elif detail["type"] == "string_type" and isinstance(given, dict):
+        text = "text is expected here, not {}; put a text with braces or ': ' in quotes"
     node = document.node_at(path)
     if isinstance(given, dict | list) and ":" in str(given):  # any key or address in it may have a secret
         value = "{...}" if isinstance(given, dict) else "[...]"
@@ -80,22 +91,23 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
         value = node.template
     else:
         value = hide_credentials(document.spelling_of(path) or str(given))[:_SHOWN_LENGTH]
-    return text.format(hide_named_secret(value), **detail.get("ctx", {}))
+    fault = text.format(hide_named_secret(value), **detail.get("ctx", {}))
+    advice = _advice(path, detail)
+    return f"{fault}; {advice}" if advice else fault
 
 
-def _all_keys(section: type[Section] = ConfigFile) -> set[str]:
-    return set(section.model_fields).union(*map(_all_keys, section.subsections().values()))
-
-
-def _unknown_key(path: KeyPath) -> str:
-    section: type[Section] = ConfigFile
-    parts = iter(path[:-1])
-    for part in parts:
-        section = section.subsections().get(str(part), section)
-        if part in ("listeners", "bridges", "sinks"):
-            next(parts, None)  # the name of a listener, bridge or sink
-    key = str(path[-1])
-    places = [name for name, other in ConfigFile.subsections().items() if key in other.model_fields]
-    if places:
-        return f"unknown key here; it belongs in {' or '.join(places)}"
-    return f"unknown key{did_you_mean(key, [field.alias or name for name, field in section.model_fields.items()])}"
+def _advice(path: KeyPath, detail: ErrorDetails) -> str:
+    """Return the likely cause of an error, if the value or its place shows one."""
+    kind, given = detail["type"], detail["input"]
+    if isinstance(given, str) and not is_secret_name(str(path[-1] if path else "")):
+        if mistake := character_mistake(given) or comment_mistake(given):
+            return mistake
+        if kind == "value_error" and _NUMBER_WITH_COMMA.fullmatch(given):
+            return NO_COMMA
+    if _TEXTS.get(kind) == _SECTION:
+        return section_advice(path, given)
+    if kind == "list_type":
+        return "put '- ' before the first key of each item" if isinstance(given, dict) else "put it in [...]"
+    if kind == "missing" and len(path) > 1 and isinstance(path[-2], int) and path[-2] > 0:
+        return "if these keys belong to the item above, remove their '-'"
+    return ""

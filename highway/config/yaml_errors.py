@@ -12,6 +12,8 @@ import yaml
 from highway.config.problems import is_secret_name
 
 MISSING_SPACE = "a space is missing after the ':' of `{0}:`; write `{0}: ...`"
+MISSING_COLON = "a ':' is missing after `{0}`; write `{0}: ...`"
+NO_COMMA = "a number can't have a comma: write 7.5 for a fraction, and 1000 for a thousand"
 
 # Characters before an error in which its cause is looked for. A wrong file may be one line of megabytes.
 _NEARBY = 4000
@@ -23,7 +25,21 @@ _SHOWN_LENGTH = 40
 # The value before it is missing: `key: # ...`, or a list that begins with a comment.
 _SWALLOWING_COMMENT = re.compile(r"(?::[ ]+|\[[ ]*)(#)")
 
-_VALUE_END = re.compile(r"[\s,\]}]|$")
+_VALUE_END = re.compile(r"[\t\r\n,\]}]| +#| *$", re.MULTILINE)
+_SECOND_KEY = re.compile(r": (.*[ ,])?\(?[a-z_]{2,}$")
+_FOREIGN_COMMENT = re.compile(r" (//|;)|\w# ")
+
+# A line that YAML joins to the next one, so that it reports the error there -> explanation.
+_WRONG_LINES = {
+    re.compile(r"-[a-z_]+:"): "a space is missing after the '-'",
+    re.compile(r"[\u2010-\u2015\u2022\u2212]"): "a list item begins with a plain '-', and this is another character",
+    re.compile(r"//|;|--\s"): "a comment begins with '#' in YAML",
+    re.compile(r"[- ]*\w+\uff1a"): "this line has a full-width colon (U+FF1A); write ': '",
+    re.compile(r"(?!.*:(\s|$))[- ]*\w"): "a key without a ':' after it; write `KEY: VALUE`",
+}
+_OPEN_QUOTE = re.compile(r"""^[^#"'\n]*[:,\[-] *(["'])(?:(?!\1).)*\n""", re.MULTILINE)
+
+_BACKSLASH = "a backslash begins an escape inside double quotes; use single quotes"
 
 # Part of PyYAML's or libyaml's message -> explanation.
 _EXPLANATIONS = {
@@ -33,11 +49,17 @@ _EXPLANATIONS = {
     "expected <block end>": "the indentation doesn't fit the lines above, or a quoted value goes on after its quote",
     "expected key": "the indentation doesn't fit the lines above, or a quoted value goes on after its quote",
     "expected '-'": "the indentation doesn't fit the lines above",
+    "unknown escape": _BACKSLASH,
+    "hexdecimal": _BACKSLASH,  # libyaml's spelling
+    "hexadecimal": _BACKSLASH,
     "while scanning a quoted scalar": "a quote is never closed",
     "node content": "a '{' or '[' above is never closed, or a value is missing",
     "while parsing a flow mapping": "a '}' or ',' is missing",
     "while parsing a flow sequence": "a ']' or ',' is missing",
-    "sequence entries are not allowed": "there is a list item ('-') where none can be",
+    "sequence entries are not allowed": "there is a list item ('-') where none can be; begin a list on a new line, "
+    "and write a negative number without a space",
+    "while scanning a block scalar": "a value can't begin with '>' or '|' in YAML; write a limit as `above: 7`, and "
+    "put a text in quotes",
     "found another document": "a second document begins here (`---`); one file holds one document",
 }
 
@@ -61,8 +83,8 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
     if text.startswith("```", at):
         return at, "``` marks code in Markdown; remove these lines", None
     if is_reserved:
-        end = _VALUE_END.search(text, at)
-        value = text[at : min(end.start() if end else len(text), at + _SHOWN_LENGTH)]
+        end = _VALUE_END.search(text, at, at + _SHOWN_LENGTH)
+        value = text[at : end.start() if end else at]
         explanation = f'a value can\'t begin with {text[at]!r} in YAML; put it in quotes: "{value}"'
         if is_after_secret_key(text[start:at]):
             explanation = "a value can't begin with this character in YAML; put it in quotes"
@@ -81,9 +103,52 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
             # In a list, `- host:1883` is a valid item, unless the error is in the next line.
             if "-" not in key[0] or text.count("\n", key.end(), at) == 1:
                 return key.start(1), MISSING_SPACE.format(key[1]), f"{text[: key.end()]} {text[key.end() :]}"
+    at, explanation = _find_cause(text, at, error)
+    return at, f"{explanation} (nothing after this was read)", None
+
+
+def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, str]:
+    """Return the place and explanation of an error that YAML has noticed at index `at`, often lines after its cause."""
+    problem, context = error.problem or "", error.context or ""
     said = f"{context} {problem}"
     explanation = next((ours for theirs, ours in _EXPLANATIONS.items() if theirs in said), problem or context)
-    return at, f"{explanation} (nothing after this was read)", None
+    began = at if error.context_mark is None else error.context_mark.index
+    if context and (quote := _OPEN_QUOTE.search(text, max(0, at - _NEARBY), at)):
+        return quote.start(1), "a quote is never closed"
+    if "expected ':'" in problem:
+        return _wrong_line(text, began) or (began, explanation)
+    before = text[max(0, at - _NEARBY) : at].rpartition("\n")[2]
+    if text.startswith(":", at) and _SECOND_KEY.search(before) and ("(" in before or "flow" not in context):
+        return (
+            at,
+            "a second key on one line needs braces, as in `alarm: {above: 7, for: 10m}`; a text with ': ' needs quotes",
+        )
+    if text.startswith(",", at) and before.rstrip().endswith(","):
+        return at, "there are two commas; remove one"
+    if "mapping values" in problem:
+        return _wrong_line(text, _line_above(text, at)) or (at, explanation)
+    if "block" in context and text.startswith(("}", "]", ","), at):
+        return at, f"this {text[at]!r} is outside of any {{...}} or [...]; remove it"
+    if context.endswith(("flow mapping", "flow sequence")) and text.find("\n", began, at) >= 0:
+        line = text.count("\n", 0, began) + 1
+        return at, f"{explanation} after the {text[began]!r} in line {line}"
+    return at, explanation
+
+
+def _line_above(text: str, at: int) -> int:
+    """Return the index of the first character in the last line before that of `at` which isn't empty."""
+    above = text[: text.rfind("\n", 0, at) + 1].rstrip()
+    return len(above) - len(above.rpartition("\n")[2].lstrip())
+
+
+def _wrong_line(text: str, start: int) -> tuple[int, str] | None:
+    line = text[start : start + _NEARBY].partition("\n")[0]
+    return next(((start, why) for pattern, why in _WRONG_LINES.items() if pattern.match(line)), None)
+
+
+def comment_mistake(value: str) -> str:
+    """Return an explanation if the end of a value was probably meant as a comment, or ""."""
+    return "only a '#' after a space begins a comment in YAML" if _FOREIGN_COMMENT.search(value) else ""
 
 
 def is_after_secret_key(before: str) -> bool:

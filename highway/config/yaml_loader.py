@@ -19,7 +19,7 @@ from typing import Any
 import yaml
 
 from highway.config.problems import MAX_PROBLEMS, KeyPath, Mark, Problem, sorted_lines
-from highway.config.yaml_errors import MISSING_SPACE, diagnose, is_after_secret_key
+from highway.config.yaml_errors import MISSING_SPACE, NO_COMMA, diagnose, is_after_secret_key
 from highway.errors import ConfigError
 
 # libyaml, if PyYAML has it, is ten times faster. This matters when a long list is reloaded while clients publish.
@@ -38,6 +38,7 @@ MISSING_VALUE = "the value is missing"
 
 _MAX_KEY_LENGTH = 64
 _INTEGER = re.compile(r"-?(?:0|[1-9][0-9]{0,17})", re.ASCII)
+_AFTER_COMMA = re.compile(r"(?<=[0-9],)[0-9]")
 _COMMENT_ONLY = re.compile(r"[ ]*(#[^\r\n]*)")
 
 
@@ -259,7 +260,10 @@ class _Reader:
                 if self._has_stopped:
                     break
             value = self._read(self._next_event(), depth + 1)
-            if not is_scalar or not (key.style or isinstance(resolve_plain(key.value), str)):
+            if section.value and value.raw == "" and _AFTER_COMMA.match(self._text, key.start_mark.index):
+                number = next(reversed(section.value.values()))  # YAML reads {above: 7,5} as 7, and a key 5
+                self._add_wrong_key(number, NO_COMMA, number.mark)
+            elif not is_scalar or not (key.style or isinstance(resolve_plain(key.value), str)):
                 self._add_wrong_key(section, "a key has to be text: put it in quotes", key_mark)
             elif (first := section.value.get(key.value)) is not None:
                 self._add_wrong_key(

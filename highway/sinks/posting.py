@@ -62,7 +62,8 @@ class PostingTarget(ABC):
 
         headers = {"Content-Type": self.content_type}
         if self._server.token is not None:
-            headers["Authorization"] = self._authorization(await asyncio.to_thread(self._server.token.read))
+            token = await asyncio.to_thread(self._server.token.read)
+            headers["Authorization"] = self._authorization(token).rstrip()  # the file may end with empty lines
         context = await asyncio.to_thread(self._server.tls_context)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=context or True),

@@ -229,7 +229,10 @@ def test_client_certificates_need_an_authority(write):
     ("tls", "problem"),
     [
         ("{}", "listeners.a.tls.certfile: this key is missing, and has no default"),
-        ("true", "listeners.a.tls: a section with keys of its own is expected here, not 'true'"),
+        (
+            "true",
+            "listeners.a.tls: a section with keys of its own is expected here, not 'true'; write {KEY: VALUE}, with keys such as certfile, keyfile",
+        ),
         (
             "{certfile: 5}",
             "listeners.a.tls.certfile: text is expected here, not 5; put a number, true or false in quotes",

@@ -191,7 +191,7 @@ def test_topics_can_be_read_from_a_separate_file(load, tmp_path):
 def test_mistakes_in_an_included_file_have_its_lines(problems, tmp_path):
     (tmp_path / "t.yaml").write_text("- topic: a\n  log: X\n  retenton: 5d\n- {topic: a, log: y}\n")
     assert problems("topics: t.yaml\nport: 1\n") == [
-        "c.yaml:2:1: port: unknown key here; it belongs in listeners or http",
+        "c.yaml:2:1: port: unknown key here; it belongs in listeners.NAME or http: indent it below that key",
         "t.yaml:2:8: topics[0].log: 'X' is not a valid name: up to 64 of a-z, 0-9, '-' and '_', the first a letter or digit",
         "t.yaml:3:3: topics[0].retenton: unknown key; did you mean 'retention'?",
         "t.yaml:4:11: topics[1].topic: the filter 'a' is given twice; the first is at t.yaml:1:10",

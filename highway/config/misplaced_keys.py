@@ -1,0 +1,152 @@
+"""Explains a key or value that the schema doesn't have at its place: it is misspelt, or belongs at another level."""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import NamedTuple, get_origin
+
+from highway.config.problems import KeyPath, did_you_mean
+from highway.config.schema import ConfigFile
+from highway.config.sections import Section
+from highway.config.spelling import types_by_key
+from highway.config.yaml_errors import MISSING_COLON
+from highway.config.yaml_loader import Document
+from highway.typos import character_mistake, nearest
+
+_NAME = "NAME"  # in a place, for a key that the operator chooses
+_ONE_LETTER_OFF = 0.88  # as `likeness`: `topics` for `topic`, but not `port` for `proxy`
+_KEY_AND_VALUE = re.compile(r"([a-z_]+)[ =]+\S")
+_NEGATION = re.compile(r"not($|[-_ ]|equal)", re.IGNORECASE)
+_SHOWN_KEYS = 8
+
+
+class _Level(NamedTuple):
+    """What the schema expects at a path."""
+
+    section: type[Section]
+    has_names: bool = False  # the keys are the operator's names, each for one `section`
+
+    @property
+    def known(self) -> list[str]:
+        return [] if self.has_names else list(types_by_key(self.section))
+
+    def below(self, key: str | int) -> "_Level":
+        if self.has_names or isinstance(key, int):
+            return _Level(self.section)
+        has_names = any(get_origin(kind) is dict for kind in types_by_key(self.section).get(key, ()))
+        return _Level(self.section.subsections().get(key, Section), has_names)
+
+
+def _level_at(path: KeyPath) -> _Level:
+    return _level_at(path[:-1]).below(path[-1]) if path else _Level(ConfigFile)
+
+
+def _walk(level: _Level, place: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], _Level]]:
+    yield place, level
+    for key in [_NAME] if level.has_names else level.section.subsections():
+        yield from _walk(level.below(key), (*place, key))
+
+
+@cache
+def all_keys() -> frozenset[str]:
+    """Return the keys of all sections."""
+    return frozenset(key for _, level in _walk(_Level(ConfigFile)) for key in level.known)
+
+
+def _places_of(key: str, start: _Level) -> str:
+    """Return the nearest sections below `start` that have a key, or ""."""
+    places = [place for place, level in _walk(start) if place and key in level.known]
+    depths = {place: len(place) - place.count(_NAME) for place in places}
+    nearest_places = [place for place in places if depths[place] == min(depths.values())]
+    return " or ".join(".".join(place) for place in nearest_places)
+
+
+def explain_unknown_key(document: Document, path: KeyPath) -> str:
+    """Return what is wrong with the last key of `path`, and what to do."""
+    key, known = str(path[-1]), _level_at(path[:-1]).known
+    if text := _punctuation(document, path, known) or character_mistake(key):
+        return text
+    if _NEGATION.match(key) and "equals" in known:
+        return "unknown key; a rule can't be negated: name the value that raises the alarm, with `equals`"
+    meant = nearest(key, known, likeness=_ONE_LETTER_OFF)
+    is_misspelt = meant is not None and document.node_at((*path[:-1], meant)) is None
+    if not is_misspelt and (advice := _key_as_name(path[:-1]) or _other_place(document, path)):
+        return f"unknown key here; {advice}"
+    # A key of a distant section may be a coincidence, so it comes last.
+    other = key if key in all_keys() else key.removesuffix("s")
+    places = "" if nearest(key, known) else _places_of(other, _Level(ConfigFile))
+    return f"unknown key{did_you_mean(key, known)}" + (places and f"; `{other}` is a key of {places}")
+
+
+def _punctuation(document: Document, path: KeyPath, known: list[str]) -> str:
+    """Explain a key that YAML has made of other text, as in `{above 7}` and `{equals: open, ajar}`."""
+    node, section = document.node_at(path), document.node_at(path[:-1])
+    if node is None or section is None or node.raw != "":
+        return ""
+    if (found := _KEY_AND_VALUE.match(str(path[-1]))) and found[1] in known:
+        return MISSING_COLON.format(found[1])
+    siblings = list(section.value)
+    before = [key for key in siblings[: siblings.index(path[-1])] if key in known]
+    if not before or section.value[before[-1]].mark.line != node.mark.line:
+        return ""
+    key = before[-1]
+    takes_list = any(get_origin(kind) is list for kind in types_by_key(_level_at(path[:-1]).section)[key])
+    remedy = "write several values as [a, b]" if takes_list else "it takes a single value"
+    return f"the comma ends the value of `{key}`, so this is read as a key; {remedy}"
+
+
+def _other_place(document: Document, path: KeyPath) -> str:
+    """Return where an unknown key belongs, trying the nearest levels first; or ""."""
+    key, level = str(path[-1]), _level_at(path[:-1])
+    if places := _places_of(key, level):
+        return f"it belongs in {places}: indent it below that key"
+    return _further_out(path) or _misplaced_name(document, path)
+
+
+def _further_out(path: KeyPath) -> str:
+    for length in reversed(range(len(path) - 1)):
+        if isinstance(path[length], str) and path[-1] in _level_at(path[:length]).known:
+            return f"`{path[-1]}` belongs beside `{path[length]}`: indent it as far as that key"
+    return ""
+
+
+def _misplaced_name(document: Document, path: KeyPath) -> str:
+    """Recognise a field, listener, bridge or sink by its keys, if it is one level too far out or in."""
+    node, level = document.node_at(path), _level_at(path[:-1])
+    if node is None or not isinstance(node.value, dict) or not node.value or nearest(str(path[-1]), level.known):
+        return ""
+    if _level_at(path[:-2]).has_names and node.value.keys() <= set(level.known):
+        return f"if it is one of the `{path[-3]}`, indent it as far as `{path[-2]}`"
+    for key in level.section.subsections():
+        inner = level.below(key)
+        if inner.has_names and node.value.keys() <= set(inner.below(_NAME).known):
+            return f"if it is one of the `{key}`, indent it below that key"
+    return ""
+
+
+def _key_as_name(path: KeyPath) -> str:
+    """Explain a key of the schema that stands where a name is expected, such as `alarm` directly in `fields`."""
+    if _level_at(path[:-1]).has_names and path[-1] in _level_at(path).known:
+        *_, names, key = path
+        return f"`{key}` is read as the name of one of the `{names}`; indent it below a name: {names}.{_NAME}.{key}"
+    return ""
+
+
+def section_advice(path: KeyPath, given: object) -> str:
+    """Return what to write where the schema has a section, and the file a list or a single value; or ""."""
+    level = _level_at(path)
+    if _level_at(path[:-1]).has_names and (advice := _key_as_name(path) or _further_out(path)):
+        return advice
+    if _level_at(path[:-1]).has_names and path[-1] == "name":
+        return "the name itself is the key, as in `temp: {unit: C}`"
+    if _level_at(path[:-1]).has_names and (places := _places_of(str(path[-1]), _Level(ConfigFile))):
+        return f"`{path[-1]}` is a key of {places}; check the indentation of this line and those above"
+    if level.has_names:
+        return "give each one a name as its key, without '-' or [...]"
+    if isinstance(given, str) and (found := _KEY_AND_VALUE.match(given)) and found[1] in level.known:
+        return f"write {{{found[1]}: ...}}"
+    if isinstance(given, list) and any(isinstance(item, dict) for item in given):
+        return "write all its keys together, without '-' or [...]"
+    required = [field.alias or name for name, field in level.section.model_fields.items() if field.is_required()]
+    shown = (required or level.known)[:_SHOWN_KEYS]
+    return f"write {{KEY: VALUE}}, with keys such as {', '.join(shown)}" if shown else ""

@@ -1,0 +1,122 @@
+"""Each likely mistake in an ordinary file is named at its place."""
+
+import pytest
+
+from highway.config import Source
+from highway.errors import ConfigError
+
+SITE = """\
+topics:
+  - topic: cold/+
+    time_field: ts
+    fields:
+      temp:
+        unit: C
+        alarm:
+          above: 7
+          for: 10m
+      hum: {alarm: {below: 3}}
+      door:
+        type: text
+        alarm:
+          equals: open
+sinks:
+  phone:
+    topics: ["$highway/alarms/#"]
+    notify: {urls: {file: urls}}
+http: {token: {file: token}}
+"""
+SIXTEEN = "0123456789abcdef"
+
+
+def load(folder, right="", typed="", ending="\n"):
+    assert right in SITE
+    files = {"c.yaml": SITE.replace(right, typed, 1), "urls": "json://127.0.0.1:1", "token": SIXTEEN + ending}
+    for name, text in files.items():
+        (folder / name).write_text(text, encoding="utf-8")
+        (folder / name).chmod(0o600)
+    return Source(folder / "c.yaml", environ={}).load()
+
+
+@pytest.mark.parametrize(
+    ("right", "typed", "words"),
+    [
+        ("open", "open, ajar", "fields.door.alarm.equals: the alarm fires only for the whole text 'open, ajar'"),
+        ("open", "open or ajar", "give each its own field"),
+        ("open", '"!= closed"', "no patterns or operators"),
+        ("open", "\u201copen\u201d", "equals: \u201c is not a straight quote"),
+        ("open", "open\xa0", "U+00A0 (no-break space)"),
+        ("open", "open // at night", "only a '#' after a space begins a comment"),
+        ("ts", "ts,", "time_field: the ',' at the end"),
+        ("ts", 'ts\n    time_format: "%d.%m.%Y %H:MM"', "'MM' has no '%'"),
+        ("unit: C", "path: t, temp", "'t, temp' is one path"),
+        ("cold/+", "cold/ #", "write 'cold/#'"),
+        ("cold/+", "cold//+", "only an empty level"),
+        ("$highway/alarms", "highway/alarms", "write '$highway/alarms/#'"),
+        ("$highway/alarms", "$highway/alarms/clod", "no topic entry with `alarm` or `silent_after` matches 'clod/#'"),
+        ("$highway/alarms", "cold", "for alarms, write '$highway/alarms/cold/#'"),
+        ("$highway/alarms", "/Cold", "begins with '/Cold', but a topic entry with 'cold'"),
+    ],
+)
+def test_a_valid_but_unlikely_value_gets_one_warning(right, typed, words, tmp_path):
+    (warning,) = load(tmp_path, right, typed).warnings
+    assert words in warning
+
+
+@pytest.mark.parametrize(
+    ("right", "typed"),
+    [
+        ("open", "door open"),
+        ("open", "n/a"),
+        ("unit: C", "unit: '\"'"),
+        ("unit: C", "path: Inputs/Pressure"),
+        ("cold/+", "/esp/living room/+"),
+        ("ts", 'ts\n    time_format: "%Y-%m-%dT%H:%M:%SZ"'),
+        ("$highway/alarms", "doorbell"),
+        ("$highway/alarms", "+/$highway/alarms"),
+    ],
+)
+def test_an_ordinary_value_gets_no_warning(right, typed, tmp_path):
+    assert load(tmp_path, right, typed).warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("right", "typed", "line", "words"),
+    [
+        ("  for:", "for:", 9, "it belongs in alarm: indent it below"),
+        ("  alarm:\n          equals", "alarm:\n          equals", 14, "`alarm` is read as the name of one of the"),
+        ("unit: C", "silent_after: 1h", 6, "`silent_after` belongs beside `fields`"),
+        ("  door:", "door:", 11, "if it is one of the `fields`, indent it below"),
+        ("below: 3", "below: 3,5", 10, "below: a number can't have a comma"),
+        ("above: 7", "above: 7,5", 8, "a number can't have a comma"),
+        ("below: 3", "equals: open, ajar", 10, "the comma ends the value of `equals`"),
+        ("below: 3", "below 3", 10, "a ':' is missing after `below`"),
+        ("above: 7", "above 7", 8, "a key without a ':'"),
+        ("for: 10m", "for 10m", 9, "a key without a ':'"),
+        ("above: 7", "above: > 7", 8, "write a limit as `above: 7`"),
+        ("above: 7", "above: \u22127", 8, "U+2212"),
+        ("for: 10m", "notify: phone", 9, "`notify` is a key of sinks.NAME"),
+        ("above: 7", "above: 7, margin: 1", 8, "a second key on one line needs braces"),
+        ("below: 3", "below: 3,, for: 1m", 10, "two commas"),
+        ("cold/+", "cold/box+", 2, "write wildcards as in"),
+        ("above", "max", 8, "did you mean 'above'?"),
+        ("for", "delay", 9, "did you mean 'for'?"),
+        ("equals", "not_equals", 14, "can't be negated"),
+        ("unit: C", 'unit: "C', 6, "a quote is never closed"),
+        ("- topic", "-topic", 2, "a space is missing after the '-'"),
+        ("  time_field", "- time_field", 3, "remove their '-'"),
+        ("3}}", "3}", 11, "after the '{' in line 10"),
+        ("sinks:", "// people\nsinks:", 15, "a comment begins with '#'"),
+    ],
+)
+def test_an_invalid_file_gets_one_error_that_names_the_cause(right, typed, line, words, tmp_path):
+    with pytest.raises(ConfigError) as raised:
+        load(tmp_path, right, typed)
+    (problem,) = raised.value.problems
+    assert f"c.yaml:{line}:" in problem
+    assert words in problem
+
+
+@pytest.mark.parametrize("ending", ["  \n", "\t\r\n", "\n\n\n"])
+def test_white_space_after_a_token_is_not_part_of_it(ending, tmp_path):
+    assert load(tmp_path, ending=ending).http_tokens.full.value == SIXTEEN
