@@ -37,6 +37,7 @@ from . import (  # noqa: F401  they fill ROUTES
 )
 from .api import Api
 from .authorisation import authorise, is_over_tcp
+from .ignored_parameters import name_ignored_parameters
 from .openapi import ROUTES
 from .problems import HEADERS, HttpProtocol, answer_problems
 from .sampler import Sampler
@@ -51,7 +52,7 @@ class Application(web.AppRunner):
         """Create the application; a `token` replaces the configured ones. Await `setup` before the first request."""
         tokens = (lambda: reloader.settings.http_tokens) if token is None else token
         app = web.Application(middlewares=[answer_problems, authorise(tokens, lambda: reloader.settings)])
-        app.on_response_prepare.append(_add_headers)
+        app.on_response_prepare.extend([_add_headers, name_ignored_parameters])
         app.add_routes([web.get("/", _dashboard), web.static("/dashboard", DASHBOARD)])
         api = Api(reloader.broker, reloader, sampler, sampler.health.monitor)
         app.add_routes([web.route(method, path, partial(handler, api)) for method, path, handler in ROUTES])
