@@ -21,6 +21,7 @@ from highway.errors import ConfigError, MqttError
 from highway.installed import install_root, installed_brokers
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
+from highway.typos import character_mistake, filter_mistake
 
 # The same as in `highway.server.http`. Importing that would load the whole broker.
 ADMIN_SOCKET = "admin.sock"
@@ -32,16 +33,27 @@ _EXITS = {400: Exit.NOT_FOUND, 403: Exit.REFUSED, 404: Exit.NOT_FOUND, 409: Exit
 
 
 def check_topic_name(text: str) -> None:
-    """Raise UsageError unless `text` is a valid topic name."""
-    check_topic_filter(text, validate_topic_name)
+    """Raise UsageError unless `text` is a valid topic name. Warn of a likely mistake in a valid one."""
+    _check_topic(text, validate_topic_name)
 
 
-def check_topic_filter(text: str, validate: Callable[[bytes], None] = validate_topic_filter) -> None:
-    """Raise UsageError unless `text` is a valid topic filter."""
+def check_topic_filter(text: str) -> None:
+    """Raise UsageError unless `text` is a valid topic filter. Warn of a likely mistake in a valid one."""
+    _check_topic(text, validate_topic_filter)
+    if mistake := filter_mistake(text):
+        say(f"highway: {mistake}", err=True)
+    elif text.startswith("/alarms/"):
+        say(f"highway: the filter is {text!r}; a shell keeps `$highway` only inside single quotes", err=True)
+
+
+def _check_topic(text: str, validate: Callable[[bytes], None]) -> None:
+    mistake = character_mistake(text)
     try:
         validate(text.encode())
     except (MqttError, UnicodeEncodeError) as error:
-        raise click.UsageError(f"invalid topic {text!r}: {error}") from error
+        raise click.UsageError(f"invalid topic {text!r}: {mistake or error}") from error
+    if mistake:
+        say(f"highway: in the topic {text!r}, {mistake}", err=True)
 
 
 def in_path(name: str) -> str:

@@ -15,6 +15,7 @@ from highway.cli.nouns import Noun
 from highway.cli.output import Row, json_option, print_object, print_objects, span, wants_json
 from highway.cli.positions import POSITION
 from highway.cli.terminal import say
+from highway.cli.unknown_topics import remark_if_unknown
 from highway.config.units import parse_duration
 from highway.log_lines import counted
 
@@ -78,6 +79,8 @@ def list_(
         if not past["complete"]:
             notes.append("earlier alarms are left out; --limit, --until or a FILTER shows them")
     print_objects(rows, _row, "no alarm is open" if only_open else "no alarms")
+    if not rows:
+        remark_if_unknown(data_dir, topic_filter)
     for note in notes:
         say(f"highway: {note}", err=True)
 
@@ -163,6 +166,7 @@ def mute(topic_filter: str, duration: str, data_dir: Path) -> None:
     selection = {"topic": topic_filter, "for": duration}
     found = ask(data_dir, "POST", "alarms/mutes", **selection)
     print_object(found, [f"{topic_filter}: muted until {_time(found['until_ms'])}"])
+    remark_if_unknown(data_dir, topic_filter)
 
 
 @alarms.command()

@@ -12,6 +12,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.output import Row, age, json_option, number, print_object, print_objects, span, wants_json
 from highway.cli.terminal import say
 from highway.log_lines import counted
+from highway.typos import nearest
 
 _TABLE_ROWS = 100
 _ALL_ROWS = 10**9
@@ -47,11 +48,24 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
         if len(rows) >= min(limit, page["total"]):
             break
     has_alarms = any(row.get("alarms") for row in rows)  # the running broker may be of an earlier release
-    print_objects(rows, partial(_row, has_alarms=has_alarms), "no topic is silent" if silent else "no device found")
+    print_objects(rows, partial(_row, has_alarms=has_alarms), _nothing_found(search, silent=silent))
     if len(rows) < page["total"]:
         say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
     if not page["complete"]:
         say("highway: topics may be missing: older messages are being read, or the list is full", err=True)
+
+
+def _nothing_found(search: str | None, *, silent: bool) -> str:
+    """Return the text for an empty list. SEARCH may have been meant as a verb, an option or a topic filter."""
+    if not search:
+        return "no topic is silent" if silent else "no device found"
+    if option := nearest(search, ["--silent", "--forget", "--help"], likeness=0.9):
+        advice = f"did you mean {option}?"
+    elif not set(search).isdisjoint("+#*"):
+        advice = "SEARCH is plain text, without wildcards"
+    else:
+        advice = f"to list all, run `highway devices{' --silent' if silent else ''}` without it"
+    return f"no {'silent topic' if silent else 'device'} contains the search text {search!r}; {advice}"
 
 
 def _forget(data_dir: Path, topic_filter: str) -> None:

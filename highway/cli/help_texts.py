@@ -181,5 +181,14 @@ def complete_help(command: click.Command, name: str) -> None:
     """Give a command its summary, which is the first sentence of its help, and the end of its help."""
     command.short_help = " ".join(re.split(r"(?<=\.)\s", command.help or "", maxsplit=1)[0].split())
     forms = f"{FORMS}\n\n" if any(parameter.type is POSITION for parameter in command.params) else ""
-    examples = re.findall(rf"^.*\b{name}\b.*$", _EXAMPLES, re.MULTILINE)
-    command.epilog = "\n  ".join([f"{forms}{EXIT_CODES}\n\n\b\nExamples:", *examples])
+    command.epilog = "\n  ".join([f"{forms}{EXIT_CODES}\n\n\b\nExamples:", *examples_of(name)])
+
+
+def examples_of(name: str) -> list[str]:
+    """Return the examples that call a command, such as `highway alarms mute`."""
+    return re.findall(rf"^.*\b{name}\b.*$", _EXAMPLES, re.MULTILINE)
+
+
+def commands_with_verb(word: str) -> list[str]:
+    """Return the commands that end with a word. Each has an example, so none has to be imported."""
+    return sorted(set(re.findall(rf"\bhighway (?:[a-z]+ )?{re.escape(word)}(?!\S)", _EXAMPLES)))

@@ -14,6 +14,7 @@ from highway.cli.exits import USE_SUDO, Exit, exit_code_of
 from highway.cli.help_texts import EXIT_CODES, SECTIONS, complete_help
 from highway.cli.nouns import command_first
 from highway.cli.terminal import say, say_lines
+from highway.cli.usage_errors import SuggestingGroup, with_advice
 from highway.errors import ConfigError, HighwayError
 from highway.log_lines import counted
 
@@ -34,7 +35,7 @@ def _join_family(command: click.Command, name: str) -> None:
         command.params.append(UNUSED_OPTION)
 
 
-class _Commands(click.Group):
+class _Commands(SuggestingGroup):
     """Imports each command only when it is used, so that `highway fetch` doesn't load the whole broker."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -85,7 +86,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         result = highway.main(arguments, prog_name="highway", standalone_mode=False)
     except click.ClickException as error:
-        error.show()
+        with_advice(error, sys.argv[1:] if arguments is None else arguments).show()
         return error.exit_code
     except click.Abort:
         say("highway: interrupted", err=True)

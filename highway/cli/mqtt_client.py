@@ -25,6 +25,7 @@ from highway.cli.config_search import find_configuration, may_find_file
 from highway.cli.exits import CommandError, Exit
 from highway.cli.output import remark
 from highway.errors import CertificateError, ConfigError
+from highway.mqtt.wire import MAX_REMAINING_LENGTH
 from highway.tls import client_context, explain
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ _WINDOW = 100
 # MQTT's default. A client that states it is exempt from the small window of a listener for devices.
 RECEIVE_MAXIMUM = 65_535
 _MAX_STRING_BYTES = 65_535  # of a field in an MQTT packet
+_READ_FROM_INPUT = "-P took the password from the first line of standard input, which is not a terminal"
 _HOST, _PORT, _TLS_PORT = "127.0.0.1", 1883, 8883
 _PING_CHECK_S = 10.0  # paho sends pings only when it is called
 
@@ -52,9 +54,18 @@ class Connection:
     password: str | None
     client_id: str | None
     tls: ssl.SSLContext | None = None
+    has_piped_password: bool = False
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
+
+    def login_hint(self) -> str:
+        """Return the end of the error for a refused login."""
+        if not self.username:
+            return "; log in with -u NAME -P"
+        if self.password is None:
+            return "; add -P to give a password"
+        return f"; {_READ_FROM_INPUT}" if self.has_piped_password else ""
 
 
 class _AskOption(click.Option):
@@ -125,7 +136,7 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
                 raise click.BadParameter(f"it has more than {_MAX_STRING_BYTES} bytes", param_hint=option)
         tls = None if cafile is None else _tls_context(host, cafile, cert, key)
         password = _ask_password() if ask else None
-        connection = Connection(host, port, username, password, client_id, tls)
+        connection = Connection(host, port, username, password, client_id, tls, ask and not sys.stdin.isatty())
         return command(*args, connection=connection, **options)
 
     return with_connection
@@ -179,7 +190,12 @@ def _ask_password() -> str:
     line = bytearray()
     while (byte := os.read(sys.stdin.fileno(), 1)) not in (b"", b"\n"):
         line += byte
-    return line.removesuffix(b"\r").decode()
+        if len(line.removesuffix(b"\r")) > _MAX_STRING_BYTES:
+            raise CommandError(f"{_READ_FROM_INPUT}; that line has more than {_MAX_STRING_BYTES:,} bytes")
+    try:
+        return line.removesuffix(b"\r").decode()
+    except UnicodeDecodeError:
+        raise CommandError(f"{_READ_FROM_INPUT}; that line is not utf-8 text", Exit.USAGE) from None
 
 
 @contextmanager
@@ -193,6 +209,8 @@ def explained(connection: Connection) -> Iterator[None]:
         raise CommandError(f"the certificate of {connection} is invalid: {explain(error, '--cafile')}") from error
     except OSError as error:
         text = f"no connection to {connection}: {error.strerror or error}; is a broker running there?"
+        if connection.host.count(":") == 1 or "/" in connection.host:
+            text = f"no connection to {connection.host!r}: -h takes only a host name or address, and -p the port"
         # mosquitto resets a connection that begins with TLS at a port without.
         if isinstance(error, ssl.SSLError) or (connection.tls and isinstance(error, ConnectionResetError)):
             text = f"TLS handshake with {connection} failed: {explain(error, '--cafile')}"
@@ -233,12 +251,12 @@ class Client:
         self._client = client
         with explained(connection):
             client.connect(connection.host, connection.port, clean_start=clean_session, properties=properties)
-        reason, _ = self._answer()
+        reason, granted = self._answer()
         if reason.is_failure:
-            needs_login = reason == "Not authorized" and not connection.username
-            hint = "; log in with -u NAME -P" if needs_login else ""
+            hint = connection.login_hint() if reason in ("Not authorized", "Bad user name or password") else ""
             raise CommandError(f"{connection} refused the connection: {reason}{hint}", Exit.REFUSED)
         self._is_connected = True
+        self.max_packet_bytes: int = getattr(granted, "MaximumPacketSize", MAX_REMAINING_LENGTH)
 
     def __enter__(self) -> Self:
         return self
@@ -304,7 +322,10 @@ class Client:
             return
         if self._is_connected:
             raise CommandError(f"lost the connection to {self._name}{self._closed}")
-        text = "the broker closed it without an answer to CONNECT; does that port require TLS or a certificate?"
+        text = (
+            "the broker closed it without an answer to CONNECT; does that port require TLS or a certificate? "
+            "Or is it for HTTP or WebSocket?"
+        )
         raise CommandError(f"no connection to {self._name}: {text}")
 
     def _on_publish(self, _client: object, _data: object, _mid: int, reason: Any, _properties: object) -> None:

@@ -5,6 +5,8 @@ from typing import Any
 
 import click
 
+from highway.cli.usage_errors import SuggestingGroup
+
 # The options that nearly all commands have, and whether each takes a value.
 _COMMON_OPTIONS = {"-c": True, "--config": True, "--data-dir": True, "--json": False}
 
@@ -25,7 +27,7 @@ def command_first(args: list[str], parameters: Iterable[click.Parameter] = ()) -
     return args
 
 
-class Noun(click.Group):
+class Noun(SuggestingGroup):
     """A group of commands. Without a verb, it runs the one that lists."""
 
     def __init__(self, *args: Any, listing: str | None = "list", **options: Any) -> None:

@@ -41,5 +41,31 @@ def _checked(value: Any) -> str:
     return f"@{position.value}" if "+" in value else str(value)
 
 
-POSITION = click.types.FuncParamType(_checked)
-POSITION.name = "from"
+def _warn_of_empty_period(start_text: str, until_text: str) -> None:
+    from highway.broker.extensions.replay_requests import FromKind  # noqa: PLC0415  slow to import
+
+    start, until = parse_position(start_text), parse_position(until_text)
+    if start.kind is until.kind is FromKind.TIME and start.value >= until.value:
+        remedy = "--until is exclusive, and a day means its start" if start == until else "swap them"
+        say(f"highway: the period is empty: --from {start_text} is not before --until {until_text}; {remedy}", err=True)
+
+
+class _Position(click.types.StringParamType):
+    """Checks each position, and the period once both of its ends are given."""
+
+    name = "from"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        try:
+            text = _checked(value)
+        except ValueError as error:  # not UTF-8
+            self.fail(str(error), param, ctx)
+        if param is not None and ctx is not None:
+            given = ctx.meta.setdefault(__name__, {})
+            given[param.opts[0]] = text
+            if given.keys() == {"--from", "--until"}:
+                _warn_of_empty_period(given["--from"], given["--until"])
+        return text
+
+
+POSITION = _Position()

@@ -1,6 +1,7 @@
 """`highway pub`: publish a message, a file, or every line of standard input."""
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -13,8 +14,10 @@ from highway.cli.admin_socket import check_topic_name
 from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
 from highway.cli.mqtt_client import Client, Connection, connection_options
+from highway.cli.terminal import say
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
 
+_JSON_WITHOUT_QUOTES = re.compile(r'\{[^":]+:[^"]*\}')  # a shell removes the quotes of {"temp":5}
 _CHUNK_BYTES = 65_536
 _MAX_BYTES = MAX_REMAINING_LENGTH - 5  # of topic and payload; the length of the topic, packet id and properties take 5
 
@@ -51,6 +54,8 @@ def pub(
     check_topic_name(topic)
     if [message is not None, file is not None, stdin_line, null_message].count(True) != 1:
         raise click.UsageError("use exactly one of -m, -f, -l and -n")
+    if _JSON_WITHOUT_QUOTES.fullmatch(message or ""):
+        say("""highway: the message is not JSON: its keys need straight quotes, as in -m '{"temp": 5}'""", err=True)
     if file is None:
         payload = os.fsencode(message or "")
     else:
@@ -70,14 +75,27 @@ def pub(
 def read_lines(client: Client, fd: int) -> Iterator[bytes]:
     """Yield the lines of a pipe, terminal or file that aren't empty, as they arrive.
 
-    While there are none, `client` handles what the broker sends.
+    While there are none, `client` handles what the broker sends. Raises CommandError as soon as a line is longer
+    than the broker's largest packet.
     """
-    rest = b""
+    line, number = bytearray(), 1
     while True:
         client.wait_for_file(fd)
         chunk = os.read(fd, _CHUNK_BYTES)
-        *lines, rest = (rest + chunk).split(b"\n")
-        yield from filter(None, lines)
+        pieces = (chunk or b"\n").split(b"\n")  # the end of the input also ends a line
+        for index, piece in enumerate(pieces, 1):
+            line += piece
+            if len(line) > client.max_packet_bytes:
+                client.settle()
+                limit = f"the broker's packet limit of {client.max_packet_bytes:,} bytes (`limits.max_packet`)"
+                rest = (
+                    f"an earlier line was refused: {client.refusal}" if client.refusal else "nothing more is published"
+                )
+                raise CommandError(f"line {number:,} is longer than {limit}; {rest}")
+            if index < len(pieces):
+                if line:
+                    yield bytes(line)
+                line.clear()
+                number += 1
         if not chunk:
-            yield from filter(None, [rest])
             return

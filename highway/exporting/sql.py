@@ -214,6 +214,8 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
             except duckdb.BinderException as error:
                 names = [*FIXED_NAMES, *(column.name for column in found.columns)]
                 hint = f"\nThe columns are: {', '.join(names)}. --field adds another field of the payloads."
+                if '"' in statement:
+                    hint += "\nIn SQL, double quotes name a column; put text in single quotes."
                 if not found.columns:
                     hint += "\nNo message with a field was found; check --topic and --log."
                 raise SqlError("\n".join([str(error) + hint, *found.hints()])) from error

@@ -8,11 +8,19 @@ import threading
 
 import pytest
 
+from highway.cli.exits import CommandError
 from highway.cli.pub import read_lines
 
 
 class IdleClient:
     """A client to which the broker sends nothing."""
+
+    max_packet_bytes = 100_000
+    refusal = ""
+    is_settled = False
+
+    def settle(self):
+        self.is_settled = True
 
     def wait_for_file(self, fd):
         select.select([fd], [], [])
@@ -26,6 +34,18 @@ def test_a_file_is_read_line_by_line_without_empty_lines(data, lines, tmp_path):
     (tmp_path / "f").write_bytes(data)
     with (tmp_path / "f").open("rb") as file:
         assert list(read_lines(IdleClient(), file.fileno())) == lines
+
+
+def test_a_long_line_is_refused_before_its_end_and_after_the_earlier_lines_are_acknowledged(tmp_path):
+    (tmp_path / "f").write_bytes(b"a\n\n" + b"x" * 1_000_000)
+    client = IdleClient()
+    with (tmp_path / "f").open("rb", buffering=0) as file:
+        found = read_lines(client, file.fileno())
+        assert next(found) == b"a"
+        with pytest.raises(CommandError, match="line 3 is longer than the broker's packet limit of 100,000 bytes"):
+            next(found)
+        assert file.tell() < 200_000
+    assert client.is_settled
 
 
 def test_a_line_may_arrive_in_pieces():

@@ -1,0 +1,101 @@
+"""Add to click's errors about commands, options and arguments what was probably meant."""
+
+from collections.abc import Sequence
+
+import click
+
+from highway.cli.help_texts import commands_with_verb, examples_of
+from highway.typos import character_mistake, nearest
+
+_LIKENESS = 0.72  # of short words; with less, `--topic` would suggest `--open`
+_EXTRA_ARGUMENT = "Got unexpected extra argument"  # click has no class for this error
+_MAX_EXAMPLES = 4
+_MAX_BARE_WORDS = 3
+
+
+class SuggestingGroup(click.Group):
+    """A group that answers an unknown command with the nearest one, or else with all of its commands."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        word, known = args[0], self.list_commands(ctx)
+        if word in known or word.startswith("-") or ctx.resilient_parsing:
+            return super().resolve_command(ctx, args)
+        raise click.UsageError(f"No such command {word!r}. {_command_advice(word, known, ctx)}", ctx)
+
+
+def _command_advice(word: str, known: list[str], context: click.Context) -> str:
+    if f"--{word}" in _long_options(context):
+        return f"Did you mean '--{word}'?"
+    if meant := nearest(word, known, likeness=_LIKENESS):
+        return f"Did you mean {meant!r}?"
+    elsewhere = commands_with_verb(word)
+    if elsewhere and (context.parent is None or elsewhere == [f"highway {word}"]):
+        return f"Did you mean {' or '.join(map(repr, elsewhere))}?"
+    examples = "" if context.parent is None else _examples(context)
+    return f"The commands are: {', '.join(known)}.{examples}"
+
+
+def with_advice(error: click.ClickException, words: Sequence[str]) -> click.ClickException:
+    """Return the error to show for the command line `words`. Errors that a command has worded itself stay."""
+    context = error.ctx if isinstance(error, click.UsageError) else None
+    if context is None:
+        return error
+    if isinstance(error, click.NoSuchOption):
+        advice = _wrong_dashes(words, context) or _option_advice(error.option_name, context)
+        return click.UsageError(f"No such option {error.option_name!r}. {advice}", context)
+    text = error.format_message()
+    if text.startswith(_EXTRA_ARGUMENT):
+        advice = _wrong_dashes(words, context) or _argument_advice(words, context)
+        return click.UsageError(f"{text}. {advice}", context)
+    is_missing = isinstance(error, click.MissingParameter)
+    if is_missing or (isinstance(error, click.BadParameter) and isinstance(error.param, click.Argument)):
+        advice = _wrong_dashes(words, context)
+        return click.UsageError(f"{text} {advice}" if advice else text + _examples(context), context)
+    return error
+
+
+def _long_options(context: click.Context) -> list[str]:
+    options = (one for one in context.command.get_params(context) if isinstance(one, click.Option) and not one.hidden)
+    return [name for option in options for name in option.opts if name.startswith("--")]
+
+
+def _wrong_dashes(words: Sequence[str], context: click.Context) -> str:
+    """Explain a long option with one hyphen, or with the dash that a word processor makes of two."""
+    known = _long_options(context)
+    for word in words:
+        typed = word.partition("=")[0]
+        name = typed.lstrip("-\u2013\u2014\u2212")
+        if f"--{name}" in known and typed not in (name, f"--{name}"):
+            return f"Write '--{name}' with two hyphens, instead of {typed!r}."
+    return next((f"In an argument, {found}." for found in map(character_mistake, words) if found), "")
+
+
+def _option_advice(typed: str, context: click.Context) -> str:
+    known = _long_options(context)
+    if meant := nearest(typed, known, likeness=_LIKENESS):
+        return f"Did you mean {meant!r}?"
+    if typed == "--dry-run" and "--apply" in known:
+        return "Without '--apply', this command changes nothing."
+    if context.parent is None:
+        return f"Before the command, there are only {' and '.join(known)}; put its options after it."
+    summary = context.command.short_help
+    return f"The options are: {', '.join(known)}.\n\n{context.command_path}: {summary}{_examples(context)}"
+
+
+def _argument_advice(words: Sequence[str], context: click.Context) -> str:
+    verbs, known = context.command_path.split(), _long_options(context)
+    bare = [word for word in words if not word.startswith("-") and word not in verbs]
+    # Among many words, as in SQL without quotes, `from` is no option.
+    if len(bare) <= _MAX_BARE_WORDS and (meant := [word for word in bare if f"--{word}" in known]):
+        return f"Did you mean '--{meant[0]}'?"
+    if any(word.endswith((".yaml", ".yml")) for word in bare) and {"-c", "--config"}.isdisjoint(words):
+        return f"Name a configuration with -c FILE.{_examples(context)}"
+    names = [one.make_metavar(context) for one in context.command.params if isinstance(one, click.Argument)]
+    takes = f"only {' '.join(names)} and options" if names else "only options"
+    return f"This command takes {takes}; a value with spaces or * needs quotes.{_examples(context)}"
+
+
+def _examples(context: click.Context) -> str:
+    return "\n  ".join(["\n\nExamples:", *examples_of(context.command_path)[:_MAX_EXAMPLES]])

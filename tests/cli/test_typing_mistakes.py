@@ -1,0 +1,104 @@
+"""A likely mistake in a command or a request is named, and changes no exit code or status."""
+
+import shlex
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+
+from highway import Broker
+from tests.harness import commands
+from tests.harness.broker_process import free_port, wait_until
+from tests.harness.http import request
+from tests.harness.raw_client import RawClient
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    data, port = tmp_path_factory.mktemp("data"), free_port()
+    topics = [{"topic": "cold/+", "durability": "SAFE"}]
+    config = {"data_dir": data, "listeners": {"local": {"port": 0}}, "http": {"port": port}, "topics": topics}
+    with Broker(config) as broker:
+        with RawClient.connected(broker.port, "sensor") as sensor:
+            sensor.publish("cold/box", b"5")
+        wait_until(lambda: request(port, "/api/v1/devices").json()["complete"])
+        yield data, port
+
+
+@pytest.mark.parametrize(
+    ("typed", "words"),
+    [
+        ("stauts", "Did you mean 'status'?"),
+        ("mute cold/box", "Did you mean 'highway alarms mute'?"),
+        ("users delete anna", "Did you mean 'rm'?"),
+        ("ban probe", "The commands are: address, client"),
+        ("alarms list --to 1h", "Did you mean '--until'?"),
+        ("export csv cold --since 1h", "Did you mean '--from'?"),
+        ("devices -silent", "Write '--silent' with two hyphens"),
+        ("alarms mute a \u2013for 1h", "Write '--for' with two hyphens"),
+        ("alarms mute a 1h", "highway alarms mute cold/box --for 2h"),
+        ("devices forget a", "Did you mean '--forget'?"),
+        ("query select temp from readings", "needs quotes"),
+        ("status site.yaml", "-c FILE"),
+    ],
+)
+def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
+    result = highway(*shlex.split(typed))
+    assert result.code == 2
+    assert words in result.err
+
+
+@pytest.mark.parametrize(
+    ("typed", "words"),
+    [
+        ("alarms mute cold/* --for 1h", "is not a wildcard"),
+        ("alarms mute clod/# --for 1h", "matches no known topic"),
+        ("alarms list cold", "a similar topic is 'cold/box'"),
+        ("devices list", "run `highway devices` without it"),
+        ("devices cold/#", "without wildcards"),
+        ("export csv cold --until 2h --from 1h", "swap them"),
+        ("export csv cold --from 2026-12-25 --until 2026-12-25", "--until is exclusive"),
+        ("export csv cold --topic box", "matches --topic 'box'"),
+    ],
+)
+def test_an_unlikely_command_succeeds_with_a_warning(typed, words, site, highway):
+    result = highway(*typed.split(), "--data-dir", site[0])
+    assert result.code == 0
+    assert result.err.count(words) == 1
+
+
+@pytest.mark.parametrize("topic_filter", ["#", "cold/box/#", "+/box"])
+def test_a_mute_that_matches_gets_no_warning(topic_filter, site, highway):
+    assert highway("alarms", "mute", topic_filter, "--for", "1h", "--data-dir", site[0]).err == ""
+
+
+def test_a_refused_login_says_that_the_password_was_the_first_line(tmp_path):
+    commands.highway("users", "add", "anna", "--file", tmp_path / "passwd", stdin=b"a-long-password\n")
+    auth = {"password_file": tmp_path / "passwd"}
+    with Broker({"data_dir": tmp_path / "data", "listeners": {"local": {"port": 0}}, "auth": auth}) as broker:
+        result = commands.highway("pub", "-p", broker.port, "-u", "anna", "-P", "-t", "a", "-l", stdin=b"warm\ncold\n")
+    assert result.code == 6
+    assert "first line of standard input" in result.err
+    assert "warm" not in result.err
+
+
+@pytest.mark.parametrize(
+    ("path", "ignored"),
+    [
+        ("history?topic=cold/box&until=1h", None),
+        ("history?topic=cold/box&to=hunter2&Step=1h", "to, Step"),
+        ("history?topic=cold/box&topic=cold/room", "topic"),
+        ("logs/cold/records?since=1h", "since"),
+        ("sessions?online=yes", "online"),
+        ("status?a%0D%0Ab=1", "a%0D%0Ab"),
+    ],
+)
+def test_ignored_parameters_are_named_in_a_header_and_in_the_log(path, ignored, site, caplog):
+    with closing(HTTPConnection("127.0.0.1", site[1])) as connection:
+        connection.request("GET", f"/api/v1/{path}")
+        response = connection.getresponse()
+        response.read()
+    assert (response.status, response.getheader("Highway-Ignored-Parameters")) == (200, ignored)
+    assert ("ignored parameters" in caplog.text) == (ignored is not None)
+    assert ("to (did you mean until?)" in caplog.text) == ("&to=" in path)
+    assert "hunter2" not in caplog.text
