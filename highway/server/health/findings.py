@@ -15,6 +15,7 @@ from . import broker_faults, configuration, forwarders, losses, redundancy, sens
 from .disk import Disk
 from .finding import Finding
 from .kinds import Kind
+from .timestamps import Timestamps
 
 MEASURE_S = 10.0
 _MEASURING = "measure the disk"
@@ -29,6 +30,7 @@ class Health:
         self._reloader = reloader
         self._broker = reloader.broker
         self.backlogs = subscribers.Backlogs(reloader.broker)
+        self._timestamps = Timestamps(reloader.broker)
         self._roster: Roster | None = None
         self._timer: Regular | None = None
         # These sources pass all clients or sensors. Each yields one kind, and runs only when that kind is asked for.
@@ -41,6 +43,7 @@ class Health:
             Kind.UNCHECKED: lambda: sensors.unchecked(monitor, sparkplug.logs_awaiting_rebirth(reloader)),
             Kind.REBIRTH_NEEDED: lambda: sparkplug.needed_rebirths(reloader),
             Kind.STOPPED_CLOCK: lambda: sparkplug.stopped_clocks(reloader),
+            Kind.UNDATED: self._timestamps.findings,
             Kind.SILENT_TOPIC: lambda: sensors.silent(monitor),
         }
 
@@ -52,12 +55,14 @@ class Health:
             self._roster.start()
         self._timer = self._broker.core.tasks.every(loop, _MEASURING, MEASURE_S, lambda: self._measure(loop))
         self._timer.call_now()
+        self._timestamps.start(loop)
 
     def close(self) -> None:
         if self._roster is not None:
             self._roster.close()
         if self._timer is not None:
             self._timer.cancel()
+        self._timestamps.close()
 
     def _measure(self, loop: asyncio.AbstractEventLoop) -> None:
         self.backlogs.sample()

@@ -95,6 +95,7 @@ class Kind(Enum):
     GATEWAY_ABSENT = Row("bridge", "warning", AT_ONCE, _HOLDS_UP_NONE)
     GATEWAY_ABSENT_URGENT = Row("bridge", "warning", AT_ONCE, _HOLDS_UP_NONE, is_urgent=True)
     UNCHECKED = Row("unchecked", "warning", NEVER)
+    UNDATED = Row("clock", "warning", NEVER)
 
     # A cluster.
     SILENT_SERVER = Row("storage", "warning", OUTAGE_FOR_S, "NATS server {} answers again", is_of_site=True)

@@ -454,6 +454,14 @@ def unchecked(site):
         yield "Alarms on values are held up"
 
 
+@example(Kind.UNDATED)
+def undated(site):
+    site.start(topics=[METERS | {"time_field": "time"}])
+    site.publish(GOOD)
+    yield "get their arrival time"
+    site.publish(GOOD | {"time": 1_700_000_000})
+
+
 # A cluster.
 
 

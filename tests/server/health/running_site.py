@@ -22,6 +22,7 @@ QUICK = {"reaper_interval": "100ms", "checkpoint_interval": "100ms"}
 METERS = {"topic": "meter/+", "log": "meter", "retention": "1h"}
 TICKS = (
     "server.health.watch.LOOK_S",
+    "server.health.timestamps.LOOK_S",
     "server.cluster.roster.CHECK_S",
     "server.bridges.TICK_S",
     "forwarding.forwarder.TICK_S",

@@ -1,0 +1,59 @@
+"""Tell which readings lack the timestamp that their entry describes. Messages about a connection need none."""
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from highway.descriptions import Description
+from highway.storage import Columns
+
+from .batched_readings import split
+from .decoding import Decoder, listed_fields, location_of, parse_payloads, value_at, wills_among
+from .values import to_number
+
+# How devices report their connection: the last level of the topic, the name of a field, or its value.
+_STATUS_LEVELS = (b"lwt", b"online", b"availability")
+_STATUS_WORDS = ("online", "offline", "connected", "disconnected")
+_SHOWN_CHARS = 40
+
+
+class Undated(NamedTuple):
+    """A reading that is dated by its arrival."""
+
+    commit_ms: int
+    sent: str | None  # the start of what its time field has; None without that field
+
+
+def check_timestamps(messages: Columns, description: Description) -> Iterator[tuple[bytes, Undated | None]]:
+    """Yield the topic of each message with readings, and one of them that is undated, or None; the oldest first."""
+    decoder, path = Decoder(description=description), description.time_keys.path
+    assert path is not None
+    for part in split(messages, description):
+        contents = parse_payloads(part.payloads)
+        _, undated = decoder.dates(part, contents)
+        others = {*undated, *wills_among(part)}
+        verdicts: dict[int, tuple[bytes, Undated | None]] = {
+            part.offsets[row]: (topic, None) for row, topic in enumerate(part.topics) if row not in others
+        }
+        for row in undated:
+            if _is_reading(part.topics[row], contents[row], description):
+                sent = value_at(contents[row], location_of(path))
+                shown = None if sent is None else repr(sent)[:_SHOWN_CHARS]
+                verdicts[part.offsets[row]] = part.topics[row], Undated(part.times[row], shown)
+        yield from (verdicts[offset] for offset in sorted(verdicts))
+
+
+def _is_reading(topic: bytes, content: Any, description: Description) -> bool:
+    levels = topic.lower().split(b"/")
+    if levels[-1] in _STATUS_LEVELS or any(level.startswith(b"$") for level in levels):
+        return False  # `$` marks what brokers publish, also below the prefix of a gateway
+    if description.fields:
+        described = ((field.name, value_at(content, location_of(field.path))) for field in description.fields)
+        return any(value is not None and not _is_status(name, value) for name, value in described)
+    # Without `fields`, nothing tells the uptime in a birth message from a measurement.
+    found = list(listed_fields(content, description))
+    has_number = any(to_number(value) is not None for _, value in found)
+    return has_number and not any(_is_status(name, value) for name, value in found)
+
+
+def _is_status(name: str, value: Any) -> bool:
+    return name.lower() in _STATUS_WORDS or (isinstance(value, str) and value.lower() in _STATUS_WORDS)

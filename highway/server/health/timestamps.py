@@ -1,0 +1,143 @@
+"""Find the topics whose newest reading has no valid timestamp, although their entry has a `time_field`.
+
+Publishers don't wait for this: a task reads the end of each log that has grown. It stores nothing, so each node of a
+cluster looks for itself. Owner: the event loop.
+"""
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from highway.broker import Broker
+from highway.broker.logs.feed import Feed
+from highway.callbacks import batch_at
+from highway.descriptions import Description, entry_of
+from highway.errors import StorageError
+from highway.log_lines import printable
+from highway.readings.decoding import COMMIT_TIME
+from highway.readings.undated import Undated, check_timestamps
+from highway.storage import Columns
+from highway.tasks import Regular
+
+from .finding import Finding, short_name
+from .kinds import Kind
+
+LOOK_S = 2.0
+UNUSED_LOOK_S = 5.0  # while no entry has a `time_field`
+RECENT_MS = 86_400_000
+MAX_MESSAGES = 1000  # of one log at one look; a busier log is sampled
+_MAX_BYTES = 1024 * 1024  # likewise
+_MAX_TOPICS = 1000  # that are remembered for one log
+_LOOK_S_PER_LOG = 0.001  # a `per_topic` entry may have thousands
+_TASK = "check the timestamps"
+_REST_FACTOR = 100  # so that decoding takes at most 1% of a core
+
+
+@dataclass(slots=True)
+class _Checked:
+    """What is known about one log, under one description."""
+
+    description: Description
+    next_offset: int = 0
+    undated: dict[bytes, Undated] = field(default_factory=dict)  # by topic, the oldest first
+
+    def add(self, messages: Columns) -> None:
+        for topic, undated in check_timestamps(messages, self.description):
+            self.undated.pop(topic, None)
+            if undated is not None:
+                self.undated[topic] = undated
+                if len(self.undated) > _MAX_TOPICS:
+                    del self.undated[next(iter(self.undated))]
+
+
+class Timestamps:
+    """The undated readings of one broker."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._core = broker.core
+        self._logs: dict[Feed, _Checked] = {}
+        self._looks: Regular | None = None
+        self._reading: asyncio.Task[None] | None = None
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._looks = self._core.tasks.every(loop, _TASK, LOOK_S, self._look, is_aligned=True)
+
+    def close(self) -> None:
+        for work in self._looks, self._reading:
+            if work is not None:
+                work.cancel()
+
+    def _look(self) -> None:
+        if self._reading is not None and not self._reading.done():
+            return
+        self._logs = dict(self._with_time_field())
+        assert self._looks is not None
+        interval_s = LOOK_S if self._core.settings.time_fields else UNUSED_LOOK_S
+        self._looks.interval_s = interval_s + len(self._logs) * _LOOK_S_PER_LOG
+        grown = [feed for feed, checked in self._logs.items() if checked.next_offset < feed.visible_end]
+        if recent := [feed for feed in grown if self._is_recent(feed.log.last_ms)]:
+            self._reading = self._core.tasks.start(_TASK, self._check_all(recent))
+
+    async def _check_all(self, feeds: list[Feed]) -> None:
+        for feed in feeds:
+            if self._broker.logs.feeds.get(feed.log.name) is feed:  # a reload may have removed it meanwhile
+                with suppress(StorageError):  # an unreadable log has a finding of its own
+                    await self._check(feed, self._logs[feed])
+
+    def _with_time_field(self) -> Iterator[tuple[Feed, _Checked]]:
+        """Yield the logs to check. After an edit of its entry, the end of a log is read again."""
+        time_fields = self._core.settings.time_fields
+        for name, feed in self._broker.logs.feeds.items() if time_fields else ():
+            if entry_of(name) not in time_fields:
+                continue
+            description, known = self._core.description_of(name), self._logs.get(feed)
+            if known is not None and known.description == description:
+                yield feed, known
+            elif description.time_keys.path not in (None, COMMIT_TIME):
+                yield feed, _Checked(description)
+
+    async def _check(self, feed: Feed, checked: _Checked) -> None:
+        end = feed.visible_end
+        offset = max(checked.next_offset, end - MAX_MESSAGES)
+        checked.next_offset = end  # so a read that fails isn't repeated
+        read_bytes, spent_s = 0, 0.0
+        while offset < end and (batch := await batch_at(feed.log, offset)) is not None:
+            began_s = time.thread_time()
+            messages = batch.columns()
+            messages = messages.select([row for row, one in enumerate(messages.offsets) if offset <= one < end])
+            checked.add(messages)
+            offset = max(offset + 1, batch.end_offset)
+            read_bytes += sum(map(len, messages.payloads))
+            spent_s += time.thread_time() - began_s
+            if read_bytes >= _MAX_BYTES:
+                checked.next_offset = min(offset, end)
+                break
+            await asyncio.sleep(0)
+        await asyncio.sleep(spent_s * _REST_FACTOR)
+
+    def _is_recent(self, commit_ms: int) -> bool:
+        return self._core.clock.now_ms() - self._core.time.wall_ms(commit_ms) < RECENT_MS
+
+    def findings(self) -> Iterator[Finding]:
+        """Yield one finding for each entry with such topics."""
+        by_entry: defaultdict[tuple[str, str | None], dict[bytes, Undated]] = defaultdict(dict)
+        for feed, checked in self._logs.items():
+            for topic, undated in checked.undated.items():
+                if self._is_recent(undated.commit_ms):
+                    by_entry[entry_of(feed.log.name), checked.description.time_field][topic] = undated
+        for (_, time_field), topics in by_entry.items():
+            yield Finding(Kind.UNDATED, _sentence(time_field, topics))
+
+
+def _sentence(time_field: str | None, topics: dict[bytes, Undated]) -> str:
+    topic = min(topics)
+    others = f" (and {len(topics) - 1:,} more)" if len(topics) > 1 else ""
+    if (sent := topics[topic].sent) is None:
+        cause = f"they have no field {time_field!r}; check `time_field`"
+    else:
+        cause = f"{sent} in the field {time_field!r} is not a valid time; check `time_format` and the sensor's clock"
+    return f"Readings of topic {short_name(topic.decode())}{others} get their arrival time, because {printable(cause)}"
