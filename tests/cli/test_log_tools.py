@@ -261,12 +261,16 @@ def test_dump_prints_every_record_in_order(make, highway, tmp_path):
         (["--from", "1h", "--limit", "2"], [0, 1]),
         (["--topic", "highway/A0/#", "--limit", "6"], [0, 1, 2, 3, 4, 15]),
         (["--topic", "highway/A0/#", "--from", "-6"], [79, 90, 91, 92, 93, 94]),
-        (["--topic", "nope"], []),
     ],
 )
 def test_dump_can_be_limited_to_a_range(words, expected, highway, data):
     ran = highway("log", "dump", "telemetry", *words)
     assert (ran.code, ran.err, offsets(ran.out)) == (0, "", list(expected))
+
+
+def test_dump_says_that_a_topic_matches_nothing(highway, data):
+    ran = highway("log", "dump", "telemetry", "--topic", "nope")
+    assert ran == (0, "", "highway: no readable message of the log 'telemetry' matches --topic 'nope'\n")
 
 
 def test_dump_can_print_json(highway, data):

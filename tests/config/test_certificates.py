@@ -231,7 +231,7 @@ def test_client_certificates_need_an_authority(write):
         ("{}", "listeners.a.tls.certfile: this key is missing, and has no default"),
         (
             "true",
-            "listeners.a.tls: a section with keys of its own is expected here, not 'true'; write {KEY: VALUE}, with keys such as certfile, keyfile",
+            "listeners.a.tls: a section with keys of its own is expected here, not 'true'; write {KEY: VALUE}, with keys such as certfile",
         ),
         (
             "{certfile: 5}",

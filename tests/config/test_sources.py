@@ -299,7 +299,7 @@ topics:
         ),
         (
             "c.yaml:12:13: topics[0].topic: 'a/#/b' is not a valid topic filter: a '#' that is not alone in the last level "
-            "(3.1.1 [MQTT-4.7.1-2], 5.0 [MQTT-4.7.1-1])"
+            "(3.1.1 [MQTT-4.7.1-2], 5.0 [MQTT-4.7.1-1]); write wildcards as in cold/+/temp or cold/#"
         ),
         (
             "c.yaml:13:12: topics[1].topic: the value is missing, because '#' starts a comment in YAML; if # is meant, put it "
