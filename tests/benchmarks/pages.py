@@ -6,9 +6,10 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from highway import __version__
 from tests.benchmarks.peers import Peer
 from tests.benchmarks.report import Results, group_tables, markdown_table
-from tests.benchmarks.rows import FEW_SENSORS, FLEET, STORED, TRAFFIC
+from tests.benchmarks.rows import FEW_SENSORS, FLEET, STORED, STORED_GATEWAYS, TRAFFIC
 
 __all__ = ["PAGES", "update_pages"]
 
@@ -21,6 +22,7 @@ HEADLINES = [
     ("CPU time for a sensor that connects, publishes and disconnects", f"wake: {FEW_SENSORS} sensors", "cpu_us"),
     ("CPU time for a sensor that reconnects and receives missed commands", f"return: {FEW_SENSORS} sensors", "cpu_us"),
     ("CPU time to deliver a message to a persistent session", _PAIRS, "cpu_us"),
+    ("CPU time to store a reading from a gateway", STORED_GATEWAYS, "cpu_us"),
     ("peak memory in the persistent-session test", _PAIRS, "memory_mib"),
 ]
 
@@ -54,6 +56,8 @@ def _with_blocks(page: str, blocks: Mapping[str, Sequence[str]]) -> str:
         if found[1] not in blocks:
             return found[0]
         text = "\n".join(blocks[found[1]]).strip()
+        if found[1] != "machine":
+            text += f"\n\n*Measured with Highway {__version__}.*"
         return f"<!-- bench: {found[1]} -->\n\n{text}\n\n<!-- end -->"
 
     return _BLOCK.sub(block, page)

@@ -83,6 +83,7 @@ def _fleet_rows() -> list[Row]:
 
 STORED = "stored messages"
 FEW_SENSORS = 400  # nats-server gets slower with each one, and can fail with 1,000
+STORED_GATEWAYS = "8 gateways"
 
 
 def _stored_rows() -> list[Row]:
@@ -95,7 +96,17 @@ def _stored_rows() -> list[Row]:
         _load_row(STORED, f"{name}: {FEW_SENSORS} sensors", partial(load, sensors=FEW_SENSORS))
         for name, load in loads.items()
     )
-    return [replace(row, only=lambda peer: peer.writes_messages) for row in rows]
+    gateways = _load_row(STORED, STORED_GATEWAYS, _stored_gateways)
+    return [replace(row, only=lambda peer: peer.writes_messages) for row in (*rows, gateways)]
+
+
+def _stored_gateways(running: Running, scale: float) -> Sample:
+    """Run the gateway load while an offline session subscribes to all its readings."""
+    keeper = LoadClient(running.where, "bench-stored", clean=False)
+    keeper.subscribe("highway/+/telemetry", 1)
+    keeper.close()
+    load = Ingest(payloads=payloads_of_many_sizes(2000), devices=DEVICES)
+    return _ingest(GATEWAYS, load).measure(running, scale)[GATEWAYS]
 
 
 # Traffic like that of real devices, with many topics, sizes and versions.

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from highway import __version__
 from highway.cli.load_generator import LoadError
 from tests.benchmarks import compare, peers
 from tests.benchmarks.charts import bar_chart
@@ -190,6 +191,7 @@ def test_a_run_replaces_the_tables_of_the_documentation_and_nothing_else(tmp_pat
         assert block.split(text) == block.split((ROOT / page).read_text())
         last_cells = re.findall(r"\| ([^|\n]+) \|\n", "".join(block.findall(text)))
         assert set(last_cells) == cells
+        assert f"|\n\n*Measured with Highway {__version__}.*\n" in text
 
 
 def test_a_run_of_the_stored_messages_leaves_the_other_tables(tmp_path):

@@ -115,7 +115,9 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
     )
     allowed = {"upgrading.md"}
     pages = [page for page in (ROOT / "README.md", *MANUAL, *ROOT.glob("config/*.yaml")) if page.name not in allowed]
-    assert [(page.name, found) for page in pages for found in mention.findall(page.read_text("utf-8"))] == []
+    caption = re.compile(r"^\*Measured with Highway [\d.]+\*$", re.MULTILINE)
+    texts = {page: caption.sub("", page.read_text("utf-8")) for page in pages}
+    assert [(page.name, found) for page, text in texts.items() for found in mention.findall(text)] == []
 
 
 def test_the_index_lists_every_page_of_the_manual() -> None:
