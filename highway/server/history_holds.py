@@ -96,13 +96,17 @@ def has_records(log: Log) -> bool:
     return messages_between(log, log.log_start_offset, log.log_end_offset) >= least
 
 
+async def measured_bytes(log: Log) -> int:
+    """Return the size of a log. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
+    totals = await asyncio.to_thread(log.totals)
+    return totals.stored_bytes + log.journal_bytes
+
+
 async def percent_of(history: Log, deletion: Deletion) -> int:
     """Return the share of a history that a deletion takes, rounded up. It goes by bytes, because blocks differ in size."""
     if deletion.to_offset >= history.high_watermark:
         return 100
-    # At a start, `Log.stored_bytes` lacks the segments that nothing has read yet.
-    totals = await asyncio.to_thread(history.totals)
-    size_bytes = max(1, deletion.bytes, totals.stored_bytes + history.journal_bytes)
+    size_bytes = max(1, deletion.bytes, await measured_bytes(history))
     return max(1, math.ceil(100 * deletion.bytes / size_bytes))
 
 
