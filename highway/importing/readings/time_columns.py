@@ -11,7 +11,7 @@ from .timestamps import has_date, is_calendar_date, is_clock, is_day, zone_writt
 
 # A usual name, perhaps with a remark, as in `Date Time, GMT+01:00` and `time [s]`.
 _TIME_NAME = re.compile(
-    r"[#_ ]*(date|(date\W?_?)?time|time ?stamp|ts|datum|(datum\W?)?(uhr)?zeit|zeitstempel)([_ ](utc|local|ms))?"
+    r"[#_ ]*(date|(date\W?_?)?time|time ?stamp|ts|hour|datum|(datum\W?)?(uhr)?zeit|zeitstempel)([_ ](utc|local|ms))?"
     r"( ?[(\[].*[)\]]|, (GMT|UTC)[-+:\d ]*)?",
     re.IGNORECASE,
 )

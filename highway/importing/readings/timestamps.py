@@ -25,6 +25,8 @@ _WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
 _DAY = r"(?:\d{1,4}|[a-z]{3,9})(?:[-./] ?| )(?:\d\d?|[a-z]{3,9})(?:[-./,] ?| )(?:\d{4}|\d\d?)"
 _DATE_AND_CLOCK = re.compile(rf"{_WEEKDAY}(?P<day>{_DAY})(?:(?:,?\s+|[T_])(?P<clock>{_CLOCK.pattern}))?", re.IGNORECASE)
 _COMPACT = re.compile(r"((?:19|20)\d\d[01]\d[0-3]\d)(?:[T _]?(\d\d:?\d\d(?::?\d\d)?(?:Z|[+-][\d:]+)?))?")
+_ISO = re.compile(r"\d{4}-\d\d-\d\d[T ](?!24)\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?")
+_SERIAL_DAY = re.compile(r"[34]\d{4}([.,]\d+)?")  # counted from 1900 or from 1904, which the file doesn't say
 _PARTS = re.compile(r"[^-./, ]+")
 
 # Patterns for the three parts of a date. Only with numbers for all of them can a date fit several.
@@ -95,11 +97,16 @@ class Timestamps:
         if self._entry_format and self.order is None:
             with suppress(ValueError):
                 return _in_format(text, self._entry_format)
+        if _SERIAL_DAY.fullmatch(text):
+            what = f"{quoted(text)} is no date, but may be a spreadsheet's number for one"
+            raise UnusableFileError(what, "format the column as date and time, and save the file again")
         like_others = f" with the {self.order}, like the others" if self.order else ""
         hint = "correct or delete the row, or describe the times, as in --time-format '%d.%m.%Y %H:%M'"
         raise UnusableFileError(f"{quoted(text)} can't be read as a date{like_others}", hint)
 
     def _in_usual_format(self, text: str) -> datetime:
+        if _ISO.fullmatch(text):  # the next rule gives the same result, but slowly
+            return datetime.fromisoformat(text)
         if found := _DATE_AND_CLOCK.fullmatch(text):
             if self.order is None and not _certain_day(found["day"]):
                 self.order = self._find_order(text, found["day"])

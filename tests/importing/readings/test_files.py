@@ -74,6 +74,8 @@ def test_usual_encodings_are_detected(read, encoding):
         ("time,v\n2024-02-30,1", 2, "can't be read as a date"),
         ("time,v\n12:00,1", 2, "can't be read as a date"),
         ("time,v\n13.03. 12:00,1", 2, "can't be read as a date"),
+        ("time,v\n45364.5,1", 2, "format the column as date"),
+        ("date,hour,v\n2024-03-13,5,1", 2, "--time-format"),
         ("time,v\n1.71E+12,1", 2, "can't be read as a date"),
         ("time,v\n2024-03-13 12:00 CST,1", 2, "can't be read as a date"),
         ("date,time,v\n2024-03-13,noon,1", 2, "can't be read as a date"),
