@@ -16,7 +16,7 @@ from itertools import compress
 from operator import gt, itemgetter
 from typing import NamedTuple, Protocol, TypeAlias
 
-from .times import step_start_ms
+from .times import calendar_start_ms, step_start_ms
 
 Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
 
@@ -162,26 +162,33 @@ class Steps(NamedTuple):
 
     length_ms: int | None
     zone: tzinfo = UTC
+    calendar_unit: str | None = None  # a key of CALENDAR_STEPS_MS; the steps then follow the calendar instead
+
+    def start_of(self, time_ms: int) -> int:
+        """Return when the step of a time begins. The steps must have a length."""
+        assert self.length_ms is not None
+        if self.calendar_unit is not None:
+            return calendar_start_ms(time_ms, self.calendar_unit, self.zone)
+        return step_start_ms(time_ms, self.length_ms, self.zone)
 
     def cut(self, times: Sequence[int]) -> Iterator[tuple[int, slice]]:
         """Yield the start of each step that has some of these sorted times, and their indexes."""
-        length_ms, zone = self
+        length_ms = self.length_ms
         if length_ms is None:
             yield 0, slice(0, len(times))
             return
         start = 0
         while start < len(times):
-            start_ms = step_start_ms(times[start], length_ms, zone)
+            start_ms = self.start_of(times[start])
             end = bisect_left(times, start_ms + length_ms, start + 1)
             if end > start + 1 and self._is_outside(start_ms, times[end - 1]):
-                # The clocks have changed, so the step is shorter. A longer one is simply yielded in parts.
+                # The step is a short month, or the clocks have changed. A longer step is simply yielded in parts.
                 end = bisect_left(times, True, start + 1, end, key=partial(self._is_outside, start_ms))
             yield start_ms, slice(start, end)
             start = end
 
     def _is_outside(self, start_ms: int, time_ms: int) -> bool:
-        assert self.length_ms is not None
-        return step_start_ms(time_ms, self.length_ms, self.zone) != start_ms
+        return self.start_of(time_ms) != start_ms
 
     def point(self, value: float, start_ms: int, newest_ms: int) -> Point:
         """Return the point of a step: at its start, or without a length at the time of the newest reading."""
@@ -238,15 +245,15 @@ class Increase:
         self._steps = steps
         self._found: dict[int, _Counted] = {}  # by the start of the step
         self._readings = 0
-        self._before: Point | None = None
+        self.before: Point | None = None
 
     def __len__(self) -> int:
         return 2 * len(self._found) + self._readings // _PACKED_PER_INTERVAL
 
     def begin_at(self, value: float, time_ms: int) -> None:
         """Note a reading before all those that are added. The first step grows from the newest of these."""
-        if self._before is None or time_ms >= self._before[1]:
-            self._before = value, time_ms
+        if self.before is None or time_ms >= self.before[1]:
+            self.before = value, time_ms
 
     def add(self, times: Sequence[int], values: Sequence[float]) -> None:
         self._readings += len(times)
@@ -257,7 +264,7 @@ class Increase:
 
     def points(self) -> Iterator[Point]:
         """Raises OverflowError."""
-        previous = [] if self._before is None else [self._before[0]]
+        previous = [] if self.before is None else [self.before[0]]
         # When the clocks change, a step such as 7m may begin before the one that it follows.
         for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
             values = [*previous, *counted.in_order()]

@@ -20,12 +20,16 @@ from .decoding import (
     charted_fields,
     described_path,
     listed_fields,
+    location_of,
     main_field,
     path_of,
     units_of,
+    value_at,
 )
 from .reducers import Increase, Point, Reducer
 from .runs import Run
+from .state_timeline import StateTimeline, is_state
+from .times import to_time_ms
 from .values import is_missing, to_level
 
 _FIELDS_INTERVAL = 64  # the fields of the first so many readings are offered, and then those of one in so many
@@ -39,18 +43,18 @@ class _Field:
         self.reader = FieldReader(name, description)
         self._path = described_path(Column(name, path_of(name)), description)
         self._described = description.field(name)
-        self._kind = "json" if self._described is None else self._described.kind
+        self.kind = "json" if self._described is None else self._described.kind
 
     def read(self, run: Run) -> tuple[Sequence[Any], Sequence[Any] | None]:
         """Return the number of each reading, or None for it; and the values that were found, unless all are numbers."""
         is_adjusted = self._described is not None and self._described.is_adjusted
         decimals = None if is_adjusted else run.source.decimals(self._path)
-        if decimals is not None and (self._kind == "json" or (self._kind == "float" and decimals.divisor > 1)):
+        if decimals is not None and (self.kind == "json" or (self.kind == "float" and decimals.divisor > 1)):
             return decimals.numbers()[run.rows], None
         found = adjusted(self._described, run.values(self._path))
-        if self._kind in ("json", "float") and _are_finite_numbers(found):
-            return (found if self._kind == "json" else list(map(float, found))), None
-        if self._kind in ("json", "float"):  # mostly there are just a few others among the numbers
+        if self.kind in ("json", "float") and _are_finite_numbers(found):
+            return (found if self.kind == "json" else list(map(float, found))), None
+        if self.kind in ("json", "float"):  # mostly there are just a few others among the numbers
             level = self.reader.level
             return [one if type(one) is float and math.isfinite(one) else level(one) for one in found], found
         return list(map(self.reader.level, found)), found
@@ -64,6 +68,7 @@ class Series:
     field: str | None
     counts_messages: bool = False  # every message that isn't empty is a point
     horizon_ms: int = END_OF_TIME_MS  # a later reading isn't the last one
+    timeline: StateTimeline | None = None  # if the states of a text or boolean field are wanted too
     messages: int = 0
     missing: int = 0  # messages without the field
     unconverted: int = 0  # messages in which it is no number, or has another unit
@@ -79,6 +84,25 @@ class Series:
     @property
     def has_numbers(self) -> bool:
         return self.messages > self.missing + self.unconverted
+
+    @property
+    def size(self) -> int:
+        """The memory in use, in the intervals of `Reducer`."""
+        return len(self.reduced) + (0 if self.timeline is None else len(self.timeline))
+
+    @property
+    def default_state(self) -> str | None:
+        """The text field to show by default: if the entry describes only text, or the topic has no number."""
+        if self.timeline is None or charted_fields(self._description):
+            return None
+        described = [field.name for field in self._description.fields if field.name in self.fields]
+        others = self.fields if self.field is None else ()
+        return next(chain(described, others), None)
+
+    @property
+    def lacks_earlier_reading(self) -> bool:
+        """Whether this is the increase of a counter whose value before the range is unknown."""
+        return self.has_numbers and isinstance(self.reduced, Increase) and self.reduced.before is None
 
     def add(self, run: Run, description: Description = UNDESCRIBED) -> None:
         """Add a run of at least one reading. Raises OverflowError."""
@@ -118,6 +142,8 @@ class Series:
                 return (), (), 0
             self._field = _Field(self.field, description)
         numbers, found = self._field.read(run)
+        if self.timeline is not None:
+            self.timeline.add(run.times, numbers if found is None else found, self._field.kind)
         if description.readings == SENML:
             found, numbers = found or numbers, self._with_first_unit(numbers, run, self._field.reader)
         if found is None:
@@ -163,8 +189,13 @@ class Series:
         return list(by_shape.values())
 
     def _offer_fields(self, content: Any) -> None:
-        numbers = [name for name, value in listed_fields(content, self._description) if to_level(value) is not None]
-        self.fields = tuple(dict.fromkeys([*charted_fields(self._description), *self.fields, *numbers]))[:MAX_FIELDS]
+        listed = list(listed_fields(content, self._description))
+        others = [name for name, value in listed if to_level(value) is not None]
+        if self.timeline is not None:
+            texts = (field for field in self._description.fields if field.kind == "text")
+            others += [field.name for field in texts if value_at(content, location_of(field.path)) is not None]
+            others += [name for name, value in listed if is_state(value) and to_time_ms(value) is None]
+        self.fields = tuple(dict.fromkeys([*charted_fields(self._description), *self.fields, *others]))[:MAX_FIELDS]
         units = units_of(content, self._description)
         if self._sent_unit is not None:
             units.pop(self.field or "", None)

@@ -32,6 +32,7 @@ from . import (  # noqa: F401  they fill ROUTES
     sessions,
     sink_trials,
     status,
+    steps,
     tree,
     users,
 )

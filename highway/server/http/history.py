@@ -16,8 +16,8 @@ from aiohttp import web
 
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
-from highway.config.units import has_months_or_years, parse_duration
 from highway.descriptions import Description, entry_of
+from highway.durations import parse_duration
 from highway.history.recent import ALL_OFFSETS, RecentSearch
 from highway.history.search import Requester, RunSearch
 from highway.mqtt.topics import has_wildcard
@@ -28,7 +28,6 @@ from highway.readings.reducers import (
     Increase,
     Reducer,
     Stepped,
-    Steps,
     Thinned,
     ThinnedChanges,
     Unthinned,
@@ -36,15 +35,17 @@ from highway.readings.reducers import (
 from highway.readings.runs import Run
 from highway.readings.selection import NO_END, Period
 from highway.readings.series import Series
-from highway.readings.times import CLOCK_TOLERANCE_MS, zone_named
+from highway.readings.state_timeline import StateTimeline
+from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.turns import Turns, in_turns
 
 from .api import Api, topic_filter_in
 from .last_values import is_gone, limited
 from .name_order import in_order
-from .openapi import COUNT, FROM, json_of, list_of, operation, query
+from .openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
 from .problems import Problem
-from .records import parse_number
+from .records import parse_flag, parse_number
+from .steps import STEP_FORMS, TIME_ZONE, steps_in
 
 MAX_POINTS = 10_000  # of a series without a step
 MAX_SERIES = 10_000
@@ -71,21 +72,27 @@ _PARAMETERS = (
         "Without `step` and `aggregate`: maximum number of points of a series, or `all`; default 1000",
         {"anyOf": [COUNT, {"enum": ["all"]}]},
     ),
-    query("step", "One point for each such time, such as `15m`"),
-    query("time_zone", "Zone in which steps begin at midnight, such as `Europe/Berlin`; default UTC"),
+    query("step", f"One point for each step: {STEP_FORMS}"),
+    TIME_ZONE,
     query(
         "aggregate",
         "Value of a step, or of the whole range; `increase` is the growth of a counter; default `mean`",
         {"enum": list(AGGREGATES)},
     ),
+    query("look_back", "For `increase`: how far before `from` to search for a reading; at least a day and a step"),
     query("time_field", "Field with the time of a reading, or `$commit_ms`; default: that of the topic entry"),
+)
+_STATES = query(
+    "states",
+    "Also return when a text or boolean field had which value; of the aggregates, only `last` has states",
+    FLAG,
 )
 
 
 class _Query:
     """One request for history, and the series that it has found."""
 
-    def __init__(self, api: Api, request: web.Request) -> None:
+    def __init__(self, api: Api, request: web.Request, *, with_states: bool = False) -> None:
         """Check the parameters. Raises Problem or MqttError."""
         options, now_ms = request.query, api.broker.core.clock.now_ms()
         self._api, self._request = api, request
@@ -96,14 +103,13 @@ class _Query:
         self._field, self._time_field = _field_in(request, "field"), _field_in(request, "time_field")
         points = options.get("points", "1000")
         self._most = None if points == "all" else min(parse_number(points, "points"), MAX_POINTS)
-        self.step_ms = _parse_step(options["step"]) if options.get("step") else None
+        self._steps = steps_in(request)
+        self.step_ms = self._steps.length_ms
+        self._longest_look_back_ms = _look_back_in(request)
         self._aggregate = options.get("aggregate") or ("mean" if self.step_ms else None)
         if self._aggregate not in (None, *AGGREGATES):
             raise Problem(400, "no aggregate", f"aggregate={self._aggregate!r} is none of {', '.join(AGGREGATES)}")
-        try:
-            self._zone = zone_named(options.get("time_zone") or None)
-        except ValueError as error:
-            raise Problem(400, "no time zone", f"time_zone: {error}") from None
+        self._with_states = with_states and self._aggregate in (None, "last")
         self._counts_messages = self._aggregate == "count" and self._field is None
         self._horizon_ms = now_ms + CLOCK_TOLERANCE_MS
         self._default_fields: dict[bytes, str | None] = {}
@@ -120,15 +126,20 @@ class _Query:
     async def run(self) -> None:
         """Read the logs. Raises Problem at a limit, and if the client has disconnected."""
         async with limited(self._api, MAX_QUERY_S, _READ_LESS):
-            search = await self._read()
+            look_back_ms = max(_LOOK_BACK_MS, self.step_ms or 0)
+            search = await self._read(look_back_ms)
             if self._field is None and not self._counts_messages and await self._has_wrong_fields(search):
-                await self._read()
+                await self._read(look_back_ms)
+            # Only a meter that was offline when the range began is worth the longer search.
+            may_look_further = self._start.kind is FromKind.TIME and self._longest_look_back_ms > look_back_ms
+            if may_look_further and any(found.lacks_earlier_reading for found in self.series.values()):
+                await self._read(self._longest_look_back_ms)
 
-    async def _read(self) -> RunSearch:
+    async def _read(self, look_back_ms: int) -> RunSearch:
         """Make the series anew, and return the search that has found their readings."""
         start = self._start
         if self._aggregate == INCREASE and start.kind is FromKind.TIME:
-            start = From(FromKind.TIME, max(0, start.value - max(_LOOK_BACK_MS, self.step_ms or 0)))
+            start = From(FromKind.TIME, max(0, start.value - look_back_ms))
         requester = Requester(partial(is_gone, self._request), partial(self._api.starts, self._request))
         while True:
             self._start_over()
@@ -158,7 +169,12 @@ class _Query:
             if not found.has_numbers or [found.field] != charted_fields(readings.description)[:1]:
                 found.field = readings.default_field.name
             self._default_fields[topic] = found.field
-        return any(self.series[topic].field != field for topic, field in guessed.items())
+        has_unread_states = False
+        async for topic, found in in_turns(self.series.items()):
+            if state := found.default_state:
+                found.field = self._default_fields[topic] = state
+                has_unread_states |= topic not in guessed
+        return has_unread_states or any(self.series[topic].field != field for topic, field in guessed.items())
 
     def _add(self, topic: bytes, run: Run, description: Description) -> None:
         from_ms, until_ms = self.period
@@ -174,10 +190,10 @@ class _Query:
         if not run.times:
             return
         found = self.series.get(topic) or self._begin_series(topic, description)
-        before = len(found.reduced)
+        before = found.size
         with _finite_sums(topic):
             found.add(run, description)
-        added = len(found.reduced) - before
+        added = found.size - before
         self._intervals += added
         if self._aggregate == INCREASE and self._intervals > MAX_INTERVALS:
             raise Problem(422, "too much", f"there are too many readings for `increase`; {_ASK_FOR_FEWER_READINGS}")
@@ -189,18 +205,21 @@ class _Query:
         if len(self.series) >= MAX_SERIES:
             raise Problem(422, "too much", f"more than {MAX_SERIES:,} topics match; use a narrower filter")
         field = self._field or self._default_fields.get(topic)
-        self.series[topic] = Series(self._new_points(description), field, self._counts_messages, self._horizon_ms)
+        points = self._new_points(holds=description.only_changes)
+        timeline = StateTimeline(self._new_points(holds=True)) if self._with_states else None
+        self.series[topic] = Series(points, field, self._counts_messages, self._horizon_ms, timeline)
         self._topic_bytes += len(topic)
         return self.series[topic]
 
-    def _new_points(self, description: Description) -> Reducer:
+    def _new_points(self, *, holds: bool) -> Reducer:
+        """`holds` tells whether a value applies until the next one."""
         if self._aggregate == INCREASE:
-            return Increase(Steps(self.step_ms, self._zone))
+            return Increase(self._steps)
         if self._aggregate:
-            return Stepped(Steps(self.step_ms, self._zone), self._aggregate)
+            return Stepped(self._steps, self._aggregate)
         if self._most is None:
             return Unthinned()
-        if description.only_changes:
+        if holds:
             return ThinnedChanges(max(1, self._most // 3))
         return Thinned(max(1, self._most // 2))
 
@@ -220,26 +239,26 @@ def _field_in(request: web.Request, name: str) -> str | None:
     return field or None
 
 
-def _parse_step(text: str) -> int:
+def _look_back_in(request: web.Request) -> int:
     try:
-        step_ms = parse_duration(text)
+        return parse_duration(request.query.get("look_back") or "0s")
     except ValueError as error:
-        raise Problem(400, "no step", f"step: {error}") from None
-    if step_ms <= 0:
-        raise Problem(400, "no step", "step must be at least 1ms")
-    if has_months_or_years(text):
-        raise Problem(400, "no step", "step can't follow calendar months or years: write days, such as 30d")
-    return step_ms
+        raise Problem(400, "no duration", f"look_back: {error}") from None
+
+
+async def _encoded(items: Iterator[dict[str, Any]], turns: Turns) -> list[str]:
+    """Return items as parts of a JSON list. Encoding all of them at once would delay MQTT clients."""
+    parts = []
+    while some := list(islice(items, _ENCODED_POINTS)):
+        parts.append(json.dumps(some)[1:-1])
+        await turns.give_way()
+    return parts
 
 
 async def _encoded_points(topic: bytes, found: Series, members: dict[str, Any], turns: Turns) -> list[str]:
-    """Return the points of a series as parts of a JSON list. Encoding all of them at once would delay MQTT clients."""
-    points, parts = iter(found.reduced.points()), []
     with _finite_sums(topic):
-        while some := list(islice(points, _ENCODED_POINTS)):
-            parts.append(json.dumps([{"time": time_ms, "value": value, **members} for value, time_ms in some])[1:-1])
-            await turns.give_way()
-    return parts
+        points = ({"time": time_ms, "value": value, **members} for value, time_ms in found.reduced.points())
+        return await _encoded(points, turns)
 
 
 def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
@@ -255,9 +274,10 @@ def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
     return {"only_changes": entry.only_changes, "limits": {key: one for key, one in limits.items() if one is not None}}
 
 
-def _with_list(members: dict[str, Any], name: str, parts: list[str]) -> str:
-    """Return a JSON object with one more member: a list whose items are encoded already."""
-    return f'{json.dumps(members).removesuffix("}")}, "{name}": [{", ".join(parts)}]}}'
+def _with_lists(members: dict[str, Any], lists: dict[str, list[str]]) -> str:
+    """Return a JSON object with further members: lists whose items are encoded already."""
+    encoded = "".join(f', "{name}": [{", ".join(parts)}]' for name, parts in lists.items())
+    return f"{json.dumps(members).removesuffix('}')}{encoded}}}"
 
 
 @operation("get", "/api/v1/history", list_of("Point"), *_PARAMETERS)
@@ -278,10 +298,10 @@ async def history(api: Api, request: web.Request) -> web.Response:
     return web.json_response(text=f"[{', '.join(parts)}]", headers=headers)
 
 
-@operation("get", "/api/v1/series", json_of("History"), *_PARAMETERS)
+@operation("get", "/api/v1/series", json_of("History"), *_PARAMETERS, _STATES)
 async def series(api: Api, request: web.Request) -> web.Response:
     """Return the same points as `history` by topic, with the fields of each topic and the messages without a number."""
-    asked = _Query(api, request)
+    asked = _Query(api, request, with_states=parse_flag(request, "states"))
     await asked.run()
     parts, turns = [], Turns()
     async for topic in in_turns(await in_order(list(asked.series))):
@@ -298,9 +318,14 @@ async def series(api: Api, request: web.Request) -> web.Response:
             "last": None if found.last is None else str(found.last[0]),
             **_how_to_draw(api, topic, found.field),
         }
-        parts.append(_with_list(members, "points", await _encoded_points(topic, found, {}, turns)))
+        lists = {"points": await _encoded_points(topic, found, {}, turns)}
+        if found.timeline is not None and found.timeline.readings:
+            members["messages_with_state"] = found.timeline.readings
+            states = ({"time": time_ms, "text": text} for text, time_ms in found.timeline.states())
+            lists["states"] = await _encoded(states, turns)
+        parts.append(_with_lists(members, lists))
     from_ms, until_ms = asked.period
     until_ms = api.broker.core.clock.now_ms() if until_ms == NO_END else until_ms
     counts = {"undated": asked.undated, "future": asked.future, "damaged": asked.damaged}
     whole = {"from_ms": from_ms or None, "until_ms": until_ms, "step_ms": asked.step_ms, **counts}
-    return web.json_response(text=_with_list(whole, "series", parts))
+    return web.json_response(text=_with_lists(whole, {"series": parts}))

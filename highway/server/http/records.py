@@ -124,6 +124,14 @@ def parse_number(text: str, what: str) -> int:
     return min(int(text[:30]), MAX_NUMBER)
 
 
+def parse_flag(request: web.Request, name: str) -> bool:
+    """Return a parameter that is `true` or `false`; False without it. Raises Problem."""
+    text = request.query.get(name, "false")
+    if text not in ("true", "false"):
+        raise Problem(400, "bad parameter", f"{name} must be true or false")
+    return text == "true"
+
+
 def record_as_json(record: Record) -> dict[str, Any]:
     """Return a record for the API, with `payload` if that is UTF-8 text and `payload_base64` otherwise."""
     offset, flags, timestamp_ms, topic_name, _, payload = record

@@ -28,8 +28,8 @@ from .last_values import (
     shortened,
 )
 from .name_order import in_order
-from .openapi import COUNT, json_of, operation, query
-from .records import parse_number
+from .openapi import COUNT, FLAG, json_of, operation, query
+from .records import parse_flag, parse_number
 from .row_alarms import RowAlarms
 
 DEFAULT_ROWS = 50
@@ -96,6 +96,7 @@ async def _described_first(broker: Broker, topics: list[bytes], start: int, stop
     "/api/v1/sensors",
     json_of("Sensors"),
     query("search", "Only rows whose topic, client id or last refusal contains this text, ignoring case"),
+    query("alarms", "Only rows with an open alarm on a value, including silent ones", FLAG),
     query("limit", f"Maximum number of rows; default {DEFAULT_ROWS}, at most {MAX_ROWS}", COUNT),
     query("skip", "Number of rows to leave out at the start", COUNT),
 )
@@ -106,6 +107,9 @@ async def sensors(api: Api, request: web.Request) -> web.Response:
     await api.monitor.devices.complete()
     alarms = await RowAlarms.now(api)
     by_state = await topics_by_state(api, request.query.get("search", "").casefold(), alarms)
+    if parse_flag(request, "alarms"):
+        for state, topics in by_state.items():
+            by_state[state] = [topic async for topic in in_turns(topics) if topic in alarms.with_wrong_value]
     page: dict[bytes, str] = {}
     for state, topics in await _by_urgency(by_state, alarms.with_wrong_value):
         if skip < len(topics) and len(page) < limit:

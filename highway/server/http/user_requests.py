@@ -15,6 +15,7 @@ from highway.turns import in_turns
 
 from .models import UserSecret
 from .problems import Problem
+from .records import parse_flag
 
 _MAX_BODY_BYTES = 4 * 1024 * 1024
 _MAX_TIME_MS = 2**48
@@ -72,10 +73,7 @@ def _name_and_secret(entry: object, number: int) -> tuple[str, str]:
 
 def is_dry_run(request: web.Request) -> bool:
     """Return whether a request only asks if it would be refused. Raises Problem."""
-    text = request.query.get("dry_run", "false")
-    if text not in ("true", "false"):
-        raise Problem(400, "bad parameter", "dry_run must be true or false")
-    return text == "true"
+    return parse_flag(request, "dry_run")
 
 
 def old_until_ms(request: web.Request, now_ms: int) -> int | None:
