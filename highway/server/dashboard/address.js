@@ -1,8 +1,8 @@
 // The addresses of the pages, and the view of a chart that they keep:
-// #/log/LOG/TOPIC?from=&until=&step=&aggregate=&time_zone=&topic=&field=&topic=&field=
+// #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&time_zone=&topic=&field=&topic=&field=
 
-// These have the names and the forms that they have in the history API.
-const SETTINGS = ["from", "until", "step", "aggregate", "time_zone"];
+// These have the names and the forms that they have in the history API. `period`, such as last-month, stands for `from` and `until`.
+const SETTINGS = ["period", "from", "until", "step", "aggregate", "time_zone"];
 
 function decoded(part) {
   try {
@@ -20,6 +20,12 @@ export function currentAddress() {
 
 export function topicAddress(log, topic) {
   return `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
+}
+
+// Keeps the search, the filter and the place of a list in its address, so that Back from a sensor's page returns to them.
+export function keepList(settings) {
+  const query = new URLSearchParams(Object.entries(settings).filter(([, value]) => value));
+  history.replaceState(null, "", `${currentAddress().path}?${query}`.replace(/\?$/, ""));
 }
 
 // A view has the SETTINGS, and `series`: [{topic, field}]. An empty text stands for the default.

@@ -1,35 +1,24 @@
 // The open alarms of sensors with their buttons, and the mutes.
 
 import { get, request } from "./api.js";
-import { h, put, show, showChanged } from "./dom.js";
-import { day } from "./format.js";
+import { h, hide, put, show, showChanged } from "./dom.js";
+import { selects } from "./filters.js";
+import { toMinute } from "./format.js";
 import { Guard, checkRights } from "./guard.js";
 import { alarmText, openAlarmsOf } from "./states.js";
-
-const toMinute = (ms) => day(ms).slice(0, 16);
-
-// Whether the filter of a mute means a topic. Unlike in MQTT, `#` also stands for those that begin with `$`.
-function selects(filter, topic) {
-  if (filter === "#") return true;
-  if (/^[+#]/.test(filter) && topic.startsWith("$")) return false;
-  const [wanted, levels] = [filter.split("/"), topic.split("/")];
-  const isOpenEnded = wanted.at(-1) === "#";
-  if (isOpenEnded) wanted.pop();
-  const hasLength = isOpenEnded ? levels.length >= wanted.length : levels.length === wanted.length;
-  return hasLength && wanted.every((level, at) => level === "+" || level === levels[at]);
-}
 
 // Sends what the buttons of one page ask for, and knows the mutes.
 export class AlarmDesk {
   // `content` gets the buttons; put `element` in its place. `reload` shows the page anew. With `topic`, only its mutes are listed.
-  constructor(content, reload, topic = null) {
+  // `subject` is that of `Guard`, if the content has further buttons.
+  constructor(content, reload, { topic = null, subject = "Acknowledge and Mute need" } = {}) {
     this.reload = reload;
     this.topic = topic;
     this.mutes = [];
     this.list = h("div", { class: "mutes", id: "mutes" });
     this.problem = h("p", { class: "problem", id: "alarm-problem", role: "alert" });
-    this.guard = new Guard("Acknowledge and Mute need", [this.list, content]);
-    this.element = h("div", { class: "desk" }, this.guard.note, this.problem, this.guard.element);
+    this.guard = new Guard(subject, [this.list, content]);
+    this.element = h("div", { class: "desk", tabindex: -1 }, this.guard.note, this.problem, this.guard.element);
   }
 
   // The page doesn't wait for this, because a node that is cut off from its cluster can't tell the mutes.
@@ -40,6 +29,7 @@ export class AlarmDesk {
     this.isAsking = false;
     if (JSON.stringify(mutes) === JSON.stringify(this.mutes)) return;
     this.mutes = mutes;
+    if (this.list.contains(document.activeElement)) this.element.focus({ preventScroll: true }); // the button is replaced
     showChanged(this.list, (this.topic === null ? mutes : this.mutesOf(this.topic)).map((mute) => this.muteLine(mute)));
     this.showAnew();
   }
@@ -88,7 +78,7 @@ export class OpenAlarms {
     this.isAlwaysMutable = isAlwaysMutable;
     this.lines = new Map(); // state and field -> line
     this.list = h("div");
-    this.muted = h("span", { class: "pill warn", hidden: true });
+    this.muted = h("span", { class: "pill warn", hidden: true, tabindex: -1 });
     this.mute = h("button", { type: "button", hidden: true, title: "Stop all notifications of this sensor for a while", onclick: () => desk.mute(topic) }, "Mute");
     this.element = h("div", { class: "alarms" }, this.list, this.muted, this.mute);
   }
@@ -107,16 +97,18 @@ export class OpenAlarms {
     this.muted.hidden = !ends.length;
     put(this.muted, ends.length ? "muted" : "");
     this.muted.title = ends.length ? `Until ${toMinute(Math.max(...ends))}` : "";
-    this.mute.hidden = ends.length > 0 || !(alarms.length || this.isAlwaysMutable);
+    // After a start of the broker, a sensor is silent before its alarm fires.
+    const isMutable = alarms.length > 0 || row.state === "silent" || this.isAlwaysMutable;
+    hide(this.mute, ends.length > 0 || !isMutable, this.muted);
     this.element.classList.toggle("idle", !alarms.length && !ends.length);
   }
 
   line(field) {
-    const text = h("span", { class: "alarmed" });
+    const text = h("span", { class: "alarmed", tabindex: -1 });
     const button = h("button", { type: "button", title: "Stop the reminders of this alarm", onclick: () => this.desk.acknowledge(this.topic, field) }, "Acknowledge");
     const set = (alarm, hasButton) => {
       put(text, alarmText(alarm));
-      button.hidden = !hasButton;
+      hide(button, !hasButton, text);
     };
     return { element: h("div", { class: "line" }, text, button), set };
   }

@@ -4,6 +4,7 @@
 import { color, h, show } from "./dom.js";
 import { day, rate, tickLabels, time } from "./format.js";
 import { drawBands, drawLimits } from "./marks.js";
+import { bars, lanes } from "./shapes.js";
 
 const FONT = "12px system-ui, sans-serif";
 const DIGIT_PX = 7.5;
@@ -12,6 +13,8 @@ const MAX_DOTS = 200; // more would hide the line
 const NULL_EXPAND = 2; // for uPlot.join: an outage includes the times of the other lines within it
 const LIMIT_ROOM = 0.15; // of the range of the values, at each end, for the label of a limit
 const MIN_DRAG_PX = 8; // less is a click
+const MAX_STATE_CHARS = 14; // on the axis; the tooltip has the whole text
+const LANE_LABEL_PX = 14; // with less room, only some lanes get a label
 
 // For uPlot: [seconds between two labels, label, what to add in a new year, month, day, hour, minute, second, mode].
 function timeLabels(withDates) {
@@ -79,13 +82,52 @@ function valueRange(min, max, limits) {
   return values.length ? uPlot.rangeNum(Math.min(...values), Math.max(...values), limits.length ? LIMIT_ROOM : 0.1, true) : [null, null];
 }
 
+// What depends on the kind of a chart: the `range` and the `axis` of its values, the `timeText` of its tooltip, and uPlot's `series`.
+function lineLook({ seconds, holds, limits }) {
+  return {
+    range: (_, min, max) => (seconds ? [0, max * 1.12 || 1] : valueRange(min, max, limits)),
+    timeText: seconds ? (ms) => time(ms).slice(0, 8) : day,
+    series: (stroke, line) => ({
+      stroke,
+      ...(holds[line] ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}),
+      width: 1.75,
+      fill: seconds ? `${stroke}22` : undefined,
+      points: { show: false, filter: seconds || holds[line] ? undefined : dots, size: 4, fill: stroke },
+    }),
+  };
+}
+
+function barLook({ colors, barSeconds }) {
+  return {
+    range: (_, min, max) => (min || max ? [Math.min(0, min) * 1.1, Math.max(0, max) * 1.1] : [0, 1]),
+    timeText: (ms) => day(ms).replace(/( 00:00)?:00\.000$/, ""),
+    series: (fill, line) => ({ fill, width: 0, paths: bars(barSeconds, line, colors.length), points: { show: false } }),
+  };
+}
+
+function stateLook({ states }) {
+  const label = (text = "") => (text.length > MAX_STATE_CHARS ? `${text.slice(0, MAX_STATE_CHARS - 1)}\u2026` : text).replace(/\s/g, " ");
+  return {
+    range: () => [-0.5, states.length - 0.5],
+    timeText: day,
+    axis: { space: LANE_LABEL_PX, incrs: [1, 2, 5, 10, 20, 50, 100, 200], values: (_, splits) => splits.map((lane) => label(states[lane])) },
+    series: (fill) => ({ fill, width: 0, paths: lanes(), points: { show: false } }),
+  };
+}
+
+function lookOf(settings) {
+  if (settings.states) return stateLook(settings);
+  return settings.barSeconds ? barLook(settings) : lineLook(settings);
+}
+
 export class Chart {
   // A line for each of `colors`. With `seconds` it shows a rate over at most that time, otherwise readings with their dates.
   // `onZoom` gets the first and the last second that the pointer was dragged over. `holds` tells for each line whether
-  // it is drawn as steps. `limits` are those of `drawLimits`.
-  constructor(box, { colors, seconds = 0, format = rate, onZoom = null, holds = [], limits = [] }) {
+  // it is drawn as steps. `limits` are those of `drawLimits`. With `barSeconds`, each point is the bar of a step of that length.
+  // With `states`, each value is the index of one of these texts.
+  constructor(box, { colors, seconds = 0, format = rate, onZoom = null, holds = [], limits = [], barSeconds = 0, states = null }) {
     this.box = box;
-    this.settings = { colors, seconds, format, onZoom, holds, limits };
+    this.settings = { colors, seconds, format, onZoom, holds, limits, barSeconds, states };
     this.bands = [];
     this.data = [[], ...colors.map(() => [])];
     this.build = this.build.bind(this);
@@ -102,7 +144,9 @@ export class Chart {
 
   build() {
     if (this.plot) this.plot.destroy();
-    const { colors, seconds, format, onZoom, holds, limits } = this.settings;
+    const { colors, seconds, format, onZoom, holds, limits, barSeconds, states } = this.settings;
+    const look = lookOf(this.settings);
+    const hasLines = !barSeconds && !states;
     const axis = { stroke: color("muted"), font: FONT, ticks: { show: false } };
     const grid = { stroke: color("line"), width: 1 };
     const x = {
@@ -112,29 +156,21 @@ export class Chart {
         return this.range ?? [Math.max(last - seconds, Math.min(first, last - 60)), last];
       },
     };
-    const y = { range: (_, min, max) => (seconds ? [0, max * 1.12 || 1] : valueRange(min, max, limits)) };
     const labelWidth = (_, labels) => Math.max(52, ...(labels ?? []).map((label) => 12 + DIGIT_PX * label.length));
-    const lines = colors.map(color).map((stroke, line) => ({
-      stroke,
-      ...(holds[line] ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}),
-      width: 1.75,
-      fill: seconds ? `${stroke}22` : undefined,
-      points: { show: false, filter: seconds || holds[line] ? undefined : dots, size: 4, fill: stroke },
-    }));
-    const pointAt = (plot, line, near, at) => nearestPoint(plot, line, near, at, holds[line - 1]);
+    const pointAt = (plot, line, near, at) => nearestPoint(plot, line, near, at, holds[line - 1] || !hasLines);
     const options = {
       ...this.size(),
       padding: [8, seconds ? 30 : 36, 0, 0], // half of the widest time label fits on the right
-      cursor: { y: false, drag: { setScale: false, x: Boolean(onZoom) }, points: { size: 7 }, dataIdx: pointAt },
+      cursor: { y: false, drag: { setScale: false, x: Boolean(onZoom) }, points: { size: hasLines ? 7 : 0 }, dataIdx: pointAt },
       legend: { show: false },
-      scales: { x, y },
+      scales: { x, y: { range: look.range } },
       axes: [
         { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds) },
-        { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits) },
+        { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits), ...look.axis },
       ],
-      series: [{}, ...lines],
+      series: [{}, ...colors.map(color).map(look.series)],
       hooks: { drawClear: [(plot) => drawBands(plot, this.bands)], draw: [(plot) => drawLimits(plot, limits)] },
-      plugins: [tip(colors, (at, value) => `${seconds ? time(at * 1000).slice(0, 8) : day(Math.round(at * 1000))}   ${format(value)}`), ...(onZoom ? [zoom(onZoom)] : [])],
+      plugins: [tip(colors, (at, value) => `${look.timeText(Math.round(at * 1000))}   ${format(value)}`), ...(onZoom ? [zoom(onZoom)] : [])],
     };
     this.plot = new uPlot(options, this.data, this.box);
   }

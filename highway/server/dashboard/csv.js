@@ -4,11 +4,20 @@ import { h } from "./dom.js";
 
 const FORMULA = /^[\s\x1c-\x1f\x85]*[=+\-@]/;
 const NEEDS_QUOTES = /[",;\t\r\n]/; // some spreadsheets also split at semicolons and tabs
+const MAX_CELLS = 5_000_000; // the broker limits the values, but not the empty cells between them
 const KEEP_MS = 60_000; // for the browser to save the file
 
-function cell(text) {
-  const safe = FORMULA.test(text) ? `'${text}` : text;
-  return NEEDS_QUOTES.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
+const quoted = (text) => (NEEDS_QUOTES.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
+const cell = (text) => quoted(FORMULA.test(text) ? `'${text}` : text);
+
+// A point has a number as `value`, or a state as `text`.
+function valueCell({ value, text }, decimalMark = ".") {
+  return text === undefined ? quoted(String(value).replace(".", decimalMark)) : cell(text);
+}
+
+// Swedish has the form that spreadsheets read as a date in every locale: 2026-10-25 14:30:00.
+function localFormat(timeZone, withTime = true) {
+  return new Intl.DateTimeFormat("sv-SE", { timeZone, dateStyle: "short", timeStyle: withTime ? "medium" : undefined });
 }
 
 // Parses an answer of the broker, and keeps each value as it is written, because a Number rounds long integers.
@@ -16,14 +25,26 @@ export function parseExactly(text) {
   return JSON.parse(text, (name, value, context) => (name === "value" ? context?.source ?? value : value));
 }
 
-// `column` names the values. `local_time` is in `timeZone`, and has the form that spreadsheets read as a date.
+// `column` names the values. `local_time` is in `timeZone`.
 export function toCsv(series, column, timeZone) {
-  const local = new Intl.DateTimeFormat("sv-SE", { timeZone, dateStyle: "short", timeStyle: "medium" });
+  const local = localFormat(timeZone);
   const rows = series.flatMap(({ topic, field, unit, points }) => {
     const names = `${cell(topic)},${cell(field ?? "")}`;
-    return points.map(({ time, value }) => `${new Date(time).toISOString()},${local.format(time)},${names},${value},${cell(unit ?? "")}\n`);
+    return points.map((point) => `${new Date(point.time).toISOString()},${local.format(point.time)},${names},${valueCell(point)},${cell(unit ?? "")}\n`);
   });
   return `time,local_time,topic,field,${column},unit\n${rows.join("")}`;
+}
+
+// A row for each of `times`, and a column for each series. Where the comma is the decimal mark, spreadsheets split at semicolons.
+export function toTable(series, times, { aggregate, timeZone, hasWholeDays, decimalMark }) {
+  if (series.length * times.length > MAX_CELLS) throw new Error("The table would be too large. Choose a longer step, a shorter range or fewer sensors.");
+  const local = localFormat(timeZone, !hasWholeDays);
+  const titles = series.map(({ topic, field, unit }) => [topic, field !== "." && field, aggregate, unit && `(${unit})`].filter(Boolean).join(" "));
+  const header = [`${hasWholeDays ? "date" : "time"} (${timeZone})`, ...titles].map(cell);
+  const columns = series.map(({ points }) => new Map(points.map((point) => [point.time, valueCell(point, decimalMark)])));
+  const rows = times.map((time) => [local.format(time), ...columns.map((cells) => cells.get(time) ?? "")]);
+  const separator = decimalMark === "," ? ";" : ",";
+  return [header, ...rows].map((cells) => `${cells.join(separator)}\n`).join("");
 }
 
 export function download(name, text) {

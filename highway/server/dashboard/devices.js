@@ -1,11 +1,13 @@
 // The page of all devices, silent ones first, with forms to publish and to delete retained messages.
 
+import { currentAddress, keepList } from "./address.js";
+import { AlarmDesk, OpenAlarms } from "./alarms.js";
 import { request } from "./api.js";
-import { h, put, show, showChanged } from "./dom.js";
+import { h, put, show } from "./dom.js";
 import { ago, day, number, span } from "./format.js";
-import { Guard, checkRights } from "./guard.js";
+import { checkRights } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
-import { PILLS, alarmText, stateCounts } from "./states.js";
+import { PILLS, stateCounts } from "./states.js";
 
 const ROWS = 50;
 const REFRESH_MS = 5000;
@@ -22,23 +24,26 @@ export class DevicesPage {
   constructor(page) {
     document.title = "Devices · Highway";
     this.rows = new Map();
+    const asked = new URLSearchParams(currentAddress().query);
     this.skip = 0;
-    this.search = h("input", { type: "search", id: "search", class: "wide", "aria-label": "Search", placeholder: "Topic or client", spellcheck: "false", autocomplete: "off", oninput: () => this.turn(0, TYPING_MS) });
+    this.onlySilent = h("input", { type: "checkbox", checked: asked.get("state") === "silent", onchange: () => this.turn(0) });
+    this.search = h("input", { type: "search", id: "search", class: "wide", value: asked.get("search"), "aria-label": "Search", placeholder: "Topic or client", spellcheck: "false", autocomplete: "off", oninput: () => this.turn(0, TYPING_MS) });
     this.status = h("span", { class: "muted", id: "status" });
     this.problem = h("p", { class: "problem", role: "alert" });
     this.outcome = h("p", { class: "note", role: "status", id: "outcome" });
     this.body = h("tbody");
     this.previous = h("button", { type: "button", hidden: true, onclick: () => this.turn(this.skip - ROWS) }, "Previous");
     this.next = h("button", { type: "button", hidden: true, onclick: () => this.turn(this.skip + ROWS) }, "Next");
-    const guard = new Guard("Ban, Forget and Dismiss need",
-      h("table", { class: "stacked devices" }, h("thead", {}, h("tr", {}, COLUMNS.map((name) => h("th", {}, name)))), this.body));
+    const table = h("table", { class: "stacked devices" }, h("thead", {}, h("tr", {}, COLUMNS.map((name) => h("th", {}, name)))), this.body);
+    this.desk = new AlarmDesk(table, () => this.load(), { subject: "Acknowledge, Mute, Ban, Forget and Dismiss need" });
     const cards = [new PublishCard(), new RetainedCard()];
-    this.guards = [guard, ...cards.map((card) => card.guard)];
+    this.guards = cards.map((card) => card.guard);
     show(page,
       h("section", { class: "card" },
-        h("div", { class: "head" }, h("strong", {}, "Devices"), this.status, h("span", { class: "spacer" }), this.search),
+        h("div", { class: "head" }, h("strong", {}, "Devices"), this.status, h("span", { class: "spacer" }),
+          h("label", { class: "check" }, this.onlySilent, "Only silent"), this.search),
         this.problem, this.outcome,
-        guard.note, guard.element,
+        this.desk.element,
         h("div", { class: "group" }, this.previous, this.next)),
       cards.map((card) => card.element));
     this.load();
@@ -49,16 +54,24 @@ export class DevicesPage {
   turn(skip, delayMs = 0) {
     this.close();
     this.skip = Math.max(0, skip);
-    this.timer = setTimeout(() => this.load(), delayMs);
+    this.timer = setTimeout(() => {
+      keepList(this.asked());
+      this.load();
+    }, delayMs);
+  }
+
+  asked() {
+    return { search: this.search.value.trim(), state: this.onlySilent.checked ? "silent" : "" };
   }
 
   async load() {
     this.close();
     this.reading = new AbortController();
     const { signal } = this.reading;
+    this.desk.refresh();
     checkRights(...this.guards);
     try {
-      const query = new URLSearchParams({ limit: ROWS, skip: this.skip, search: this.search.value.trim() });
+      const query = new URLSearchParams({ limit: ROWS, skip: this.skip, ...this.asked() });
       this.set(await (await request(`devices?${query}`, { signal })).json());
       put(this.problem, "");
     } catch (error) {
@@ -86,20 +99,20 @@ export class DevicesPage {
     const cells = COLUMNS.map((name) => h("td", { "data-label": name }));
     const [name, state, last, interval, publisher, waiting, refusal, actions] = cells;
     const pill = h("span");
-    const alarms = h("div", { class: "notes" });
+    const alarms = new OpenAlarms(this.desk, topic ?? "");
     const online = h("small", { class: "muted" });
     const reason = h("span");
     const when = h("small", { class: "muted" });
     const forget = h("button", { type: "button" });
     const href = log && `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
-    show(name, topic ? h("a", { class: "mono", href }, topic) : h("span", { class: "muted" }, "no message"), alarms);
+    show(name, topic ? h("a", { class: "mono", href }, topic) : h("span", { class: "muted" }, "no message"), topic && h("div", { class: "notes" }, alarms.element));
     show(state, pill);
     show(publisher, client || "–", online);
     show(refusal, reason, when);
     const ban = h("button", { type: "button", hidden: !client }, "Ban");
     show(actions, h("div", { class: "group" }, ban, forget));
     const set = (device) => {
-      showChanged(alarms, device.alarms.map((alarm) => h("div", { class: "alarmed" }, alarmText(alarm))));
+      alarms.set(device);
       put(pill, device.state);
       pill.className = `pill ${PILLS[device.state]}`;
       put(last, device.last_ms === null ? "–" : ago(device.last_ms));

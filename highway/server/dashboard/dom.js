@@ -23,8 +23,17 @@ export function put(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+// A child that stays keeps the keyboard focus, such as a row in a list whose order changes.
 export function show(parent, ...children) {
+  const focused = document.activeElement;
   parent.replaceChildren(...children.flat().filter(Boolean));
+  if (focused !== document.activeElement && parent.contains(focused)) focused.focus({ preventScroll: true });
+}
+
+// Hides or shows a button. A hidden one would drop the keyboard focus, so `successor` gets it.
+export function hide(button, isHidden, successor) {
+  if (isHidden && button === document.activeElement) successor.focus({ preventScroll: true });
+  button.hidden = isHidden;
 }
 
 // Like `show`, but only if the content has changed, so that an update doesn't clear a selection.

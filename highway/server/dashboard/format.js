@@ -87,6 +87,15 @@ export function day(ms) {
   return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())} ${time(ms)}`;
 }
 
+export const toMinute = (ms) => day(ms).slice(0, 16);
+
+// Local time as the broker reads it, such as 2026-10-01T08:30:00+02:00.
+export function withOffset(ms) {
+  const minutesAhead = -new Date(ms).getTimezoneOffset();
+  const offset = new Date(Math.abs(minutesAhead) * 60_000).toISOString().slice(11, 16);
+  return `${toMinute(ms).replace(" ", "T")}:00${minutesAhead < 0 ? "-" : "+"}${offset}`;
+}
+
 // The time of today's messages, and the date too of others.
 export function moment(ms) {
   return day(ms).slice(0, 10) === day(Date.now()).slice(0, 10) ? time(ms) : day(ms).slice(5, 16);

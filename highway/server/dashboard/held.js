@@ -26,6 +26,6 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
     .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0 }));
   return [...series, ...unchanged].map((one) => {
     const before = held.get(one.topic);
-    return before?.field === one.field ? { ...one, held: before.points[0].value } : one;
+    return before?.field === one.field && before.isState === one.isState ? { ...one, held: before.points[0].value } : one;
   });
 }

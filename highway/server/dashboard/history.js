@@ -2,19 +2,24 @@
 
 import { currentView, keepView } from "./address.js";
 import { request } from "./api.js";
-import { download, parseExactly, toCsv } from "./csv.js";
+import { parseExactly } from "./csv.js";
 import { choose, h, put, show } from "./dom.js";
+import { Downloads } from "./downloads.js";
 import { number } from "./format.js";
 import { showsReadings, withHeldValues } from "./held.js";
 import { POINTS, Panels, labelled } from "./panels.js";
 import { AlarmList, alarmsDuring } from "./past.js";
-import { DEFAULT_FROM, PeriodControls, between } from "./period.js";
+import { DEFAULT_FROM, PeriodControls, between, withTimes, withoutTimes } from "./period.js";
 import { Refresher } from "./refresher.js";
 import { MAX_SERIES, SeriesControls } from "./series.js";
 
-const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"]];
+const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"], ["week", "calendar week"], ["month", "calendar month"]];
 const AGGREGATES = ["mean", "min", "max", "sum", "count", "last", "increase"];
-const WITHOUT_LIMITS = ["sum", "count", "increase"]; // these are no values of the field
+const AGGREGATE_LABELS = { increase: "increase (consumption)" };
+const TOTALS = ["sum", "count", "increase"]; // these are no values of the field, so they get bars and no limits
+// In a report, what a meter counted during an outage across the start of the range must not get lost between two months.
+const REPORT_STEPS = ["1d", "week", "month"];
+const REPORT_LOOK_BACK = "62d";
 const GATEWAY_TIMEOUT = 504; // a proxy has given up before the broker, whose advice is then lost
 const READ_LESS = "The query took too long for a proxy. Give the topic entry `history`, or choose a shorter range.";
 const IDLE_MS = 30_000; // between two refreshes without a message on the page's topic
@@ -28,8 +33,9 @@ const told = (faults) => faults.filter(([count]) => count).map(([count, what]) =
 // What an answer has and what it leaves out, a sentence for each series.
 function describe({ undated, future, series }, asked, isNamed, hasEnd) {
   const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]]);
-  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted }) => {
-    const faults = told([[missing, field ? "without this field" : "without a number"], [unconverted, unit ? `in which it is no number in ${unit}` : "in which it is no number"]]);
+  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, isState }) => {
+    const lacking = isState ? "without a valid value" : `without ${field ? "this field" : "a number"}`;
+    const faults = told([[missing, lacking], [unconverted, unit ? `in which it is no number in ${unit}` : "in which it is no number"]]);
     const name = isNamed ? `${[topic, field].filter(Boolean).join(" \u00b7 ")}: ` : "";
     return name + [counted(messages, "message"), ...faults].join(", ");
   });
@@ -42,6 +48,19 @@ function damageIn(answers) {
   return most ? [`Readings may be missing: the history has ${counted(most, "damaged block")} for this range.`] : [];
 }
 
+// For the chart, the points of a text or boolean field are its states.
+function withStates(one) {
+  if (!one.states) return one;
+  const points = one.states.map(({ time, text }) => ({ time, value: text }));
+  return { ...one, isState: true, points, last: points.at(-1).value, missing: one.messages - one.messages_with_state, unconverted: 0, limits: {} };
+}
+
+function whyEmpty(series, view) {
+  const hasText = series.some(({ unconverted }) => unconverted);
+  if (hasText && !showsReadings(view)) return "No numbers in this range. To see the values of a text field, set Step to none.";
+  return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
+}
+
 // A count has no unit, and the last reading isn't what a step shows.
 function seriesOf(answers, view) {
   const found = answers.flatMap((answer) => answer.series);
@@ -50,7 +69,8 @@ function seriesOf(answers, view) {
     ...one,
     last: null,
     unit: view.aggregate === "count" ? null : one.unit,
-    limits: WITHOUT_LIMITS.includes(view.aggregate) ? {} : one.limits,
+    isTotal: TOTALS.includes(view.aggregate),
+    limits: TOTALS.includes(view.aggregate) ? {} : one.limits,
     only_changes: one.only_changes && showsReadings(view),
   }));
 }
@@ -64,7 +84,7 @@ function rangeOf(answers, series, view) {
   const holdsUntilNow = !view.until && series.some((one) => one.only_changes);
   const hasEnd = from !== null || isTime(view.until) || holdsUntilNow;
   const last = Math.max(hasEnd ? until : -Infinity, ...times);
-  return last > first ? [first, last] : [first - 1000, first + 1000];
+  return last > first ? [first, last] : [view.step ? first : first - 1000, first + 1000];
 }
 
 export class HistoryCard {
@@ -80,29 +100,33 @@ export class HistoryCard {
     const zoom = (first, last) => this.change(between(first, last));
     this.panels = new Panels(zoom);
     this.alarms = new AlarmList(zoom);
+    this.downloads = new Downloads(() => this.loadAll(), (error) => {
+      fail(complaint(error));
+      this.problem.scrollIntoView({ block: "center" }); // the buttons are below the chart
+    });
     this.loading = h("div", { class: "loading", id: "loading", role: "status" });
     this.step = h("select", { id: "step", onchange: () => this.changeSteps() }, STEPS.map(([value, label]) => h("option", { value }, label)));
-    this.aggregate = h("select", { id: "aggregate", onchange: () => this.changeSteps() }, AGGREGATES.map((value) => h("option", { value }, value)));
+    this.aggregate = h("select", { id: "aggregate", onchange: () => this.changeSteps() }, AGGREGATES.map((value) => h("option", { value }, AGGREGATE_LABELS[value] ?? value)));
     this.problem = h("p", { class: "problem", id: "plot-problem", role: "alert" });
     this.note = h("div", { class: "note", id: "plot-note" });
     this.element = h("section", { class: "card history", "aria-label": "Chart" },
       this.period.element, this.problem, this.loading, this.panels.element, this.note, this.alarms.element,
       h("div", { class: "below" },
         h("div", {}, h("h2", {}, "Series"), this.series.element),
-        h("div", { class: "controls" },
-          h("label", {}, "Step", this.step), h("label", {}, "Of each step", this.aggregate),
-          h("button", { type: "button", onclick: (event) => this.save(event.target) }, "Download CSV"))));
+        h("div", {},
+          h("div", { class: "controls" }, h("label", {}, "Step", this.step), h("label", {}, "Of each step", this.aggregate)),
+          this.downloads.element)));
     this.followAddress();
   }
 
   followAddress() {
-    const view = currentView();
+    const view = withTimes(currentView());
     const series = view.series.length ? view.series : [{ topic: "", field: "" }];
     this.setView({ ...view, series: series.slice(0, MAX_SERIES).map(({ topic, field }) => ({ topic: topic || this.topic, field })) });
   }
 
   change(settings, replaces = false) {
-    keepView({ ...this.view, ...settings }, replaces);
+    keepView(withoutTimes({ ...this.view, ...settings }), replaces);
     this.followAddress();
   }
 
@@ -125,6 +149,7 @@ export class HistoryCard {
     this.view = view;
     this.period.setView(view);
     this.series.setView(view);
+    this.downloads.setView(view);
     choose(this.step, view.step);
     choose(this.aggregate, view.aggregate || "mean");
     this.aggregate.parentElement.hidden = !view.step;
@@ -154,11 +179,12 @@ export class HistoryCard {
   queryFor(points) {
     const { from, until, step, aggregate, time_zone: zone } = this.view;
     const steps = step ? { step, aggregate, time_zone: zone || OWN_ZONE } : { points };
-    return { from: from || DEFAULT_FROM, until, ...steps };
+    const lookBack = aggregate === "increase" && REPORT_STEPS.includes(step) ? REPORT_LOOK_BACK : "";
+    return { from: from || DEFAULT_FROM, until, look_back: lookBack, ...steps };
   }
 
   async ask({ topic, field }, parameters, signal) {
-    const query = Object.entries({ topic, field, ...parameters }).filter(([, value]) => value);
+    const query = Object.entries({ topic, field, states: true, ...parameters }).filter(([, value]) => value);
     return (await request(`series?${new URLSearchParams(query)}`, { signal })).text();
   }
 
@@ -181,9 +207,12 @@ export class HistoryCard {
   }
 
   async loadSeries(asked, signal) {
-    const answer = JSON.parse(await this.ask(asked, this.queryFor(POINTS), signal));
+    const ask = async (query) => {
+      const found = JSON.parse(await this.ask(asked, query, signal));
+      return { ...found, series: found.series.map(withStates) };
+    };
+    const answer = await ask(this.queryFor(POINTS));
     if (!showsReadings(this.view)) return answer;
-    const ask = async (query) => JSON.parse(await this.ask(asked, query, signal));
     // If the search before the range takes too long, the line begins with the first change within it.
     return { ...answer, series: await withHeldValues(answer, ask).catch(() => answer.series) };
   }
@@ -220,10 +249,10 @@ export class HistoryCard {
     const series = labelled(found.slice(0, MAX_SERIES), this.pageTopic);
     const range = rangeOf(good, series, view);
     this.period.setShown(range && [good[0].from_ms ?? range[0], range[1]]); // the start, not that of its step
-    this.panels.set(series, range, good[0]?.step_ms, good.length ? "No numbers in this range. Choose a longer one, or another field." : "");
+    this.panels.set(series, range, good[0]?.step_ms, good.length ? whyEmpty(found, view) : "");
     const isNamed = answers.length > 1 || found.length > 1;
     const notes = answers.flatMap((answer, at) => (answer ? describe(answer, view.series[at], isNamed, isTime(view.until)) : []));
-    if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The CSV has all.`);
+    if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The downloads have all.`);
     if (view.step && range) {
       const isCut = good[0].from_ms === null ? view.from !== "earliest" : range[0] < good[0].from_ms;
       notes.push(`The ${view.aggregate || "mean"} of each ${view.step}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the readings within the range." : ""}`);
@@ -232,26 +261,16 @@ export class HistoryCard {
     return range;
   }
 
-  // The file has every reading or step of the view, also those that the chart has no room for.
-  async save(button) {
+  // Returns every reading or step of the view, as `Downloads` needs them.
+  async loadAll() {
     const { view } = this;
-    const label = button.textContent;
-    if (this.isSaving) return;
-    this.isSaving = true;
-    put(button, "Loading\u2026");
     put(this.problem, "");
-    try {
-      const texts = await Promise.all(view.series.map((one) => this.ask(one, this.queryFor("all"), this.closing.signal)));
-      const answers = texts.map(parseExactly);
-      const series = seriesOf(answers, view);
-      put(this.problem, damageIn(answers).join(" "));
-      if (!series.some(({ points }) => points.length)) throw new Error("Download CSV needs readings. Choose a range that has some.");
-      download(view.series[0].topic, toCsv(series, view.step ? view.aggregate || "mean" : "value", view.time_zone || OWN_ZONE));
-    } catch (error) {
-      put(this.problem, complaint(error));
-    }
-    put(button, label);
-    this.isSaving = false;
+    const texts = await Promise.all(view.series.map((one) => this.ask(one, this.queryFor("all"), this.closing.signal)));
+    const answers = texts.map(parseExactly);
+    put(this.problem, damageIn(answers).join(" "));
+    const series = seriesOf(answers, view);
+    const [fromMs, untilMs] = rangeOf(answers, series.map(withStates), view) ?? [];
+    return { view, series, zone: view.time_zone || OWN_ZONE, stepMs: answers[0].step_ms, fromMs, untilMs };
   }
 
   close() {

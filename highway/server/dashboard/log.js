@@ -3,7 +3,8 @@
 import { topicAddress } from "./address.js";
 import { Problem, get, listen, records } from "./api.js";
 import { h, put, show } from "./dom.js";
-import { day, hex, indented, moment, number, sizeText } from "./format.js";
+import { hasWildcard } from "./filters.js";
+import { day, hex, indented, moment, number, sizeText, withOffset } from "./format.js";
 import { HistoryCard } from "./history.js";
 import { SensorCard } from "./sensor.js";
 
@@ -25,7 +26,7 @@ export class LogPage {
     this.rows = new Map(); // offset -> row
     this.chosen = null;
     this.asHex = false;
-    const isSensor = topic && !/[+#]/.test(topic);
+    const isSensor = topic && !hasWildcard(topic);
     this.sensor = isSensor ? new SensorCard(topic, (field) => this.history.toggle(field)) : null;
     this.history = new HistoryCard(topic, (series) => this.sensor?.setCharted(series));
     this.reading = null;
@@ -44,7 +45,7 @@ export class LogPage {
     this.tail = h("button", { type: "button", id: "tail", onclick: () => (this.following ? this.pause() : this.follow()) }, "Live tail");
     this.problem = h("p", { class: "problem", id: "problem", role: "alert" });
     this.state = h("span", { class: "muted", id: "state" });
-    const starts = ["earliest", "-100", "15m", "1h", "1d", "7d", new Date().toISOString().replace(/^/, "@").slice(0, 17) + ":00Z"];
+    const starts = ["earliest", "-100", "15m", "1h", "1d", "7d", `@${withOffset(Date.now())}`];
     const controls = h("section", { class: "card" },
       h("div", { class: "controls" },
         h("label", {}, "Topic filter", this.topic),
@@ -99,6 +100,7 @@ export class LogPage {
     try {
       const log = await get(`logs/${encodeURIComponent(this.name)}`);
       this.setFacts(log);
+      this.history.series.setFilters(log.topics);
       const gaps = log.gaps.filter((gap) => gap.reason !== "skipped"); // these offsets never had messages
       show(this.gaps, gaps.map((gap) => h("li", { class: gap.reason === "corruption" ? "error" : "warning" },
         h("b", {}, gap.reason), h("span", {}, gap.from === gap.to ? `offset ${gap.from}` : `offsets ${gap.from} to ${gap.to}`),
@@ -168,8 +170,14 @@ export class LogPage {
       if (!connected) return;
       put(this.problem, "");
       // Only now, so that no message falls between the stored and the live ones.
-      if (!/[+#]/.test(this.filter.topic ?? "#")) this.addStored(signal).catch((failure) => this.fail(failure));
+      const loading = hasWildcard(this.filter.topic ?? "#") ? this.chartNewest(signal) : this.addStored(signal);
+      loading.catch((failure) => this.fail(failure));
     });
+  }
+
+  // The chart of a log doesn't wait for the next message, which a meter may send in an hour.
+  async chartNewest(signal) {
+    for await (const record of records(this.name, { from: -1, limit: 1, ...this.filter }, signal)) this.history.see([record], false);
   }
 
   async addStored(signal) {

@@ -1,31 +1,24 @@
 // The overview: what needs attention, seven numbers, two charts, the logs and their subscribers.
 
+import { AttentionList } from "./attention.js";
 import { Chart } from "./chart.js";
-import { h, put, show, showChanged, svg } from "./dom.js";
+import { h, put, show, svg } from "./dom.js";
 import { frequency, number, short, size, sizeText, span } from "./format.js";
 
 const WINDOW_S = 3600;
 const SPARK = 60; // samples of a log's rate
 const BUSY = 10; // messages in the last second from which that second tells the rate
 const MAX_BARS = 40;
-const TITLES = { task: "Failed task", stopped: "Log stopped" }; // where the word of a kind says too little
-const PAGES = { silent: "#/devices", alarm: "#/sensors" }; // with the details of a kind
-
-export function attentionItem(item) {
-  return h("li", { class: item.level, "data-kind": item.kind },
-    h("b", {}, TITLES[item.kind] ?? item.kind[0].toUpperCase() + item.kind.slice(1)),
-    item.kind in PAGES ? h("a", { href: PAGES[item.kind] }, item.text) : h("span", {}, item.text),
-    item.when_ms ? h("span", { class: "when" }, `${span(Math.max(0, (Date.now() - item.when_ms) / 1000))} ago`) : null);
-}
 
 class Tile {
   constructor(id, title, { kind = "", href } = {}) {
     this.value = h("span");
     this.unit = h("small");
     this.sub = h("div", { class: "sub" });
+    this.over = h("div", { class: "over" }); // the period of a rate
     this.kind = kind;
     this.element = h("section", { class: `card tile ${kind}`, id },
-      h("h2", {}, href ? h("a", { href }, title) : title), h("div", { class: "value" }, this.value, this.unit), this.sub);
+      h("h2", {}, href ? h("a", { href }, title) : title), h("div", { class: "value" }, this.value, this.unit), this.over, this.sub);
   }
 
   set(value, unit = "", sub = "", state = "") {
@@ -51,9 +44,9 @@ function perSecond(samples, column) {
 
 // The rate to show: that of the last second if it was busy, else the broker's mean over a longer time.
 function currentRate(lastSecond, mean) {
-  const isBusy = lastSecond >= BUSY;
-  const [value, unit] = frequency(isBusy ? lastSecond : mean.per_second || lastSecond);
-  return { value, unit, over: !isBusy && mean.per_second ? `mean of ${span(mean.seconds)}` : "" };
+  const isOfLastSecond = lastSecond >= BUSY || (lastSecond > 0 && !mean.per_second);
+  const [value, unit] = frequency(isOfLastSecond ? lastSecond : mean.per_second);
+  return { value, unit, over: isOfLastSecond ? "in the last second" : `mean of last ${span(mean.seconds)}` };
 }
 
 export class Overview {
@@ -69,7 +62,7 @@ export class Overview {
       risk: new Tile("risk", "At risk now"),
       disk: new Tile("disk", "Disk full in"),
     };
-    this.attention = h("div", { id: "attention" });
+    this.attention = new AttentionList();
     this.commands = h("section", { class: "card commands", id: "commands", hidden: true });
     this.charts = ["in", "out"].map((way) => this.chart(way));
     this.logs = h("tbody");
@@ -77,7 +70,7 @@ export class Overview {
     this.rows = new Map();
     this.readers = h("div", { class: "readers", id: "readers" });
     show(page,
-      this.attention,
+      this.attention.element,
       this.commands,
       h("div", { class: "tiles" }, Object.values(this.tiles).map((tile) => tile.element)),
       h("div", { class: "charts" }, this.charts.map((chart) => chart.card)),
@@ -106,10 +99,7 @@ export class Overview {
   }
 
   update({ samples, latest, state, rates: logRates }) {
-    const items = state.attention.map(attentionItem);
-    showChanged(this.attention, items.length
-      ? h("ul", { class: "attention" }, items)
-      : h("div", { class: "calm" }, "Nothing needs attention"));
+    this.attention.set(state.attention);
     const rates = {};
     for (const chart of this.charts) {
       chart.plot.set([perSecond(samples, chart.column)]);
@@ -139,8 +129,8 @@ export class Overview {
     clients.set(number(state.clients_connected), "", `${number(state.sessions)} ${state.sessions === 1 ? "session" : "sessions"}`);
     incoming.set(rates.in.value, rates.in.unit, `${short(state.publish_received)} since the start`);
     out.set(rates.out.value, rates.out.unit, `${short(state.publish_sent)} since the start`);
-    incoming.value.title = rates.in.over;
-    out.value.title = rates.out.over;
+    put(incoming.over, rates.in.over);
+    put(out.over, rates.out.over);
     const now = latest.length > 1 ? latest[1][3] - latest[0][3] : 0;
     dropped.set(number(state.publish_dropped), "", now > 0 ? `${number(now)} in the last second` : "since the start", state.publish_dropped > 0 ? "bad" : "");
     if (state.sync_p99_ms === null) sync.set("–", "", "no sync for a minute");
@@ -241,6 +231,7 @@ export class Overview {
   }
 
   close() {
+    this.attention.close();
     for (const chart of this.charts) chart.plot.close();
   }
 }

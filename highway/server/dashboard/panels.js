@@ -1,19 +1,23 @@
 // Draws the series of a history: one panel for each unit, so that a temperature isn't flattened by a pressure.
+// Each text or boolean field has a panel of its own.
 
 import { Chart } from "./chart.js";
 import { h, put, show } from "./dom.js";
 import { fieldName, reading, rounded, roundedText } from "./format.js";
 import { outages, outagesOfSteps, thinningMs } from "./outages.js";
+import { BARS_END } from "./shapes.js";
 
 export const POINTS = 2000; // of a series: two for each pixel
+const FEW_STATES = 5; // they fit into a low panel
 const NUDGE_S = 1e-6; // uPlot keeps one value for each time
 
 // [seconds, values], with a null in each outage.
-function lineOf({ points, messages, missing, unconverted }, stepMs) {
+function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
   const times = points.map(({ time }) => time);
   const readings = messages - missing - unconverted;
   const isThinned = points.length < readings;
-  const breaks = stepMs ? outagesOfSteps(times, stepMs, readings) : outages(times, isThinned ? thinningMs(times, POINTS) : 0);
+  const mostPoints = isState ? (2 * POINTS) / 3 : POINTS; // for states, a third of the points are the last of their intervals
+  const breaks = stepMs ? outagesOfSteps(times, stepMs, readings) : outages(times, isThinned ? thinningMs(times, mostPoints) : 0);
   const seconds = [];
   const values = [];
   points.forEach(({ time, value }, at) => {
@@ -36,6 +40,28 @@ function heldLineOf({ points, held }, [firstMs, lastMs]) {
   return [seconds, [...changes, end].map(({ value }) => value)];
 }
 
+// The texts of a series of states, in the order of their lanes; null for numbers.
+function statesOf({ isState, points, held }) {
+  if (!isState) return null;
+  const texts = new Set([held, ...points.map(({ value }) => value)]);
+  texts.delete(undefined);
+  return [...texts].sort(new Intl.Collator("en", { numeric: true }).compare);
+}
+
+// [seconds, numbers] of any series. The number of a state is that of its lane.
+function dataOf(one, range, stepMs) {
+  if (one.isTotal) return [one.points.map(({ time }) => time / 1000), one.points.map(({ value }) => value)];
+  const [seconds, values] = one.only_changes ? heldLineOf(one, range) : lineOf(one, stepMs);
+  if (!one.isState) return [seconds, values];
+  const lanes = new Map(statesOf(one).map((text, lane) => [text, lane]));
+  return [seconds, values.map((text) => lanes.get(text) ?? null)];
+}
+
+function panelKey({ isState, color, unit, field }) {
+  if (isState) return `state ${color}`;
+  return unit ? `unit ${unit}` : `field ${field}`;
+}
+
 // The limits of the series of a panel, each once.
 function limitsOf(group) {
   const all = group.flatMap(({ limits, unit }) => Object.entries(limits).map(([side, value]) => (
@@ -50,9 +76,9 @@ function bandsOf(group, alarms) {
     { first: since / 1000, last: (until ?? Date.now()) / 1000, color: noData ? "warn" : "bad" }));
 }
 
-function legendEntry({ label, color, last, unit }, isFirst) {
+function legendEntry({ label, color, last, unit, isState }, isFirst) {
   return h("span", {}, h("i", { class: `swatch ${color}` }), h("span", {}, label),
-    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, roundedText(last ?? "")), unit ? h("span", { class: "muted" }, unit) : null);
+    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, isState ? last : roundedText(last ?? "")), unit ? h("span", { class: "muted" }, unit) : null);
 }
 
 // Names a series by what tells it from the others.
@@ -76,16 +102,18 @@ export class Panels {
     const groups = new Map();
     const drawn = series.filter(({ points, held }) => points.length || held !== undefined);
     for (const one of drawn) {
-      const key = one.unit ? `unit ${one.unit}` : `field ${one.field}`;
+      const key = panelKey(one);
       groups.set(key, [...(groups.get(key) ?? []), one]);
     }
-    this.arrange([...groups.values()]);
+    this.arrange([...groups.values()], stepMs);
+    // The bar of a step that isn't over reaches beyond the range.
+    const barEnds = drawn.filter(({ isTotal }) => isTotal).map(({ points }) => points.at(-1).time + BARS_END * stepMs);
     put(this.empty, why);
     [...groups.values()].forEach((group, at) => {
       const { legend, chart } = this.panels[at];
       this.panels[at].group = group;
       show(legend, group.map((one) => legendEntry(one, one === drawn[0])));
-      chart.set(group.map((one) => (one.only_changes ? heldLineOf(one, range) : lineOf(one, stepMs))), range.map((ms) => ms / 1000));
+      chart.set(group.map((one) => dataOf(one, range, stepMs)), [range[0] / 1000, Math.max(range[1], ...barEnds) / 1000]);
     });
   }
 
@@ -95,8 +123,8 @@ export class Panels {
   }
 
   // Makes new charts only if the series have changed, so that a refresh doesn't interrupt the pointer.
-  arrange(groups) {
-    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.limits])));
+  arrange(groups, stepMs) {
+    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.limits, one.isTotal && stepMs, statesOf(one)])));
     if (layout === this.layout) return;
     this.close();
     this.layout = layout;
@@ -104,12 +132,15 @@ export class Panels {
     this.panels = groups.map((group) => {
       const legend = h("div", { class: "legend" });
       const limits = limitsOf(group);
+      const states = statesOf(group[0]);
+      const barSeconds = group[0].isTotal ? stepMs / 1000 : 0;
       const labels = [...group, ...limits].map(({ label }) => label);
-      const box = h("div", { class: groups.length > 1 ? "plot low" : "plot", role: "img", "aria-label": `Chart of ${labels.join(", ")}` });
+      const isLow = groups.length > 1 || states?.length <= FEW_STATES;
+      const box = h("div", { class: isLow ? "plot low" : "plot", role: "img", "aria-label": `Chart of ${labels.join(", ")}` });
       this.element.append(legend, box);
       const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
       const [colors, holds] = [group.map(({ color }) => color), group.map((one) => one.only_changes)];
-      return { legend, chart: new Chart(box, { colors, holds, limits, format: reading, onZoom }) };
+      return { legend, chart: new Chart(box, { colors, holds, limits, barSeconds, states, format: states ? (lane) => states[lane] : reading, onZoom }) };
     });
   }
 

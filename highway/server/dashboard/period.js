@@ -1,10 +1,13 @@
-// The controls for the time that a chart shows: a range up to now, or a start and an end, and zoom.
+// The controls for the time that a chart shows: a range up to now, a calendar period, or a start and an end, and zoom.
 
+import { periodOf, unitOf } from "./calendar.js";
 import { choose, h } from "./dom.js";
 import { day } from "./format.js";
 
 export const DEFAULT_FROM = "-100";
 const RANGES = [[DEFAULT_FROM, "last 100"], ["1h", "1 hour"], ["1d", "1 day"], ["7d", "7 days"], ["30d", "30 days"], ["365d", "1 year"], ["earliest", "all"]];
+// The name in the address -> [unit, how many after the current one].
+const PERIODS = new Map([["yesterday", ["day", -1]], ["last-week", ["week", -1]], ["last-month", ["month", -1]], ["this-year", ["year", 0]]]);
 const CUSTOM = "custom";
 const MIN_SPAN_MS = 10;
 const LAST_MS = Date.UTC(2200, 0, 1); // no reading is dated later
@@ -13,21 +16,54 @@ const position = (ms) => `@${new Date(Math.min(LAST_MS, Math.max(0, Math.round(m
 
 // The `from` and `until` of a view.
 export function between(fromMs, untilMs) {
-  return { from: position(fromMs), until: position(Math.max(untilMs, fromMs + MIN_SPAN_MS)) };
+  return { period: "", from: position(fromMs), until: position(Math.max(untilMs, fromMs + MIN_SPAN_MS)) };
+}
+
+// [first, end] ms of the period that a view names, or null.
+function namedPeriod({ period }) {
+  if (!PERIODS.has(period)) return null;
+  const [unit, shift] = PERIODS.get(period);
+  return periodOf(unit, Date.now(), shift);
+}
+
+// A view with the `from` and `until` of its period, if it names one. A period that isn't over has no end.
+// Its steps are in the viewer's zone, like the period, or the first and the last day would be cut.
+export function withTimes(view) {
+  const named = namedPeriod(view);
+  if (!named) return { ...view, period: "" };
+  const { from, until } = between(...named);
+  return { ...view, from, until: named[1] > Date.now() ? "" : until, time_zone: "" };
+}
+
+// The reverse, for the address: a bookmark of last month stays last month.
+export const withoutTimes = (view) => (view.period ? { ...view, from: "", until: "", time_zone: "" } : view);
+
+// The calendar period before or after one. Like `moved`, it doesn't go into the future.
+function neighbourOf(period, unit, shift) {
+  const neighbour = periodOf(unit, period[0], shift);
+  return shift > 0 && neighbour[0] > Date.now() ? period : neighbour;
+}
+
+function moved([from, until], startShare, endShare) {
+  const length = until - from;
+  const beyond = Math.max(0, until + endShare * length - Math.max(until, Date.now()));
+  return [from + startShare * length - beyond, until + endShare * length - beyond];
 }
 
 export class PeriodControls {
-  // `change(settings, replaces)` gets the new `from` and `until`, and `fail` a sentence.
+  // `change(settings, replaces)` gets the new `period`, `from` and `until`, and `fail` a sentence.
   constructor(change, fail) {
     this.change = change;
     this.fail = fail;
     this.shown = null; // [first, last] ms
-    this.range = h("select", { id: "range", onchange: () => change({ from: this.range.value, until: "" }) },
-      RANGES.map(([value, label]) => h("option", { value }, label)), h("option", { value: CUSTOM, disabled: true }, "as chosen"));
+    this.range = h("select", { id: "range", onchange: () => this.chosen(this.range.value) },
+      h("optgroup", { label: "Up to now" }, RANGES.map(([value, label]) => h("option", { value }, label))),
+      h("optgroup", { label: "Calendar" }, [...PERIODS.keys()].map((value) => h("option", { value }, value.replace("-", " ")))),
+      h("option", { value: CUSTOM, disabled: true }, "as chosen"));
     const input = (id) => h("input", { type: "datetime-local", id, min: "1970-01-02T00:00", max: "2199-12-31T00:00", onchange: (event) => this.typed(event.target) });
     this.start = input("start");
     this.end = input("end");
-    // Each moves the start and the end by a share of the time that is shown.
+    // Each moves the start and the end by a share of the time that is shown. The arrows turn a calendar period as a whole.
     const button = (sign, label, ...shares) => h("button", { type: "button", "aria-label": label, title: label, onclick: () => this.move(...shares) }, sign);
     this.element = h("div", { class: "controls period" },
       h("label", {}, "Range", this.range),
@@ -36,9 +72,14 @@ export class PeriodControls {
       h("label", {}, "Start", this.start), h("label", {}, "End", this.end));
   }
 
-  setView({ from, until }) {
+  chosen(value) {
+    this.change(PERIODS.has(value) ? { period: value } : { period: "", from: value, until: "" });
+  }
+
+  setView({ period, from, until }) {
     const isListed = !until && RANGES.some(([value]) => value === (from || DEFAULT_FROM));
-    choose(this.range, isListed ? from || DEFAULT_FROM : CUSTOM);
+    choose(this.range, period || (isListed ? from || DEFAULT_FROM : CUSTOM));
+    this.named = namedPeriod({ period });
     this.isOpen = !until;
   }
 
@@ -61,7 +102,7 @@ export class PeriodControls {
       this.fail("The start must be before the end. Change one of them.");
     } else {
       // Each typed digit is a change, and Back shouldn't visit them all.
-      this.change(staysOpen ? { from: position(from), until: "" } : between(from, until), true);
+      this.change(staysOpen ? { period: "", from: position(from), until: "" } : between(from, until), true);
     }
   }
 
@@ -70,10 +111,9 @@ export class PeriodControls {
       this.fail("Zoom needs a time to begin with. Choose a range, or a start and an end.");
       return;
     }
-    const [from, until] = this.shown;
-    const length = until - from;
-    const beyond = Math.max(0, until + endShare * length - Math.max(until, Date.now())); // don't move into the future
-    this.shown = [from + startShare * length - beyond, until + endShare * length - beyond];
+    const period = this.named ?? this.shown;
+    const unit = startShare === endShare && unitOf(period);
+    this.shown = unit ? neighbourOf(period, unit, Math.sign(startShare)) : moved(this.shown, startShare, endShare);
     this.change(between(...this.shown));
   }
 }

@@ -24,7 +24,7 @@ export class SensorCard {
     this.pill = h("span", { id: "sensor-state", hidden: true });
     this.about = h("p", { class: "note", id: "sensor-about" });
     const notes = h("div", { class: "notes", id: "sensor-alarms" });
-    this.desk = new AlarmDesk(notes, () => this.refresher.now(), topic);
+    this.desk = new AlarmDesk(notes, () => this.refresher.now(), { topic });
     this.open = new OpenAlarms(this.desk, topic, true);
     this.warnings = h("div");
     notes.append(this.open.element, this.warnings);
@@ -94,13 +94,10 @@ export class SensorCard {
     put(this.more, `Show all ${number(this.values.length)} values`);
   }
 
-  // A value that can be charted is a button.
   tile({ field, number: level }) {
     const [text, unit, age] = [h("b"), h("small"), h("span", { class: "muted" })];
     const parts = [h("span", { class: "muted" }, fieldName(field)), h("span", { class: level === null ? "reading words" : "reading" }, text, " ", unit), age];
-    const element = level === null
-      ? h("div", { "data-field": field }, parts)
-      : h("button", { type: "button", "data-field": field, onclick: () => this.onField(field) }, parts);
+    const element = h("button", { type: "button", "data-field": field, onclick: () => this.onField(field) }, parts);
     const set = (value) => {
       put(text, valueText(value));
       element.classList.toggle("long", text.textContent.length > TILE_CHARS);
@@ -109,7 +106,7 @@ export class SensorCard {
       element.dataset.quality = value.quality;
       put(age, `${value.quality === "bad" ? "last good " : ""}${ago(value.time)}`);
       element.title = `${fieldName(field)}: ${value.text.slice(0, 500)}\n${day(value.time)}`;
-      if (level !== null) element.ariaPressed = String(this.charted.has(field));
+      element.ariaPressed = String(this.charted.has(field));
     };
     return { element, set };
   }

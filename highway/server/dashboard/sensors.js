@@ -1,6 +1,6 @@
 // The page of all sensors: a row for each topic with its state and its last values, alarms first.
 
-import { currentAddress, topicAddress } from "./address.js";
+import { currentAddress, keepList, topicAddress } from "./address.js";
 import { AlarmDesk, OpenAlarms } from "./alarms.js";
 import { request } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
@@ -58,6 +58,7 @@ export class SensorsPage {
     this.skip = Math.max(0, parseInt(asked.get("skip"), 10) || 0);
     this.rows = new Map(); // topic -> Row
     this.search = h("input", { type: "search", id: "search", class: "wide", value: asked.get("search"), "aria-label": "Search", placeholder: "Topic or client", spellcheck: "false", autocomplete: "off", oninput: () => this.turn(0, TYPING_MS) });
+    this.onlyAlarms = h("input", { type: "checkbox", checked: asked.get("alarms") === "true", onchange: () => this.turn(0) });
     this.status = h("span", { class: "muted", id: "status" }, "loading\u2026");
     this.problem = h("p", { class: "problem", role: "alert" });
     this.body = h("tbody");
@@ -70,7 +71,8 @@ export class SensorsPage {
     this.pager = h("div", { class: "pager", hidden: true }, this.previous, this.place, this.next);
     this.desk = new AlarmDesk(this.table, () => this.refresher.now());
     show(page, h("section", { class: "card" },
-      h("div", { class: "head" }, h("strong", {}, "Sensors"), this.status, h("span", { class: "spacer" }), this.search),
+      h("div", { class: "head" }, h("strong", {}, "Sensors"), this.status, h("span", { class: "spacer" }),
+        h("label", { class: "check" }, this.onlyAlarms, "Only with alarms"), this.search),
       this.problem, this.desk.element, this.empty, this.pager));
     // A tab in the background costs the broker nothing.
     this.refresher = new Refresher((signal) => this.load(signal), () => (document.hidden ? null : REFRESH_MS));
@@ -81,21 +83,25 @@ export class SensorsPage {
 
   update() {}
 
-  // The address keeps the search and the place, so that Back from a sensor's page returns to them.
   turn(skip, delayMs = 0) {
     this.refresher.stop();
     clearTimeout(this.typing);
     this.skip = Math.max(0, skip);
     this.typing = setTimeout(() => {
-      const query = new URLSearchParams(Object.entries(this.asked()).filter(([, value]) => value));
-      history.replaceState(null, "", `#/sensors?${query}`.replace(/\?$/, ""));
+      keepList(this.asked());
       scrollTo(0, 0);
       this.refresher.now();
     }, delayMs);
   }
 
   asked() {
-    return { search: this.search.value.trim(), skip: this.skip };
+    return { search: this.search.value.trim(), skip: this.skip, alarms: this.onlyAlarms.checked };
+  }
+
+  whyEmpty() {
+    const { search, alarms } = this.asked();
+    if (search) return `No topic ${alarms ? "with an alarm " : ""}matches the search.`;
+    return alarms ? "No sensor has an alarm on a value." : "No sensor has sent a message yet.";
   }
 
   async load(signal) {
@@ -120,7 +126,7 @@ export class SensorsPage {
     put(this.status, stateCounts(states, complete));
     this.table.hidden = !sensors.length;
     this.empty.hidden = total > 0;
-    put(this.empty, this.asked().search ? "No topic matches the search." : "No sensor has sent a message yet.");
+    put(this.empty, this.whyEmpty());
     this.pager.hidden = !this.skip && total <= ROWS;
     this.previous.disabled = !this.skip;
     this.next.disabled = this.skip + ROWS >= total;

@@ -1,7 +1,8 @@
 // The controls for the series of a chart: a row with a topic and a field for each.
 
 import { get } from "./api.js";
-import { choose, h, show } from "./dom.js";
+import { choose, h, hide, put, show } from "./dom.js";
+import { hasWildcard, selects } from "./filters.js";
 import { fieldName } from "./format.js";
 
 export const MAX_SERIES = 8; // there are so many colours
@@ -18,7 +19,25 @@ export class SeriesControls {
     this.list = h("div", { class: "series" });
     this.topics = h("datalist", { id: "known-topics" });
     this.add = h("button", { type: "button", onclick: () => this.addOne() }, "Add a series");
-    this.element = h("div", {}, this.list, this.add, this.topics);
+    this.filters = [];
+    this.all = h("button", { type: "button", hidden: true });
+    this.element = h("div", {}, this.list, h("div", { class: "adding" }, this.add, this.all), this.topics);
+  }
+
+  // `filters` are those of the page's log.
+  setFilters(filters) {
+    this.filters = filters.filter(hasWildcard);
+    this.offerAll();
+  }
+
+  // Offers to widen a single series to all sensors of its topic entry.
+  offerAll() {
+    const [first, ...others] = this.series;
+    const filter = !others.length && !hasWildcard(first.topic) && this.filters.find((one) => selects(one, first.topic));
+    hide(this.all, !filter, this.add);
+    if (!filter) return;
+    put(this.all, `Show all sensors of ${filter}`);
+    this.all.onclick = () => this.change([{ topic: filter, field: first.field }]);
   }
 
   // Keeps the elements of existing rows, and with them the focus.
@@ -33,6 +52,7 @@ export class SeriesControls {
       choose(row.field, field, fieldName(field) || "(default)");
       row.remove.hidden = series.length === 1;
     });
+    this.offerAll();
   }
 
   // Offers the fields that the broker has found for a row, and shows the one that is charted.

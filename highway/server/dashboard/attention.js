@@ -1,0 +1,94 @@
+// What needs attention: one line for all alarms, one for all silent sensors, and one for each other problem.
+
+import { request } from "./api.js";
+import { h, showChanged } from "./dom.js";
+import { ago, number, toMinute } from "./format.js";
+import { Refresher } from "./refresher.js";
+
+const NAMED = 3; // topics in a summary
+const TITLES = { task: "Failed task", stopped: "Log stopped" }; // where the word of a kind says too little
+const OF_CLIENTS = ["stuck", "behind", "missed"];
+const UTC_TIME = /\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g;
+const SESSIONS_COMMAND = /(; see UNACKED in)?: highway sessions (list|show \S+)$/; // the link to Clients replaces it
+
+// By kind. A page and its API route have the same name and filter, so a line counts exactly the rows to which it links.
+const SUMMARIES = {
+  alarm: { page: "sensors", filter: "alarms=true", one: "sensor has an alarm", many: "sensors have an alarm" },
+  silent: { page: "devices", filter: "state=silent", one: "sensor is silent", many: "sensors are silent" },
+};
+
+const isSummarised = ({ kind }) => kind in SUMMARIES;
+
+function line({ level, kind }, ...parts) {
+  return h("li", { class: level, "data-kind": kind }, h("b", {}, TITLES[kind] ?? kind[0].toUpperCase() + kind.slice(1)), parts);
+}
+
+// The broker's text is written for a terminal.
+function problemLine(item) {
+  const text = item.text.replace(SESSIONS_COMMAND, "").replace(UTC_TIME, (time) => toMinute(Date.parse(time)));
+  return line(item,
+    OF_CLIENTS.includes(item.kind) ? h("a", { href: "#/clients" }, text) : h("span", {}, text),
+    item.when_ms ? h("span", { class: "when", title: toMinute(item.when_ms) }, ago(item.when_ms)) : null);
+}
+
+// Without `total`, the rows aren't counted yet.
+function summaryLine(kind, { total, topics = [] } = {}) {
+  const { page, filter, one, many } = SUMMARIES[kind];
+  const more = total > topics.length ? ` and ${number(total - topics.length)} more` : "";
+  return line({ level: "warning", kind },
+    h("a", { href: `#/${page}?${filter}` }, `${total ? number(total) : "Some"} ${total === 1 ? one : many}`),
+    h("span", { class: "named" }, topics.join(", "), more));
+}
+
+async function rowsOf(kind, signal) {
+  const { page, filter } = SUMMARIES[kind];
+  const answer = await (await request(`${page}?${filter}&limit=${NAMED}`, { signal })).json();
+  return { total: answer.total, topics: answer[page].map(({ topic }) => topic) };
+}
+
+export class AttentionList {
+  constructor() {
+    this.items = [];
+    this.rows = {}; // kind -> {total, topics}
+    this.refresher = new Refresher((signal) => this.count(signal), () => null);
+    this.summaries = h("ul", { class: "attention" });
+    this.errors = h("ul", { class: "attention" });
+    this.warnings = h("ul", { class: "attention" });
+    this.calm = h("div");
+    this.element = h("div", { id: "attention" }, this.errors, this.summaries, this.warnings, this.calm);
+  }
+
+  // `items` is `attention` of the broker's state. While it has no alarm and no silence, nothing is counted.
+  set(items) {
+    this.items = items;
+    if (!items.some(isSummarised)) {
+      this.refresher.stop();
+      this.rows = {};
+    } else if (!document.hidden) {
+      this.refresher.soon();
+    }
+    const problems = items.filter((item) => !isSummarised(item));
+    showChanged(this.errors, problems.filter(({ level }) => level === "error").map(problemLine));
+    showChanged(this.warnings, problems.filter(({ level }) => level !== "error").map(problemLine));
+    showChanged(this.calm, !items.length && h("div", { class: "calm" }, "Nothing needs attention"));
+    this.showSummaries();
+  }
+
+  // Counts both kinds, because the state lists a silence at a gateway as an alarm. After a failure, a line has no number.
+  async count(signal) {
+    const counting = Object.keys(SUMMARIES).map(async (kind) => [kind, await rowsOf(kind, signal).catch(() => undefined)]);
+    const rows = Object.fromEntries(await Promise.all(counting));
+    if (signal.aborted) return;
+    this.rows = rows;
+    this.showSummaries();
+  }
+
+  showSummaries() {
+    const hasRows = (kind) => this.rows[kind]?.total ?? this.items.some((item) => item.kind === kind);
+    showChanged(this.summaries, Object.keys(SUMMARIES).filter(hasRows).map((kind) => summaryLine(kind, this.rows[kind])));
+  }
+
+  close() {
+    this.refresher.stop();
+  }
+}

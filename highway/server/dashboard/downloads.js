@@ -1,0 +1,83 @@
+// The downloads of a chart: a list of its readings, and a table with a row for each step and a column for each series.
+// Both have all series and points, including those that the chart has no room for.
+
+import { get } from "./api.js";
+import { download, toCsv, toTable } from "./csv.js";
+import { h, put } from "./dom.js";
+import { hasWildcard } from "./filters.js";
+
+const DAY_MS = 86_400_000;
+const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
+
+// A text field has its texts as values. A switch has 1 and 0, with which a spreadsheet can calculate.
+function withTexts(one) {
+  const isSwitch = one.points.length > 0 && !one.unconverted && one.points.every(({ value }) => /^[01]$/.test(value));
+  return one.states && !isSwitch ? { ...one, points: one.states } : one;
+}
+
+// A filter may match sensors of other kinds, which get no column. A topic that is named gets one even without readings.
+function columnsOf({ view, series }) {
+  const lacksColumn = ({ topic }) => !hasWildcard(topic) && !series.some((one) => one.topic === topic);
+  const belongs = (one) => one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);
+  return [...series.filter(belongs), ...view.series.filter(lacksColumn).map((one) => ({ ...one, points: [] }))];
+}
+
+// The start of each step up to now, with or without readings, and of later steps that have readings.
+async function rowsOf({ view, series, zone, fromMs, untilMs }) {
+  const query = { from: `@${Math.max(0, fromMs)}`, until: `@${Math.min(untilMs, Date.now())}`, step: view.step, time_zone: zone };
+  const { starts } = await get(`steps?${new URLSearchParams(query)}`);
+  const withReadings = series.flatMap(({ points }) => points.map(({ time }) => time));
+  return [...new Set([...starts, ...withReadings])].sort((one, other) => one - other);
+}
+
+export class Downloads {
+  // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs}. `fail` gets an error.
+  constructor(loadAll, fail) {
+    this.loadAll = loadAll;
+    this.fail = fail;
+    this.mark = h("select", { id: "decimal-mark" }, DECIMAL_MARKS.map(([value, label]) => h("option", { value }, label)));
+    this.mark.value = (1.5).toLocaleString(navigator.language).includes(",") ? "," : ".";
+    const button = (label, write) => h("button", { type: "button", onclick: (event) => this.save(event.target, write) }, label);
+    this.element = h("div", { class: "downloads" },
+      button("Download table", () => this.saveTable()),
+      h("div", {}, h("div", {}, "A row for each step, a column for each sensor"), h("label", {}, "Decimal", this.mark)),
+      button("Download CSV", () => this.saveList()),
+      h("div", {}, "A row for each value, for programs"));
+  }
+
+  setView({ step }) {
+    this.hasSteps = Boolean(step);
+  }
+
+  async save(button, write) {
+    if (this.isSaving) return;
+    const label = button.textContent;
+    this.isSaving = true;
+    put(button, "Loading\u2026");
+    await write().catch(this.fail);
+    put(button, label);
+    this.isSaving = false;
+  }
+
+  async load(label) {
+    const found = await this.loadAll();
+    const series = found.series.map(withTexts);
+    if (!series.some(({ points }) => points.length)) throw new Error(`${label} needs readings. Choose a range that has some.`);
+    return { ...found, series };
+  }
+
+  async saveList() {
+    const { view, series, zone } = await this.load("Download CSV");
+    download(view.series[0].topic, toCsv(series, view.step ? view.aggregate || "mean" : "value", zone));
+  }
+
+  async saveTable() {
+    if (!this.hasSteps) throw new Error("Download table needs a step for its rows. Choose one under Step, such as 1 day.");
+    const found = await this.load("Download table");
+    const { view, zone, stepMs } = found;
+    const rows = await rowsOf(found);
+    const form = { aggregate: view.aggregate || "mean", timeZone: zone, hasWholeDays: stepMs % DAY_MS === 0, decimalMark: this.mark.value };
+    const firstDay = new Date(rows[0]).toLocaleDateString("sv-SE", { timeZone: zone });
+    download(`${firstDay} ${view.series[0].topic} ${form.aggregate}`, toTable(columnsOf(found), rows, form));
+  }
+}

@@ -1,0 +1,181 @@
+"""Calendar steps in the API, and the way from the Overview to a monthly table in a headless Chromium."""
+
+import csv
+import json
+from collections import Counter
+from datetime import datetime, timedelta
+from urllib.parse import urlencode
+from zoneinfo import ZoneInfo
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.harness.broker_process import BrokerProcess
+from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
+
+BERLIN = ZoneInfo("Europe/Berlin")
+FIRST = datetime(2025, 9, 20, 0, 30, tzinfo=BERLIN)
+HOURS = [int(FIRST.timestamp()) + 3600 * hour for hour in range(24 * 44)]
+TODAY = datetime(2025, 11, 2, 12, tzinfo=BERLIN)  # a Sunday; summer time ended a week ago
+OUTAGE = "2025-10-10"
+TOPICS = [
+    {"topic": "meter/+", "log": "meters", "time_field": "ts", "fields": {"energy": {"unit": "kWh"}}},
+    {"topic": "#", "log": "other", "time_field": "ts"},
+]
+FORMULA = '=1;"2"'
+# The runs of pixels in the colour of the first series, just above the time axis.
+BARS = """plot => {
+  const over = plot.querySelector(".u-over");
+  const area = [over.offsetLeft, over.offsetTop + over.clientHeight - 4, over.clientWidth, 1];
+  const {data, width} = plot.querySelector("canvas").getContext("2d").getImageData(...area);
+  const row = [...Array(width).keys()].map(x => data[4 * x] < 100 && data[4 * x + 2] > 200 ? "x" : " ");
+  return row.join("").match(/xxx+/g)?.length;
+}"""
+
+
+def local_day(seconds, zone=BERLIN):
+    return datetime.fromtimestamp(seconds, zone).date()
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory, http_port):
+    sent = [(count, ts) for count, ts in enumerate(HOURS) if str(local_day(ts)) != OUTAGE]
+    readings = {
+        "meter/gateway": [{"ts": HOURS[500], "rssi": -70}],
+        "meter/a": [{"ts": ts, "energy": 0.5 * count} for count, ts in sent],
+        "meter/b": [{"ts": ts, "energy": 2 * count} for count, ts in sent],
+        FORMULA: [{"ts": ts, "temp": -1.5, "note": "=1.5"} for ts in HOURS],
+    }
+    with BrokerProcess(tmp_path_factory.mktemp("reports"), topics=TOPICS, http={"port": http_port}) as process:
+        for topic, payloads in readings.items():
+            publish_all(process.port, topic, [json.dumps(payload).encode() for payload in payloads])
+        yield process
+
+
+@pytest.fixture
+def page(broker, tab, http_port):
+    """A German browser in Berlin, whose clock starts at TODAY."""
+    options = {"timezone_id": BERLIN.key, "locale": "de-DE", "base_url": f"http://127.0.0.1:{http_port}"}
+    with tab.context.browser.new_context(**options) as context:
+        context.set_default_timeout(PATIENCE_S * 1000)
+        context.clock.set_system_time(TODAY)
+        page, faults = context.new_page(), []
+        page.on("pageerror", lambda error: faults.append(str(error)))
+        yield page
+    assert not faults
+
+
+def table_of(page, separator):
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Download table").click()
+    return list(csv.reader(download.value.path().read_text("utf-8-sig").splitlines(), delimiter=separator))
+
+
+def expect_days(page, start, end):
+    expect(page.locator("#start")).to_have_value(f"{start}T00:00")
+    expect(page.locator("#end")).to_have_value(f"{end}T00:00")
+
+
+@pytest.mark.parametrize("zone_name", ["UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
+@pytest.mark.parametrize(("step", "form"), [("week", "%G %V"), ("month", "%Y %m")])
+def test_a_calendar_step_has_the_readings_of_its_local_days(get, step, form, zone_name):
+    zone = ZoneInfo(zone_name)
+    query = urlencode({"topic": FORMULA, "step": step, "aggregate": "count", "time_zone": zone_name})
+    points = get(f"/api/v1/history?{query}").json()
+    found = {datetime.fromtimestamp(point["time"] / 1000, zone): point["value"] for point in points}
+    expected = Counter(local_day(ts, zone).strftime(form) for ts in HOURS)
+    assert {start.strftime(form): count for start, count in found.items()} == expected
+    assert all((start - timedelta(seconds=1)).strftime(form) != start.strftime(form) for start in found)
+
+
+@pytest.mark.parametrize("step", ["7d", "1w", "1week"])
+def test_a_duration_of_a_week_begins_on_thursday(get, step):
+    points = get(f"/api/v1/history?topic=meter/a&step={step}").json()
+    assert {local_day(point["time"] / 1000).isoweekday() for point in points} == {4}
+
+
+@pytest.mark.parametrize("zone_name", ["Europe/Berlin", "America/Santiago"])  # Santiago skips a midnight
+@pytest.mark.parametrize(("step", "count"), [("month", 12), ("week", 53), ("1d", 366), ("1h", 366 * 24)])
+def test_all_steps_of_a_leap_year_are_listed(get, step, count, zone_name):
+    first, end = (int(datetime(year, 1, 1, tzinfo=ZoneInfo(zone_name)).timestamp()) * 1000 for year in (2024, 2025))
+    starts = get(f"/api/v1/steps?from=@{first}&until=@{end}&step={step}&time_zone={zone_name}").json()["starts"]
+    assert (starts[0], len(starts)) == (first, count)
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "advice"),
+    [
+        ("history?topic=a&step=1mo", 400, "step=month"),
+        ("history?topic=a&step=weekly", 400, "week or month"),
+        ("history?topic=a&look_back=far", 400, "look_back: 'far' is not a duration"),
+        ("steps?from=-100&until=1h&step=1d", 400, "from must be a time"),
+        ("steps?from=7d&until=1h", 400, "step is missing"),
+        ("steps?from=7d&until=1h&step=1ms", 422, "a longer step"),
+    ],
+)
+def test_wrong_steps_get_advice(get, path, status, advice):
+    answer = get(f"/api/v1/{path}")
+    assert answer.status == status
+    assert advice in answer.json()["detail"]
+
+
+def test_the_overview_leads_to_the_daily_consumption_of_last_month(page):
+    page.goto("/#/")
+    page.get_by_role("link", name="meters").click()
+    expect(page.locator("#field")).to_have_value("energy")
+    page.get_by_role("button", name="Show all sensors of meter/+").click()
+    page.select_option("#range", label="last month")
+    page.get_by_role("button", name="Download table").click()
+    expect(page.locator("#plot-problem")).to_contain_text("needs a step")
+    page.select_option("#step", label="1 day")
+    page.select_option("#aggregate", "increase")
+    header, *rows = table_of(page, ";")
+    assert header == ["date (Europe/Berlin)", "meter/a energy increase (kWh)", "meter/b energy increase (kWh)"]
+    expected = {f"2025-10-{day:02}": ["12,0", "48,0"] for day in range(1, 32)}
+    expected |= {OUTAGE: ["", ""], "2025-10-11": ["24,0", "96,0"], "2025-10-26": ["12,5", "50,0"]}
+    assert rows == [[day, *values] for day, values in expected.items()]
+    expect(page.locator(".history")).to_have_attribute("aria-busy", "false")
+    assert page.locator(".plot").evaluate(BARS) == 30
+    page.select_option("#step", label="calendar month")
+    page.select_option("#decimal-mark", ".")
+    assert table_of(page, ",")[1:] == [["2025-10-01", "372.5", "1490.0"]]
+
+
+def test_a_report_includes_the_consumption_of_an_outage_before_its_first_day(get, page):
+    day = "from=@2025-10-10T22:00:00Z&until=@2025-10-11T22:00:00Z"
+    query = f"topic=meter/b&{day}&step=1d&aggregate=increase&time_zone=Europe/Berlin"
+    assert get(f"/api/v1/history?{query}").json()[0]["value"] == 46
+    assert get(f"/api/v1/history?{query}&look_back=2d").json()[0]["value"] == 96
+    page.goto(f"/#/log/meters?{query}")
+    assert table_of(page, ";")[1:] == [["2025-10-11", "96,0"]]
+
+
+def test_periods_follow_the_calendar_and_turn_as_a_whole(page):
+    page.goto("/#/log/meters/meter%2Fa")
+    for label, earlier, start, end in (
+        ("yesterday", "2025-10-31", "2025-11-01", "2025-11-02"),
+        ("last week", "2025-10-13", "2025-10-20", "2025-10-27"),
+        ("last month", "2025-09-01", "2025-10-01", "2025-11-01"),
+    ):
+        page.select_option("#range", label=label)
+        expect_days(page, start, end)
+        assert "from=" not in page.url  # a bookmark stays relative
+        page.get_by_role("button", name="Earlier").click()
+        expect_days(page, earlier, start)
+        page.get_by_role("button", name="Later").click()
+        expect_days(page, start, end)
+    page.select_option("#range", label="this year")
+    page.reload()
+    expect(page.locator("#start")).to_have_value("2025-01-01T00:00")
+    page.get_by_role("button", name="Earlier").click()
+    expect_days(page, "2024-01-01", "2025-01-01")
+
+
+def test_a_table_has_the_repeated_hour_twice_and_no_formula(page):
+    series = urlencode([("topic", FORMULA), ("field", "temp"), ("field", "note"), ("topic", "absent")])
+    page.goto(f"/#/log/other?period=last-week&step=1h&aggregate=last&{series}")
+    header, *rows = table_of(page, ";")
+    assert header[1:] == [f"'{FORMULA} temp last", f"'{FORMULA} note last", "absent last"]
+    assert [row[1:] for row in rows] == [["-1,5", "'=1.5", ""]] * (7 * 24 + 1)
+    assert [row[0] for row in rows].count("2025-10-26 02:00:00") == 2
