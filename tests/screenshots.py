@@ -242,10 +242,26 @@ def sensors(directory: Path) -> None:
         photograph(port, "sensors", height=605, watch_s=8)
 
 
+def report(directory: Path) -> None:
+    """Show last month's daily consumption of five meters."""
+    port, rng, now_s = free_port(), random.Random(1), int(time.time())
+    topics = [{"topic": "meter/+", "log": "meters", "time_field": "ts", "fields": {"energy": {"unit": "kWh"}}}]
+    with BrokerProcess(directory, topics=topics, http={"port": port}) as broker:
+        for name, peak_kw in {"garage": 1, "hall": 4, "kitchen": 3, "office": 2, "workshop": 5}.items():
+            energy, payloads = 0.0, []
+            for sent_s in range(now_s - 64 * 86_400, now_s + 1, 3600):
+                is_weekend = time.localtime(sent_s).tm_wday >= 5
+                energy += rng.random() * peak_kw * (0.3 if is_weekend else 1)
+                payloads.append(b'{"ts":%d,"energy":%.1f}' % (sent_s, energy))
+            publish_all(broker.port, f"meter/{name}", payloads)
+        view = "period=last-month&step=1d&aggregate=increase&topic=meter/%2B"
+        photograph(port, "report", path=f"#/log/meters/meter%2Fhall?{view}", height=1000)
+
+
 def main() -> None:
     TARGET.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="highway-") as folder:
-        for scene in (idle_load_and_catching_up, attention, devices, sensors):
+        for scene in (idle_load_and_catching_up, attention, devices, sensors, report):
             directory = Path(folder) / scene.__name__
             directory.mkdir()
             scene(directory)
