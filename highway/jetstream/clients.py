@@ -317,7 +317,9 @@ class Clients:
         asker, view, can_take, rows = request
         wishes, bound = [Wish(*row) for row in rows], self._bound_clients()
         can_move = can_take and self._can_store
-        missing = _NONE if view and view == self._nodes.view() else _AGAIN
+        # An unknown id may belong to a device that this stopping node has just disconnected. That login waits until the
+        # oldest node has the device's old will, which the login can then cancel.
+        missing = _NONE if view and view == self._nodes.view() and not self.is_leaving else _AGAIN
         answers: list[Any] = []
         size = 0
         for wish in wishes:

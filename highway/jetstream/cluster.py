@@ -61,6 +61,9 @@ class NatsCluster(ReleasedSteps):
         self.nodes.on_prepared = member.nodes_changed
         self.clients.member = member
 
+    def begin_leaving(self) -> None:
+        self.clients.is_leaving = True
+
     async def open(self, *, is_new: bool) -> None:
         """Create the buckets. If the cluster is new, delete any settings that an earlier cluster left behind."""
         await self._bucket.create(self._node.replicas)

@@ -129,6 +129,8 @@ async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abor
     await monitor.close()
     await reloader.histories.close()
     await reloader.bridges.close()
+    if (cluster := reloader.broker.core.storage.cluster) is not None:
+        cluster.begin_leaving()
     reloader.broker.close()
     if to_abort is not None:
         to_abort.abort_all()  # also those that wait for their CONNACK

@@ -268,6 +268,9 @@ class Cluster(Protocol):
     def serve(self, member: ClusterMember) -> None:
         """Begin to hand over clients, and to take over from other nodes."""
 
+    def begin_leaving(self) -> None:
+        """Take no more clients, and hold back new clients at other nodes until the engine has closed."""
+
     @property
     def claims(self) -> RevisedValues:
         """Which node has which messages of each shared subscription."""

@@ -414,3 +414,19 @@ def test_the_end_of_a_connection_is_stored_although_nothing_waits_for_it(pair):
     take_over(other, node)
     assert "a" in other.broker.sessions
     assert other.storage.meta.get(b"w/a") is None
+
+
+@pytest.mark.parametrize("is_leaving", [False, True])
+def test_a_new_client_id_waits_until_a_stopping_node_has_left_its_wills(pair, is_leaving):
+    node, other = pair
+    other.connect("first")  # both nodes know each other now
+    if is_leaving:
+        node.storage.cluster.begin_leaving()
+    arrivals = []
+
+    async def ask():
+        other.storage.cluster.get_client(Wish("random"), arrivals.append, lambda: True)
+
+    other.engine.complete(ask())
+    run_until(pair, lambda: arrivals)
+    assert [(arrival.is_here, arrival.error) for arrival in arrivals] == [(not is_leaving, None)]
