@@ -2,6 +2,7 @@
 
 A new kind of key gets a line here, and its module imports the prefix. That module describes the rest of the key, and the
 value. A prefix that a release has stored keeps its meaning for ever, and so stays in the table.
+`highway.erasure.state` must say what an erasure does with the new keys.
 
 A prefix is one character and a slash, because the engines group keys by their first two bytes.
 """

@@ -24,6 +24,7 @@ from highway.forwarding.forwarder import Counters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.forwarding.positions import Positions
 from highway.log_lines import about
+from highway.storage import KeyValues
 from highway.stored_keys import BRIDGE_FETCHED
 
 from .connection import words
@@ -56,6 +57,14 @@ def _decode(value: bytes) -> _Copy:
     borders = [*accumulate(lengths, initial=_HEAD.size), len(value)]
     name, properties, own_identity, reason, payload = (value[start:end] for start, end in pairwise(borders))
     return _Copy(Command(name, b"", properties, own_identity, payload, 1, retain, age_ms), commit_ms, reason.decode())
+
+
+def refused_topics(state: KeyValues) -> Iterator[tuple[bytes, str, bytes]]:
+    """Yield the key, the bridge and the topic on the other broker for each kept message."""
+    for key, value in state.items(BRIDGE_FETCHED):
+        bridge, _, number = key.removeprefix(BRIDGE_FETCHED).partition(b"\0")
+        if number:  # the key without one has the bookmarks
+            yield key, bridge.decode(), _decode(value).command.remote_name
 
 
 def _new_identity() -> bytes:

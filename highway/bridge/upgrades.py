@@ -21,6 +21,14 @@ from .remote_values import RemoteValues
 _HEAD = Struct(">BQHI")
 
 
+def decode_queued(value: bytes) -> tuple[int, int, bytes, bytes, bytes]:
+    """Return the flags, commit time, topic, properties and payload of a message of `LeftOver`."""
+    flags, commit_ms, topic_length, properties_length = _HEAD.unpack_from(value)
+    topic_end = _HEAD.size + topic_length
+    payload_at = topic_end + properties_length
+    return flags, commit_ms, value[_HEAD.size : topic_end], value[topic_end:payload_at], value[payload_at:]
+
+
 class LeftOver:
     """The messages on `$` topics that release 0.2.0 has stored for one bridge. They are sent before those of the logs.
 
@@ -36,11 +44,7 @@ class LeftOver:
         self._track = positions.add_queue(self.source, goes_first=True)
         self._keys: list[bytes] = []  # by offset in the queue
         for key, value in sorted(broker.core.storage.meta.items(OLD_BRIDGE_QUEUE + name.encode() + b"\0")):
-            flags, commit_ms, topic_length, properties_length = _HEAD.unpack_from(value)
-            topic_end = _HEAD.size + topic_length
-            payload_at = topic_end + properties_length
-            parts = value[_HEAD.size : topic_end], value[topic_end:payload_at], value[payload_at:]
-            self.source.append(flags, commit_ms, *parts)
+            self.source.append(*decode_queued(value))
             self._keys.append(key)
 
     def trim(self) -> None:

@@ -23,17 +23,22 @@ if TYPE_CHECKING:
 
 def cluster_of(data_dir: Path) -> Settings | None:
     """Return the settings of the node that -c or --data-dir names; None if it is a single broker."""
+    settings = settings_of(data_dir)
+    return settings if settings is not None and settings.storage.engine == "jetstream" else None
+
+
+def settings_of(data_dir: Path) -> Settings | None:
+    """Return the settings of the broker that -c or --data-dir names; None if a single broker's can't be read."""
     given = click.get_current_context().params
     file = given["config_file"] if given["config_file"] and not given["data_dir"] else data_dir / LAST_GOOD
     try:
-        settings = Source(file).load()
+        return Source(file).load()
     except ConfigError:
         # A single broker needs only its directory. That of a node may have old data from before a migration.
         with suppress(OSError):
             if re.search(rb"""(?m)^[^#\n]*engine["']?:\s*["']?jetstream""", file.read_bytes()):
                 raise
         return None
-    return settings if settings.storage.engine == "jetstream" else None
 
 
 @contextmanager

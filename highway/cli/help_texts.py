@@ -112,6 +112,8 @@ highway import readings hall.csv --topic meter/hall
 highway import readings hall.csv --topic meter/hall --field kwh=Energy --apply
 highway log compact state
 highway log compact state --apply
+highway log erase 'flat/7/#'
+highway log erase 'flat/7/#' --apply
 highway log dump telemetry --from -10
 highway log dump highway/A1/telemetry --from 2026-12-25
 highway log dump telemetry --topic 'highway/A1/#' --json

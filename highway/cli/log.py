@@ -19,6 +19,7 @@ from highway.cli.data_directory import (
     verification_fields,
     view_of,
 )
+from highway.cli.erase import erase
 from highway.cli.exits import CommandError, Exit
 from highway.cli.export import export_records, range_options
 from highway.cli.inspect import inspect
@@ -45,6 +46,7 @@ def log() -> None:
 
 
 log.add_command(inspect)
+log.add_command(erase)
 _list = copy.copy(topics)  # the copy gets its own examples
 _list.hidden = False
 log.add_command(_list, "list")

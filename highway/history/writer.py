@@ -176,7 +176,10 @@ class Writer:
         self.look()
         position = max(self.position, self.log.log_start_offset)
         if self._oldest is None or self._oldest[0] != position:
-            commit_ms = await time_at(self.log, position) if self.lag_records else None
+            end, has_lag = self.end, self.lag_records > 0
+            commit_ms = await time_at(self.log, position) if has_lag else None
+            if has_lag and commit_ms is None:  # the waiting messages are erased, so their age can't make a span due
+                self.wanted_end = max(self.wanted_end, end)
             self._oldest = None if commit_ms is None else (position, commit_ms)
 
     # When to write.
@@ -301,7 +304,7 @@ class Writer:
         if not (is_urgent or messages.is_full or self._is_worthy(lag)):
             return  # it has more topics than the last one
         if offsets.stop == start and not self._must_replace(before):
-            return  # a compaction has left no message there
+            return
 
         first_block = self.history.log_end_offset
         spans = [span for span in before.spans if span.start < start]
@@ -349,7 +352,8 @@ class Writer:
                     lost += lost_between(log, position, columns.offsets[index])
                     await pace.run(messages.add(columns, slice(index, step_end)))
                     position, index = columns.offsets[step_end - 1] + 1, step_end
-        return range(first, position), lost
+        # An erasure may have left offsets without messages at the end.
+        return range(first, max(position, end)), lost + lost_between(log, position, end)
 
     async def _append_blocks(self, blocks: Iterator[tuple[bytes, bytes] | None], pace: Pace) -> int:
         """Append the blocks of a span. Return the number of readings that are too large for the log."""

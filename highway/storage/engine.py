@@ -608,6 +608,11 @@ class Storage:
         self._mailbox.deliver()
         self._resources.close()
 
+    def abandon(self) -> None:
+        """Close all files and store nothing more, as a crash would. Only with `threads=False`; harmless after `close`."""
+        self.closed = True
+        self._resources.close()
+
     @property
     def _failed(self) -> bool:
         """Whether nothing can be written until the next start."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from highway.broker import Broker, BrokerSettings, TopicEntry
-from highway.storage import Durability, LogSettings, Storage, StorageSettings
+from highway.storage import DISK, Durability, LogSettings, Storage, StorageSettings
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.clock import ManualClock
@@ -300,6 +300,7 @@ class BrokerHarness:
         self.directory = directory
         self.clock = settings.pop("clock", None) or ManualClock()
         self.scheduler = ManualScheduler(self.clock)
+        self.filesystem = settings.pop("filesystem", DISK)
         self.storage_settings = settings.pop("storage", SMALL)
         delays, max_logs = settings.pop("delays", {}), settings.pop("per_topic", {})
         self.logs = [
@@ -323,6 +324,7 @@ class BrokerHarness:
             self.logs,
             scheduler=self.scheduler,
             clock=self.clock,
+            filesystem=self.filesystem,
             settings=self.storage_settings,
             threads=False,
             call_soon=self.scheduler.call_soon if self.loop_writes else None,

@@ -25,7 +25,7 @@ from highway.broker.devices import Device
 from highway.callbacks import result_of
 from highway.compression import compress, decompressor
 from highway.errors import StorageError
-from highway.storage import SAFE, Engine
+from highway.storage import SAFE, Engine, KeyValues
 from highway.stored_keys import DEVICE_LIST
 
 from .device_file import (
@@ -78,6 +78,15 @@ def _has_own_list(data_dir: Path, storage: Engine) -> bool:
 def file_as_state(data_dir: Path, storage: Engine, name: str) -> dict[bytes, bytes]:
     """Return the list in a broker's file as keys of the state, for a copy of that state. It blocks."""
     return _parts_of(read_devices(data_dir / DEVICES), name) if _has_own_list(data_dir, storage) else {}
+
+
+def filtered_parts(state: KeyValues, kept_of: Callable[[list[Device]], list[Device]]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the puts that leave only some devices in the parts of the state, which no broker may be using."""
+    for key, value in state.items(_PARTS):
+        devices = decode_lines([decompressor().decompress(value)]).topics
+        kept = kept_of(devices)
+        if len(kept) < len(devices):
+            yield key, compress(topics_line(kept))
 
 
 class DeviceStore:

@@ -4,7 +4,7 @@
 seals the active segments, and compacts the logs at once, as the broker does for logs with `cleanup: compact`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -56,7 +56,7 @@ def compact(directory: Path, names: Sequence[str], on_log: Callable[[int], None]
     """Compact logs; `on_log` is called after each. Raises DirectoryInUseError while a broker has the directory open."""
     planned = plan(directory, names)
     with closing(open_quietly(Layout(directory), DISK, rebuild=False)) as storage:
-        _seal(storage, [storage.logs[name] for name in names])
+        seal(storage, [storage.logs[name] for name in names])
         done = []
         for before in planned:
             log = storage.logs[before.log]
@@ -68,11 +68,17 @@ def compact(directory: Path, names: Sequence[str], on_log: Callable[[int], None]
         return done
 
 
-def _seal(storage: Storage, logs: Sequence[Log]) -> None:
-    """Write all records to sealed segments, then write checkpoints until none names these segments as active."""
+def write_tails(storage: Storage, logs: Iterable[Log]) -> None:
+    """Write the records that are only in the journal to segments."""
     for log in logs:
         log.drainer.flush(log.drainer.synced, everything=True)
         storage.settle()
+
+
+def seal(storage: Storage, logs: Sequence[Log]) -> None:
+    """Write all records to sealed segments, then write checkpoints until none names these segments as active."""
+    write_tails(storage, logs)
+    for log in logs:
         log.roll(lambda: None)
         storage.settle()
     for _ in range(SETTLING_CHECKPOINTS):

@@ -145,11 +145,13 @@ class _NoTimers:
         return None
 
 
-def open_quietly(layout: Layout, filesystem: FileSystem, *, rebuild: bool) -> Storage:
+def open_quietly(
+    layout: Layout, filesystem: FileSystem, *, rebuild: bool, settings: StorageSettings | None = None
+) -> Storage:
     """Open the storage without threads, timers and settings of logs, so that it does nothing by itself."""
     sizes = [file_size(filesystem, path) for _, path in list_journal(filesystem, layout.journal)]
     largest = max([_MIN_JOURNAL_BYTES, *sizes])
-    settings = StorageSettings(journal_file_bytes=min(largest, StorageSettings().journal_file_bytes))
+    settings = settings or StorageSettings(journal_file_bytes=min(largest, StorageSettings().journal_file_bytes))
     return Storage.open(
         layout.directory,
         (),

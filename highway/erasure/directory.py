@@ -1,0 +1,76 @@
+"""Erase topics from a whole data directory, or count what that would erase.
+
+    logs/, journal/, meta/   see `offline_erasure`; `state` decides on the keys
+    DEVICES                  rewritten without the topics
+    quarantine/              only named: its bytes can't be decoded, and may be the last copy of other messages
+
+The other files have offsets, client ids or the configuration, and no messages.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from highway.alarms.silence.device_file import DEVICES, StoredDevices, read_devices, write_devices
+from highway.broker.sessions.stored_format import cautious_puts
+from highway.config.bridges import TopicRule
+from highway.storage.checking.directory_view import look_at
+from highway.storage.checking.offline_erasure import Show, count_records, erase_records, erasing
+from highway.storage.disk.filesystem import DISK, FileSystem
+from highway.storage.disk.layout import Layout
+
+from .state import erasing_puts
+from .topics import Counts, ErasedTopics
+
+
+class Erasure(NamedTuple):
+    """What was erased, or would be, and the files that may still have the topics."""
+
+    topics: Mapping[bytes, Counts]
+    damaged: list[Path]  # segments
+    quarantined: list[Path]
+
+
+def plan(directory: Path, topic_filter: bytes, fetching: Mapping[str, Sequence[TopicRule]], show: Show) -> Erasure:
+    """Return what `erase` would do, without changing anything. A broker may be running."""
+    topics = ErasedTopics(topic_filter)
+    view = look_at(directory)
+    damaged = count_records(view, topics, show)
+    list(erasing_puts(view.recovered.meta, topics, fetching))
+    _remaining_devices(directory, topics)
+    return Erasure(topics.found, damaged, _quarantined(view.layout, DISK))
+
+
+def erase(
+    directory: Path,
+    topic_filter: bytes,
+    fetching: Mapping[str, Sequence[TopicRule]],
+    show: Show,
+    filesystem: FileSystem = DISK,
+) -> Erasure:
+    """Erase the topics that match a filter. `fetching` has the inbound rules of each bridge.
+
+    Raises DirectoryInUseError while a broker has the directory open. After a StorageError or a crash, call it again.
+    """
+    topics = ErasedTopics(topic_filter)
+    layout = Layout(directory)
+    with erasing(layout, filesystem) as storage:
+        lost = storage.report.lost_state
+        if lost.keys or lost.unknown:  # the next start won't know that the journal was damaged
+            storage.put(cautious_puts(storage.meta, lost))
+        storage.put(list(erasing_puts(storage.meta, topics, fetching)))
+        damaged = erase_records(storage, filesystem, topics, show)
+        # This also replaces a damaged list, and the temporary file that a crash has left.
+        if any(name.startswith(DEVICES) for name in filesystem.listdir(directory)):
+            write_devices(directory / DEVICES, _remaining_devices(directory, topics))
+    return Erasure(topics.found, damaged, _quarantined(layout, filesystem))
+
+
+def _remaining_devices(directory: Path, topics: ErasedTopics) -> StoredDevices:
+    stored = read_devices(directory / DEVICES)
+    stored.topics = topics.other_devices(stored.topics)
+    return stored
+
+
+def _quarantined(layout: Layout, filesystem: FileSystem) -> list[Path]:
+    return sorted(layout.quarantine / name for name in filesystem.listdir(layout.quarantine))

@@ -1,0 +1,136 @@
+"""What an erasure does with each kind of stored key. A test fails if a prefix of `stored_keys` has no decision here.
+
+A key is erased if it has a payload or a value of the topic, or says what the sensor has done. It is kept if it has only
+offsets, or belongs to a client or to the operator, even if it names the topic.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeAlias
+
+from highway import stored_keys as keys
+from highway.alarms.silence.device_store import filtered_parts
+from highway.bridge.set_aside import refused_topics
+from highway.bridge.upgrades import decode_queued
+from highway.broker.logs.message_copies import Copy
+from highway.broker.message import Message
+from highway.broker.publishing.wills import decode_will
+from highway.broker.sessions.inflight import NO_CONTENT, RELEASED, SENT_1, decode_entry, encode_entry
+from highway.broker.sessions.stored_format import decode_delayed
+from highway.config.bridges import TopicRule, rule_for
+from highway.record_fields import TOPIC
+from highway.storage import KeyValues
+
+from .topics import ErasedTopics
+
+Put: TypeAlias = tuple[bytes, bytes | None]
+_TopicOf: TypeAlias = Callable[[bytes, bytes], bytes | None]  # takes a key and its value; None if they have no topic
+
+# A client may get a message under the name of its request, such as `$fetch/17/flat/7`.
+_REQUEST = re.compile(rb"\A\$(?:fetch|replay)/[^/]*/")
+
+
+def _in_key(place: int, kinds: Sequence[bytes] = ()) -> _TopicOf:
+    """Return the reader for keys with the topic after so many NULs; with `kinds`, only if one of them comes first."""
+
+    def topic_of(key: bytes, _: bytes) -> bytes | None:
+        parts = key.partition(b"/")[2].split(b"\0")
+        has_topic = place < len(parts) and (not kinds or parts[0] in kinds)
+        return parts[place] if has_topic else None
+
+    return topic_of
+
+
+# These keys are deleted with their topic.
+DELETED: dict[bytes, _TopicOf] = {
+    keys.RETAINED_MESSAGE: _in_key(0),
+    keys.DELAYED_RETAINED: lambda key, value: decode_delayed(key, value)[2].topic_name,
+    keys.WILL: lambda _, value: decode_will(value)[0].topic_name,
+    keys.MESSAGE_COPY: lambda _, value: Copy.load(0, value).record[TOPIC],
+    keys.SILENCE_ALARM: _in_key(1),
+    keys.VALUE_ALARMS: _in_key(1, kinds=(b"s", b"o")),  # the last samples, and open alarms
+    keys.GATEWAY_ALARMS: _in_key(1, kinds=(b"o", b"e")),  # open and ended alarms
+    keys.ACKNOWLEDGEMENT: _in_key(1),
+    keys.NOTIFICATIONS: _in_key(2),
+    keys.BRIDGE_SENT_VALUES: _in_key(2),  # a digest of a short payload gives it away
+    keys.BRIDGE_FETCHED_VALUE: _in_key(1),
+    keys.OLD_BRIDGE_QUEUE: lambda _, value: decode_queued(value)[2],
+}
+
+# Each of these has its own step in `erasing_puts`.
+SPECIAL = (keys.IN_FLIGHT, keys.BRIDGE_FETCHED, keys.DEVICE_LIST)
+
+KEPT = (
+    # Sessions and groups continue where they were.
+    keys.SESSION,
+    keys.SUBSCRIPTION,
+    keys.POSITION,
+    keys.UNRELEASED,
+    keys.GROUP_POSITION,
+    keys.GROUP_HISTORY,
+    keys.COMPARED,
+    keys.SETTLED,
+    # Without its sequences, a producer that resends an erased message would store it again.
+    keys.PRODUCER,
+    keys.OLD_PRODUCER,
+    # Offsets in logs, which an erasure doesn't change.
+    keys.LOG_ORIGIN,
+    keys.LOG_FLOOR,
+    keys.REMOVED_LOG,
+    keys.FORMER_LOG,
+    keys.OLD_TOPIC_NOTE,
+    keys.HARMLESS_GAP,
+    keys.HISTORY_MARK,
+    keys.HISTORY_END,
+    keys.FORWARDING_POSITION,
+    keys.FORWARDING_REFUSALS,
+    keys.REFUSED_DAMAGE,
+    # The operator's configuration and commands.
+    keys.ENTRIES,
+    keys.DESCRIPTION,
+    keys.HISTORY_LIMITS,
+    keys.BRIDGE_OUTDATED,
+    keys.BAN,
+    keys.STORED_USER,
+    keys.USED_SECRET,
+    keys.MUTE,
+    # Names and types of metrics, without values. A node's other messages can't be decoded without them.
+    keys.SPARKPLUG_BIRTHS,
+    # Facts about the broker itself.
+    keys.GENERATIONS,
+    keys.BOOKMARK_SECRET,
+    keys.UPTIME,
+    keys.RECENT_LOSS,
+    keys.HEALTH_RECEIPT,
+    keys.TIME_KEYS,
+    keys.MIGRATION_MARK,
+    # These are only in the journal, which an erasure replaces.
+    keys.REPAIR,
+    keys.BLOCK_COPY,
+)
+
+
+def erasing_puts(state: KeyValues, topics: ErasedTopics, fetching: Mapping[str, Sequence[TopicRule]]) -> Iterator[Put]:
+    """Yield the changes that erase some topics, and count them. `fetching` has the inbound rules of each bridge."""
+    for prefix, topic_of in DELETED.items():
+        for key, value in state.items(prefix):
+            topic_name = topic_of(key, value)
+            if topic_name and topics.count_item(topic_name, is_retained=prefix == keys.RETAINED_MESSAGE):
+                yield key, None
+    yield from _in_flight_puts(state, topics)
+    for key, bridge, remote_name in refused_topics(state):
+        rule = rule_for(fetching.get(bridge, ()), remote_name)
+        if topics.count_item(remote_name if rule is None else rule.rename(remote_name)):
+            yield key, None
+    yield from filtered_parts(state, topics.other_devices)
+
+
+def _in_flight_puts(state: KeyValues, topics: ErasedTopics) -> Iterator[Put]:
+    """End the deliveries that have a copy of their message. The broker ends those that refer to a log."""
+    for key, value in state.items(keys.IN_FLIGHT):
+        stage, message = decode_entry(value)
+        if not isinstance(message, Message) or not message.topic_name:
+            continue
+        if topics.count_item(_REQUEST.sub(b"", message.topic_name)):
+            # With QoS 2, the client keeps the packet id until a PUBREL, and would ignore the next message that has it.
+            yield key, None if stage == SENT_1 else encode_entry((None, NO_CONTENT, RELEASED))

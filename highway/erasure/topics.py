@@ -1,0 +1,80 @@
+"""Which topics an erasure means, and how much it has found of each."""
+
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import lru_cache, partial
+
+from highway.alarms.alarm import sensor_of
+from highway.broker.access.authorisation import is_alarm
+from highway.broker.devices import Device
+from highway.broker.history_logs import is_history_log
+from highway.mqtt.topics import matches
+from highway.readings.blocks import head_of
+from highway.readings.imports import imported_readings, is_import
+from highway.storage import RecordBatch
+
+_BOOKKEEPING = b"$log/"  # such as the marks of a history, without which the readings of all topics would be lost
+_CACHED_TOPICS = 1 << 18
+
+
+@dataclass(slots=True)
+class Counts:
+    """What the disk has of one topic. That includes expired messages and superseded readings."""
+
+    messages: int = 0
+    history: int = 0  # readings, like the next
+    imported: int = 0
+    alarms: int = 0  # messages about the topic
+    retained: int = 0
+    other: int = 0  # items of the stored state, and rows of the device list
+
+
+def _is_meant(topic_filter: bytes, topic_name: bytes) -> bool:
+    if topic_name.startswith(_BOOKKEEPING):
+        return False
+    return matches(topic_filter, topic_name) or matches(topic_filter, sensor_of(topic_name))
+
+
+class ErasedTopics:
+    """The topics that match a filter, and those of their alarms. It is the `Selection` of `offline_erasure`."""
+
+    def __init__(self, topic_filter: bytes) -> None:
+        self.has = lru_cache(_CACHED_TOPICS)(partial(_is_meant, topic_filter))
+        self.found: defaultdict[bytes, Counts] = defaultdict(Counts)  # by sensor
+
+    def count_item(self, topic_name: bytes, *, is_retained: bool = False) -> bool:
+        """Return whether something outside the logs is erased with its topic, and count it if so."""
+        if not self.has(topic_name):
+            return False
+        counts = self.found[sensor_of(topic_name)]
+        if is_retained and not is_alarm(topic_name):
+            counts.retained += 1
+        else:
+            counts.other += 1
+        return True
+
+    def other_devices(self, devices: list[Device]) -> list[Device]:
+        """Return the rows of a device list that stay, and count the erased ones."""
+        return [device for device in devices if not self.count_item(device.topic_name)]
+
+    def count(self, log: str, batch: RecordBatch) -> bool:
+        """Count the records to erase in a batch, and return whether there are any."""
+        names = set(filter(self.has, batch.topics))
+        if not names:
+            return False
+        columns = batch.columns()
+        for topic_name, payload in zip(columns.topics, columns.payloads, strict=True):
+            if topic_name in names:
+                self._count_record(log, topic_name, payload)
+        return True
+
+    def _count_record(self, log: str, topic_name: bytes, payload: bytes) -> None:
+        counts = self.found[sensor_of(topic_name)]
+        if is_history_log(log) and is_import(payload):
+            counts.imported += imported_readings(payload)
+        elif is_history_log(log):
+            counts.history += head_of(payload).readings
+        elif is_alarm(topic_name):
+            counts.alarms += 1
+        else:
+            counts.messages += 1

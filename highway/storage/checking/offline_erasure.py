@@ -1,0 +1,179 @@
+"""Erasure of topics from the files of a data directory, while no broker has it open.
+
+1. Write all tails to segments, and read every segment to find the topics.
+2. Seal the active segments that have them, and rewrite one segment after the other. Offsets don't change.
+3. Close the directory, which writes a snapshot. Delete the journal files that no checkpoint needs: the next open would
+   recycle one, and a recycled file keeps its old bytes.
+4. Open the directory and repeat step 3. Now both snapshots are new, and both checkpoints need only a new journal file.
+
+A broker takes each of these steps too, so it starts after a crash at any of them. No progress is stored: another erasure
+finds the records that are left, and takes steps 3 and 4 even if there are none.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
+from typing import Protocol, TypeAlias
+
+from highway.clock import SystemClock
+from highway.errors import CorruptionError, StorageError
+from highway.record_fields import TOPIC
+from highway.storage.disk.directory_lock import locked
+from highway.storage.disk.filesystem import FileSystem, storage_error
+from highway.storage.disk.layout import Layout
+from highway.storage.engine import Storage
+from highway.storage.journal.files import list_journal
+from highway.storage.log.log import Log
+from highway.storage.maintenance.segment_rewriter import Rewritten, rewrite
+from highway.storage.segment.records import RecordBatch
+from highway.storage.segment.segment import Segment
+from highway.storage.settings import KIB, LogSettings, StorageSettings
+from highway.stored_keys import REPAIR
+
+from .directory_view import DirectoryView, look_at
+from .offline_compaction import seal, write_tails
+from .offline_repair import open_quietly
+
+# Takes a label and a number of bytes, and provides a function that advances the progress.
+Show: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+
+# Large journal files and a new RESERVE would take the space that the copy of a segment needs.
+_FRUGAL = StorageSettings(journal_file_bytes=256 * KIB, reserve_bytes=0)
+_SAME_FRAMES = LogSettings("", merges_frames=False)  # a history needs its small frames
+_AGAIN = "no other message is lost; check the disk and its free space, and run the command again"
+
+
+class Selection(Protocol):
+    """The topics to erase."""
+
+    def has(self, topic_name: bytes, /) -> bool:
+        """Return whether the records of a topic are erased."""
+
+    def count(self, log: str, batch: RecordBatch) -> bool:
+        """Count the records to erase in a batch, and return whether there are any."""
+
+
+def count_records(view: DirectoryView, selection: Selection, show: Show) -> list[Path]:
+    """Count what `erase_records` would erase, and return the damaged segments. A broker may be running."""
+    for name, log in view.logs.items():
+        for _, batch in log.tail:
+            selection.count(name, batch)
+    _, damaged = _search([(name, one) for name, log in view.logs.items() for one in log.segments], selection, show)
+    return damaged
+
+
+def _search(
+    segments: Sequence[tuple[str, Segment]], selection: Selection, show: Show
+) -> tuple[list[tuple[str, Segment]], list[Path]]:
+    """Return the intact segments that have selected records, each with its log, and the damaged ones.
+
+    It reads whole files, because they may still have records below the log start.
+    """
+    found = []
+    damaged = []
+    with show("searched", _total_bytes(segments)) as advance:
+        for log, segment in segments:
+            has_selected = False
+            try:
+                advance(segment.header.length)
+                for frame, batch in segment.frames():
+                    has_selected |= selection.count(log, batch)
+                    advance(frame.frame_length)
+            except FileNotFoundError:
+                continue  # a running broker has deleted it
+            except CorruptionError:
+                if segment.renewed() is None:
+                    damaged.append(segment.path)
+                continue
+            if has_selected:
+                found.append((log, segment))
+    return found, damaged
+
+
+def _total_bytes(segments: Sequence[tuple[str, Segment]]) -> int:
+    total = 0
+    for _, segment in segments:
+        with suppress(FileNotFoundError):
+            total += segment.file_size()
+    return total
+
+
+def erase_records(storage: Storage, filesystem: FileSystem, selection: Selection, show: Show) -> list[Path]:
+    """Erase and count the selected records, within `erasing`. Return the damaged segments, which stay as they are."""
+    logs = storage.logs
+    write_tails(storage, logs.values())
+    _raise_faults(storage)
+    segments = [(name, segment) for name, log in logs.items() for segment in log.writer.segments]
+    found, damaged = _search(segments, selection, show)
+
+    seal(storage, [logs[name] for name, segment in found if segment is logs[name].writer.segments[-1]])
+    _raise_faults(storage)
+    with show("erased", _total_bytes(found)) as advance:
+        for name, segment in found:
+            if not _rewrite(logs[name], segment, filesystem, selection, advance):
+                damaged.append(segment.path)
+    return damaged
+
+
+def _rewrite(
+    log: Log, segment: Segment, filesystem: FileSystem, selection: Selection, advance: Callable[[int], None]
+) -> bool:
+    """Replace a segment by one without the selected records; return False if it is damaged."""
+    unread_bytes = segment.length
+    for step in rewrite(segment, filesystem, _SAME_FRAMES, lambda record: not selection.has(record[TOPIC])):
+        if isinstance(step, Rewritten):
+            log.replace_segment(step.segment)
+        else:
+            advance(step)
+            unread_bytes -= step
+    advance(unread_bytes)
+    return segment.stale
+
+
+def _raise_faults(storage: Storage) -> None:
+    for fault in (storage.fault, *(log.fault for log in storage.logs.values())):
+        if fault is not None:
+            raise StorageError(f"the erasure is incomplete: {fault.detail}", _AGAIN)
+
+
+@contextmanager
+def erasing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
+    """Open a data directory. Afterwards, no journal file or snapshot has what the `with` block has deleted.
+
+    Raises DirectoryInUseError while a broker has the directory open, and StorageError if the disk fails or is full.
+    """
+    try:
+        with _renewing(layout, filesystem) as storage:
+            yield storage
+        with _renewing(layout, filesystem):
+            pass
+        # Neither recovery nor a killed erasure has made its deletions durable.
+        for directory in {path.parent for path in layout.files(filesystem)}:
+            filesystem.sync_dir(directory)
+    except OSError as error:
+        raise StorageError(storage_error(error, "the erasure is incomplete").detail, _AGAIN) from error
+
+
+@contextmanager
+def _renewing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
+    """Open a data directory. Afterwards, write a snapshot, and delete the journal files that no checkpoint needs."""
+    faults: list[StorageError] = []
+    storage = open_quietly(layout, filesystem, rebuild=False, settings=_FRUGAL)
+    try:
+        storage.on_fault = faults.append
+        _raise_faults(storage)
+        yield storage
+        storage.put([(REPAIR, None)])
+        storage.close()
+    finally:
+        storage.abandon()  # Ctrl-C may interrupt a write of the journal, for which a close would wait for ever
+    with locked(filesystem, layout, SystemClock()):
+        view = look_at(layout.directory, filesystem)
+        recovered = view.recovered
+        # A close raises no errors. If it has failed, the old snapshots and journal files are still needed.
+        if faults or not recovered.report.clean or recovered.frames:
+            raise StorageError("the erasure is incomplete: can't write a snapshot and a checkpoint", _AGAIN)
+        for sequence, path in list_journal(filesystem, layout.journal):
+            if not recovered.first_file <= sequence <= recovered.last_file:
+                filesystem.unlink(path)
+        filesystem.sync_dir(layout.journal)
