@@ -1,6 +1,7 @@
 """The history of a topic entry in a cluster."""
 
 import random
+import re
 
 from highway.storage import LogSettings
 from tests.harness.broker_process import BrokerProcess, wait_until
@@ -86,3 +87,15 @@ def test_a_size_limit_does_not_wait_for_the_history_and_the_loss_is_reported(new
     one.start()
     wait_until(lambda: ask(one, "status")["history"][0]["lost"] == log.log_start_offset - 1)
     wait_until(lambda: any("history of log plant" in item["text"] for item in ask(one, "status")["attention"]))
+
+
+def test_the_writing_node_finishes_a_log_that_another_node_renames(new_node):
+    one, two = new_node(topics=[ENTRY]).start(), new_node(topics=[ENTRY]).start()
+    publish_all(one.port, "plant/1", [b"1", b"2"])
+    wait_until(lambda: chart(two) == [1, 2])
+    two.config.write_text(re.sub(r"(log\W+)plant", r"\1renamed", two.config.read_text()))
+    assert two.run("reload").code == 0
+
+    wait_until(lambda: [history["log"] for history in ask(one, "status")["history"]] == ["renamed"])
+    assert "stay in the history" in two.run("retention", "trim", "plant", "--before", "latest", "--apply").err
+    assert chart(two) == [1, 2]
