@@ -54,7 +54,8 @@ class Access(NamedTuple):
     def login(self) -> dict[str, Any]:
         """Return the options of nats-py for the credentials. Raises StorageError if the file is unusable.
 
-        nats-py can read the file itself, but not with Windows line ends, and it never returns if the JWT is missing.
+        Highway parses the file itself. The parser in nats-py fails on Windows line endings, and hangs if the JWT is
+        missing.
         """
         if self.credentials is None:
             return {}

@@ -67,7 +67,8 @@ class Bucket:
     async def ends_at(self, revision: int) -> bool:
         """Return whether `revision` is the bucket's latest.
 
-        The check is a conditional write, because a former leader could answer a read with stale data.
+        The check uses a conditional write instead of a read. A server that has just lost the leadership could answer a
+        read with stale data.
         """
         try:
             await self._link.store(self._prefix + "end", b"", after=revision)

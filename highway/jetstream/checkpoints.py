@@ -1,8 +1,8 @@
 """Checkpoint the state every few seconds, so that a starting node needn't replay whole streams.
 
 Any node may checkpoint the shared state; the first to try wins (`state_copy.py`). Each node checkpoints the keys of its
-own clients (`client_copy.py`). Changes that the checkpoints cover can then be deleted from the streams. In names, a
-checkpoint is called a *copy*.
+own clients (`client_copy.py`). Changes that the checkpoints include can then be deleted from the streams. In this
+package's names, `copy` means a checkpoint.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ _FOLLOWED_S = 3600  # checkpointed state changes are kept this long, so that a d
 
 
 class Checkpoints:
-    """Writes one node's checkpoints, and deletes the changes that they cover. The engine calls `make` periodically."""
+    """Writes this node's checkpoints, and deletes the data that they replace. The engine calls `make` periodically."""
 
     def __init__(self, node: Node, streams: Streams, ask_each: Callable[[str, object], Awaitable[list[Any]]]) -> None:
         """`ask_each` must call a handler at every node, and return the results."""
@@ -37,12 +37,15 @@ class Checkpoints:
         self._copied: deque[tuple[float, int]] = deque()
 
     async def make(self) -> None:
-        """Checkpoint the shared state, and then delete the retained-message changes and tombstones that it covers."""
+        """Checkpoint the shared state, and delete what the checkpoint makes unnecessary.
+
+        That is the older part of the stream `HW_retained`, and the tombstones of deleted keys.
+        """
         copied = []
         for log in list(self._streams.logs.values()):
             if last := log.retained_changes.last:
                 with suppress(StorageError):
-                    await log.refresh()  # catch up, so that the log position covers every change up to `last`
+                    await log.refresh()  # read the log to its end, so that the checkpoint will include these changes
                     copied.append((log, last, log.position.sequence))
         await self.copy_shared()
         for log, last, sequence in copied:
@@ -67,16 +70,19 @@ class Checkpoints:
         deleted = dict(meta.deleted)
         if len(deleted) <= 1:
             return
-        # Any node may still have an older value waiting to be stored, for example because its log is full.
+        # Keep a key's tombstone if any node is still waiting to store an older value, for example in a full log.
         last_number, _ = max(deleted.values())
         for keys in await self._ask_each("unstored", last_number):
             for key in keys:
                 deleted.pop(bytes.fromhex(key), None)
         await self._node.read_streams()
-        async with self._copying:  # a checkpoint in progress covers older positions, and still needs the tombstones
+        async with self._copying:  # wait for a checkpoint in progress, which may still need the tombstones
             meta.forget(deleted)
 
     async def unstored_keys(self, last_number: int) -> list[str]:
-        """Return the shared keys, in hexadecimal, that this node's pending appends up to `last_number` will change."""
+        """Return the shared keys for which this node has changes that aren't stored yet.
+
+        Appends with a number above `last_number` are ignored. The keys are in hexadecimal.
+        """
         appends = (append for stream in self._streams.values() for append in stream.unstored)
         return list({key.hex() for append in appends if append.number <= last_number for key, _ in append.changes})

@@ -29,12 +29,14 @@ from .streams import STATE, Streams
 
 _STREAM = "HW_sessions"
 _SUBJECT = "hw.sessions."
-_SMALL_KEYS = 20_000  # up to this many outdated values load quickly, and don't justify a full checkpoint
+# How many keys incremental checkpoints may add, beyond the size of the last full checkpoint. With more, the node writes
+# a new full checkpoint.
+_SMALL_KEYS = 20_000
 _FOREVER = 1 << 63
 
 
 def unfinished_key(client: bytes) -> bytes:
-    """Return the key that marks a client as incomplete while its keys are being stored in several appends."""
+    """Return the key that marks a session as partly stored. A large session needs several appends."""
     return SESSION + client + b"\0"
 
 
@@ -59,7 +61,7 @@ class ClientCopy:
 
     @property
     def exists(self) -> bool:
-        """Whether a first checkpoint is stored. Without it, no other node could recover this node's clients."""
+        """Whether this node has stored a checkpoint yet. Other nodes need one to recover this node's clients."""
         return self._end is not None
 
     async def create(self) -> None:
@@ -87,7 +89,8 @@ class ClientCopy:
         is_whole = not first or self._added + len(puts) > self._whole + _SMALL_KEYS
         if is_whole:
             puts, first = list(node.meta.clients.starting_with(b"")), self._last + 1
-        await self._streams.wait_for(number)  # never checkpoint a value whose append could still be lost
+        # Wait until the changes are stored, so that the checkpoint has only durable values.
+        await self._streams.wait_for(number)
         for stream in self._streams.refused():
             if stream.fault is not None and any(append.of_clients for append in stream.unstored):
                 raise stream.fault.with_traceback(None)
@@ -104,7 +107,7 @@ class ClientCopy:
                 await node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": first})
 
     async def _append(self, data: bytes) -> None:
-        """Store one checkpoint message. This fails if another node has taken over and deleted the checkpoint."""
+        """Store one message of a checkpoint. This fails if another node has taken over this node's clients."""
         link = self._node.link
         try:
             self._last = await link.store(self._subject, data, after_on_subject=self._last)
@@ -118,7 +121,10 @@ class ClientCopy:
             raise
 
     async def first_needed(self) -> int:
-        """Return the first sequence number of `HW_state` that is still needed to recover any node's clients."""
+        """Return the sequence number from which `HW_state` must be kept.
+
+        If a node dies, its clients are recovered from its checkpoint and the later changes in that stream.
+        """
         link, first = self._node.link, _FOREVER
         for node in await nodes_with_copy(link):
             found = await link.read_leader(_STREAM, last_by_subj=_SUBJECT + node)
@@ -128,7 +134,7 @@ class ClientCopy:
 
 
 async def nodes_with_copy(link: Link) -> set[str]:
-    """Return the nodes that have a client checkpoint, including former nodes."""
+    """Return the nodes that have a checkpoint of their clients, including nodes that have left the cluster."""
     try:
         state = (await link.describe(_STREAM, subjects_filter=">"))["state"]
     except MissingStreamError:  # early releases didn't have this stream
@@ -137,7 +143,7 @@ async def nodes_with_copy(link: Link) -> set[str]:
 
 
 async def delete_copy(link: Link, node: str) -> None:
-    """Delete the client checkpoint of a former node."""
+    """Delete the checkpoint of a node's clients, after that node has left the cluster."""
     await link.request(f"STREAM.PURGE.{_STREAM}", {"filter": _SUBJECT + node})
 
 
@@ -147,10 +153,10 @@ async def delete_copy(link: Link, node: str) -> None:
 async def read_clients(
     reader: Node, nodes: Iterable[str], read_streams: Callable[[], Awaitable[Mapping[str, int]]]
 ) -> dict[bytes, dict[bytes, bytes]]:
-    """Recover the clients of `nodes` from their checkpoints and later appends. Return the keys by client id.
+    """Recover the sessions and wills that `nodes` have stored. Return {client id: {key: value}}.
 
-    `read_streams` must return the last sequence number of each stream. The append number of `reader` is raised, so that
-    its future appends rank above everything that was recovered.
+    `read_streams` must return the last sequence number of each stream. `reader` is this node. Its append number is
+    raised, so that its future changes count as newer than the recovered ones.
     """
     link = reader.link
     copies = {node: await _read_copy(link, node) for node in nodes}
@@ -168,7 +174,7 @@ async def read_clients(
                 clients.forget(client)
         for client, keys in clients.items():
             if unfinished_key(client) not in keys:
-                # Merge, because a client that moves between running nodes during this read can appear at both.
+                # A client can appear at two nodes if it moves during this read. Merge its keys from both.
                 found[client] = found.get(client, {}) | keys
     return found
 
@@ -202,11 +208,13 @@ def _puts_of(message: Stored) -> Iterator[Put]:
 async def _changes_after(
     link: Link, node: str, end: _End, last: Mapping[str, int]
 ) -> AsyncIterator[tuple[int, list[Put], list[bytes]]]:
-    """Yield (append number, client key changes, departed clients) for the appends after a node's checkpoint.
+    """Yield what has happened to the clients of `node` since its last checkpoint.
 
-    Key changes come from the node's own appends. Departures come from the appends of nodes that took a client over. A
-    client's new node always uses higher append numbers than its previous node, so sorting by number gives the true
-    order.
+    Each item is (append number, changed keys, ids of the clients that moved away). `node` itself stored the changed
+    keys. A move was stored by the client's new node.
+
+    The caller must sort the items by append number. That gives the true order, because a client's new node always uses
+    higher numbers than its previous node.
     """
     for stream, sequence in last.items():
         subject = f"hw.append.{stream}.{'*' if stream == STATE else node}"

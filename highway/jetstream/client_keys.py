@@ -21,7 +21,7 @@ def is_client_key(key: bytes) -> bool:
 
 
 def client_of(key: bytes) -> bytes:
-    """Return the client id in a key of a client."""
+    """Extract the client id from the state key of a session or will."""
     return key[2:].partition(b"\0")[0]
 
 

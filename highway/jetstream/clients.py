@@ -5,7 +5,7 @@ costs no request. The servers have no directory of clients, so for any other log
 Concurrent logins share one request. The possible answers are:
 
     KEYS      The owner has closed the old connection, and offers the client's keys to the asking node only.
-              The asking node stores the keys with an arrival record. The previous owner then drops them.
+              The asking node stores the keys as its own. The previous owner sees that write, and drops them.
     NONE      The node doesn't know the client. If all nodes answer NONE, the client is new.
     AGAIN     The node is looking for the client too, has offered it to a third node, or can't tell yet. Retry.
     FULL      The client can't move safely, because the store is full. The login is refused.
@@ -36,12 +36,17 @@ from .node import Node
 from .nodes import Nodes
 from .streams import Streams
 
-HAND_OVER_S = 6.0  # a node is fenced after this long without an answer; enough time to switch NATS servers
-ABSENT_S = 2.0  # the shorter limit for a node that is disconnected from NATS, usually because it has exited
-SETTLE_S = 1.0  # if storing takes longer, a node answers AGAIN, so that it isn't presumed dead
+# A node that ignores a handover request for this long is fenced. The time is long enough for a healthy node to switch
+# to another NATS server.
+HAND_OVER_S = 6.0
+ABSENT_S = 2.0  # replaces HAND_OVER_S if the other node isn't connected to NATS, usually because it has exited
+# Before replying to a handover request, a node waits this long for its appends to be stored. It then replies AGAIN,
+# because a node that stays silent would be fenced.
+SETTLE_S = 1.0
 _RETRY_S = 0.2
 _AT_ONCE = 200  # clients per request; limits how long the other node is busy closing connections
-_ANSWER_BYTES = 512 * 1024  # session data per reply; clients beyond this limit get the answer AGAIN
+# The limit on session data in one reply. The asking node must request the remaining clients again.
+_ANSWER_BYTES = 512 * 1024
 
 # The answer codes. Two are sent with data: [_KEYS, values by key] and [_REFUSED, reason].
 _NONE, _AGAIN, _FULL, _KEYS, _REFUSED = range(5)
@@ -55,9 +60,9 @@ class _Search:
     wish: Wish
     done: Callable[[Arrival], None]
     is_wanted: Callable[[], bool]
-    view: int  # the membership revision when the search started; see `Nodes.view`
+    view: int  # the version of the cluster's node list when the search started; see `Nodes.view`
     unanswered: set[str]
-    is_in_doubt: bool = False  # another node may own the client, even if all remaining answers are NONE
+    is_in_doubt: bool = False  # whether another node may have the client, although none has handed it over
 
 
 def _no_space() -> Arrival:
@@ -76,8 +81,11 @@ class Clients:
     ) -> None:
         """`settings_mark` must return a checksum of the topic entries that this node has applied."""
         self.member: ClusterMember | None = None
-        self.offered: dict[bytes, tuple[str, float]] = {}  # by client id: the node it was offered to, and when
-        self.is_leaving = False  # a stopping node accepts no clients, because the node that takes over could miss them
+        # The unfinished handovers from this node: {client id: (receiving node, monotonic start time)}.
+        self.offered: dict[bytes, tuple[str, float]] = {}
+        # Whether this node is shutting down. It then takes no clients from other nodes, because its successor could
+        # overlook them.
+        self.is_leaving = False
         self._node = node
         self._keys = node.meta.clients
         self._streams = streams
@@ -88,7 +96,8 @@ class Clients:
         self.asking: dict[str, list[_Search]] = {}  # the queued searches, by the node to ask
         # Clients that can't move, because their messages may be waiting here for disk space.
         self._bound: set[bytes] = set()
-        self._held: dict[str, tuple[int, float]] = {}  # by log: the end offset and monotonic deadline set by `hold`
+        # The upcoming deletions that block handovers: {log: (end offset, monotonic deadline)}. See `hold`.
+        self._held: dict[str, tuple[int, float]] = {}
         calls.handlers |= {"clients": self._answer, "settled": self._has_settled}
 
     # Getting a client.
@@ -121,7 +130,7 @@ class Clients:
         return self._searches.get(search.wish.client_id.encode()) is search
 
     async def _ask(self, node: str) -> None:
-        """Send the queued searches to a node, in batches."""
+        """Ask `node` for the clients that this node is looking for, in batches."""
         waiting = self.asking[node]
         try:
             while waiting:
@@ -131,7 +140,7 @@ class Clients:
             del self.asking[node]
 
     async def _answers_of(self, node: str, searches: list[_Search]) -> list[tuple[_Search, Any]]:
-        """Return a node's answer to each search. A node that doesn't answer is expelled from the cluster."""
+        """Ask `node` for the clients in `searches`, and return its answers. Fence the node if it stays silent."""
         answers: dict[_Search, Any] = {}
 
         async def request(seconds: float) -> None:
@@ -143,19 +152,23 @@ class Clients:
             await self._insist(node, request)
         except RefusedError:
             return [(search, _FULL) for search in searches]
-        except StorageError:  # the NATS servers are unavailable, so the searches get the answer AGAIN
+        except StorageError:  # the NATS servers are unavailable; these logins will be retried
             pass
-        if self.is_leaving:  # the other node will take back the clients that it has offered
+        if self.is_leaving:  # refuse the logins; the other node will take its sessions back
             return [(search, _FULL) for search in searches]
-        if self._nodes.is_gone(node):  # ignore its offers, because the oldest node takes over all of its clients
+        # That node has left the cluster meanwhile. Ignore its answers, because all of its clients now go to the oldest
+        # node.
+        if self._nodes.is_gone(node):
             answers.clear()
         return [(search, answers.get(search, _AGAIN)) for search in searches]
 
     async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
-        """Retry a request until it succeeds, and expel the other node if time runs out.
+        """Retry a request to `node` until it succeeds. After `HAND_OVER_S`, remove that node from the cluster.
 
-        Each attempt counts for no more than its timeout, so that delays at this node or the servers aren't blamed on
-        the other node. Raises StorageError if the other node can't be fenced.
+        A stall at this node or at the NATS servers must not use up the other node's time. For example, an attempt with
+        a timeout of 3 seconds counts as about 3 seconds, even if it took 20.
+
+        Raises StorageError if the other node can't be fenced.
         """
         left_s = HAND_OVER_S
         while not self._nodes.is_gone(node):
@@ -176,9 +189,9 @@ class Clients:
             left_s -= min(time.monotonic() - begun, seconds + _RETRY_S)
 
     async def _request(self, node: str, searches: Sequence[_Search], seconds: float) -> Sequence[Any]:
-        """Ask a node for clients, catch up to its stream positions, and return its answers.
+        """Ask `node` to hand over clients, and return its answer for each client.
 
-        Return no answers if catching up fails.
+        Before returning, read the streams as far as that node has read them. If reading fails, the result is empty.
         """
         view = min(search.view for search in searches)
         can_take = self._can_store and self._nodes.refusal is None and not self.is_leaving
@@ -187,7 +200,9 @@ class Clients:
         self._node.number = max(self._node.number, number)
         try:
             if mark != self._settings_mark():
-                await self._node.read_streams()  # raises if this node's topic entries are the outdated ones
+                # The two nodes have different topic entries. This call raises an error if this node is the outdated
+                # one.
+                await self._node.read_streams()
             await self._streams.follow_to(sequences)
         except StorageError:
             return ()
@@ -215,7 +230,7 @@ class Clients:
             self._end(search, Arrival(is_here=True))
 
     def _conclude(self, search: _Search) -> None:
-        """End a search in which no node has offered the client."""
+        """Finish a search in which no node has handed the client over. Retry if a node may still have the client."""
         client = search.wish.client_id.encode()
         if self._nodes.refusal is not None:
             self._end(search, Arrival(error=self._nodes.refusal))
@@ -263,7 +278,7 @@ class Clients:
                 self._keys.forget(client)
 
     async def wait_for_arrivals(self) -> None:
-        """Wait until every node has seen the current membership, and has stored the clients that it took over."""
+        """Wait until every node knows the current node list, and has stored the sessions that it has received."""
         while not await self._has_settled(self._nodes.revision):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
         for node in self._nodes.others():
@@ -275,13 +290,13 @@ class Clients:
             await self._insist(node, request)
 
     async def _has_settled(self, revision: int) -> bool:
-        """Return whether this node has seen membership `revision`, and has stored the clients that it took over."""
+        """Return whether this node knows `revision` of the node list, and has stored all sessions handed to it."""
         if self._nodes.revision < revision:
             self._nodes.refresh_soon()
             return False
         return await self._settle() and not any(append.has_arrivals for append in self._streams.state.unstored)
 
-    # Giving a client up.
+    # Handing a client over to another node.
 
     @property
     def _can_store(self) -> bool:
@@ -337,7 +352,11 @@ class Clients:
         return [answers, self._node.number, self._streams.sequences(), self._settings_mark()]
 
     def _give_up(self, asker: str, wish: Wish, *, can_move: bool) -> Any:
-        """Close the connection of a client and offer its keys, if that is possible now; return the answer."""
+        """Try to hand a client over to the node `asker`, and return the reply for that node.
+
+        On success, the client's connection here is closed, and the reply contains its session and will. The module
+        docstring lists the other replies.
+        """
         client, member = wish.client_id.encode(), self.member
         if client in self._searches or self.offered.get(client, (asker,))[0] != asker:
             return _AGAIN

@@ -170,7 +170,7 @@ class NatsCluster(ReleasedSteps):
             callback()
 
     async def _fence(self, node: str) -> None:
-        await self.check_settings()  # every log must be fenced, so this node must know the current list of logs
+        await self.check_settings()  # fencing must cover every log, so check that this node's list of logs is current
         await run_all(stream.fence(node) for stream in self._streams.values())
 
     # Clients.
@@ -198,8 +198,8 @@ class NatsCluster(ReleasedSteps):
         if holder in self.others():
             return False
         if holder and not self.nodes.is_gone(holder):
-            await self.refresh()  # the holder may be new, or have just left
-        await self._read_streams()  # get the positions that the task's previous holder stored
+            await self.refresh()  # the node that has the task may have just joined or left
+        await self._read_streams()  # read the progress that the task saved at its previous node
         if holder and not self.nodes.is_gone(holder):
             return holder == own
         try:

@@ -53,12 +53,12 @@ class _Client(Client):
 
     @property
     def greeting(self) -> Mapping[str, Any]:
-        """The INFO with which the server began the connection."""
+        """The INFO message that the server sent when the connection opened."""
         return self._server_info
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
-        """Parse headers without validating their names, which would be the largest cost of following other nodes."""
+        """Parse headers without validating their names. Validation would be the main CPU cost of receiving."""
         lines = (line.partition(":") for line in raw.decode(errors="replace").split("\r\n"))
         return {name: value.strip() for name, colon, value in lines if colon}
 
@@ -69,7 +69,7 @@ class _Client(Client):
 
 
 async def _log_error(error: Exception) -> None:
-    # Other errors end the connection, which is logged once.
+    # Only permission errors need attention here. Any other error ends the connection, and `_keep` logs that.
     level = logging.ERROR if "permissions violation" in str(error).lower() else logging.DEBUG
     _logger.log(level, "connection to the NATS servers: %s", hide_credentials(repr(error)))
 
@@ -191,7 +191,11 @@ class Connection:
             await self._reconnect()
 
     async def _watch(self) -> str:
-        """Monitor the connection. Return "" when it fails, or a better server's address if writes stall."""
+        """Wait until this node must switch to another NATS server.
+
+        Return "" if the connection has failed. If the current server has stopped storing messages, return the address
+        of a server that works.
+        """
         with suppress(UnavailableError):
             while True:
                 with suppress(TimeoutError):
@@ -212,10 +216,11 @@ class Connection:
         return time.monotonic() - self.stored_at > SILENT_S
 
     async def _if_better(self, address: str) -> str:
-        """Return `address` if it leads to a different server that can reach the JetStream leader, otherwise "".
+        """Test whether `address` is worth switching to. Return the address if so, and "" otherwise.
 
-        Even the current address may lead to a different server, through a load balancer. The current server is never
-        trusted, because a partitioned leader keeps answering for up to 20 seconds.
+        The server there must be able to reach the JetStream leader. It must also differ from the current server,
+        because a leader that is cut off from the others still looks healthy for up to 20 seconds. Servers are compared
+        by id, since a load balancer can put several behind one address.
         """
         probe = Connection([address], self._access)
         try:
@@ -231,7 +236,7 @@ class Connection:
             await probe.close()
 
     def _add_advertised(self) -> None:
-        """Replace the discovered addresses with those that the current server advertises.
+        """Update the list of NATS servers to fail over to, from the addresses that the current server advertises.
 
         The new addresses use the scheme and credentials of the current address.
         """

@@ -46,7 +46,7 @@ class RefusedError(StorageError):
 
 
 def error_of(what: str, error: dict[str, Any]) -> StorageError:
-    """Return the exception for an error that the servers answered."""
+    """Convert an error reply from the NATS servers into an exception."""
     code, why = error.get("err_code", 0), str(error.get("description"))
     if code == _STREAM_NOT_FOUND:
         return MissingStreamError(f"{what}: the NATS servers don't have this stream")

@@ -34,7 +34,10 @@ _logger = logging.getLogger(__name__)
 
 
 def _highest_end(known: Position, sequence: int) -> Position:
-    """Return the highest position that the log could have reached at `sequence`, assuming full stream messages."""
+    """Return the furthest that the log can have grown by stream message `sequence`.
+
+    The estimate assumes `MAX_RECORDS` records in each stream message after `known`.
+    """
     return Position(sequence, known.offset + (sequence - known.sequence) * MAX_RECORDS)
 
 
@@ -52,10 +55,11 @@ class FollowedStream(ABC):
         self.holders: dict[str, float] = {}  # the running servers that have a replica; see `holders_of`
         self.absent: set[str] = set()  # the servers that should have a replica, but don't respond
         self._node = node
-        self._end = position.sequence  # the last sequence that the stream is known to have
-        self._deleted = 0  # the last sequence that is known to be deleted
+        self._end = position.sequence  # the highest sequence number that this node has heard of
+        self._deleted = 0  # the stream messages up to this sequence number are known to be deleted
         self._refreshed_at = 0.0  # this node has every message that was stored before this monotonic time
-        self._is_new = True  # True until the first refresh; until then, finding messages deleted is no error
+        # True until the first refresh. A node that has only just opened the stream may skip deleted messages.
+        self._is_new = True
         self._reading = asyncio.Lock()
 
     def follow(self, message: Stored) -> None:
@@ -105,10 +109,12 @@ class FollowedStream(ABC):
                     await self._pass_deleted(messages[0].sequence if messages else 0)
 
     async def _pass_deleted(self, found: int) -> None:
-        """Skip messages that were deleted before this node read them.
+        """Handle stream messages that were deleted before this node could read them.
 
-        `found` is the sequence number of the next existing message, or 0. A running node that was already following the
-        stream stops instead, because it may have missed state changes.
+        A node that is just opening the stream skips them. A node that was already using the stream must rejoin the
+        cluster, because it may have missed state changes.
+
+        `found` is the sequence number of the next existing stream message, or 0.
         """
         node, name, before = self._node, f"HW_{self.stream}", self.position
         state = (await node.link.describe(name))["state"]
@@ -121,20 +127,21 @@ class FollowedStream(ABC):
         await self._recover(range(before.sequence + 1, first))
         start = await position_before(node.link, name, first, (), self.gaps)
         if start is None:
-            # No remaining message tells the log's end offset. Continue above the highest offset that could have been
-            # used, and store a marker so that all nodes agree.
+            # The log's end offset was lost with the deleted messages. Continue above the highest offset that they could
+            # have used. Store that offset in a marker, so that all nodes agree.
             end = _highest_end(before, last)
             await self._mark(end)
             start = await position_before(node.link, name, first, [end], self.gaps) or end
-        if start == _highest_end(before, start.sequence):  # the log continues at a marker, written by any node
-            # Count one lost record per deleted message. Record the remaining offsets as a gap, so that they don't count
-            # as lost.
+        # This node or another one has skipped offsets, as described above.
+        if start == _highest_end(before, start.sequence):
+            # The number of lost records is unknown, so assume one per deleted stream message. For example, 3 deleted
+            # stream messages count as 3 lost records. The other skipped offsets become a gap.
             counted_end = before.offset + start.sequence - before.sequence
             self.gaps = add_gap(self.gaps, Gap(counted_end, start.offset, UNCLEAN_STOP, node.time.now_ms()))
         self.position = max(self.position, start)
 
     async def _mark(self, end: Position) -> None:
-        """Append a marker that records the log's end offset. Raises UnavailableError if the stream has grown."""
+        """Store the log's end offset in a marker. Raises UnavailableError if another node has appended meanwhile."""
         if not self._node.replicas:
             return
         try:
@@ -143,10 +150,12 @@ class FollowedStream(ABC):
             raise UnavailableError(f"stream HW_{self.stream} has changed meanwhile") from error
 
     async def _replace_lost_end(self, last: int, known: Position) -> None:
-        """Replace the messages that the stream has lost after `last` with markers, so that no offset is reused.
+        """Repair a stream that has lost its newest messages, so that the log never reuses an offset.
 
-        If the loss was only a stale report from a former leader, the first conditional write fails, and nothing
-        changes.
+        For example, this node has read up to sequence number 100, but the stream now ends at 97 (`last`). Three markers
+        then take the place of the lost messages.
+
+        `last` may be merely a stale report. In that case, the servers reject the first marker, and nothing changes.
         """
         for sequence in range(last, known.sequence):
             await self._mark(Position(sequence, known.offset))
@@ -161,4 +170,4 @@ class FollowedStream(ABC):
 
     @abstractmethod
     async def _recover(self, sequences: range) -> None:
-        """Recover the state changes of deleted messages, as far as they are stored elsewhere."""
+        """Recover what is left of deleted stream messages: the changes that were also stored in `HW_retained`."""

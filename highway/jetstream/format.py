@@ -22,8 +22,8 @@ Puts. A key can be changed through several streams, so puts carry their append n
 append has up to three sections. Each starts with the append number (u64), the kind (2 bits) and the length (30 bits):
 
     0   changes to the shared state. In version 3 of this encoding, all puts are in this section
-    1   changes to the keys of the writer's clients, which other nodes skip
-    2   the ids of clients that have moved to the writer, as keys without values: see `clients.py`
+    1   changes to the keys of the writing node's clients, which other nodes skip
+    2   the ids of clients that have moved to the writing node, as keys without values: see `clients.py`
 
 A key with the prefix `PLACED` (see `highway/storage/interface.py`) ends with the index of a record in the message.
 
@@ -47,13 +47,13 @@ _VERSION = 4
 _READABLE = (3, _VERSION)
 _MIN_COMPRESSED_BYTES = 8192
 _HEAD = struct.Struct(">BQQQQQQQII")
-_PUTS = struct.Struct(">QI")  # number of the append; kind and length of the section
+_PUTS = struct.Struct(">QI")  # a section's header: the append number, then the section's kind and length
 _LENGTH_BITS = 30
 _CHUNK_BYTES = 256 * 1024
 _PUT_BYTES = 32  # upper bound on the encoding overhead of one state change
 
 HEAD_BYTES = _HEAD.size
-MAX_RECORDS = 1 << 16  # the most records for which appends are combined into one stream message
+MAX_RECORDS = 1 << 16  # a node combines appends into one stream message only up to this many records
 
 
 class Section(IntEnum):
@@ -96,7 +96,7 @@ class Entry(NamedTuple):
 
 
 class PackedBatch(RecordBatch):
-    """Records that are decompressed when they are first used. A node without readers only counts them."""
+    """Records that are decompressed on first use. A node that only counts the records never decompresses them."""
 
     __slots__ = ("_stored",)
 
@@ -154,7 +154,7 @@ def decode_puts(data: bytes, section: Section = Section.SHARED) -> Iterator[tupl
 
 
 def decode_arrivals(data: bytes) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield (append number, client ids) for the clients that have moved to the message's writer."""
+    """Yield (append number, client ids) for the clients that have moved to the node that wrote `data`."""
     for number, puts in decode_puts(data, Section.ARRIVALS):
         yield number, [client for client, _ in puts]
 
@@ -204,9 +204,9 @@ def decode_entry(data: bytes, where: str) -> Entry:
 
 
 def first_offset(message: Stored, entry: Entry, before: Position | None) -> int | None:
-    """Return the offset of the first record in a message, or None if it can't be determined.
+    """Return the offset of a stream message's first record, or None if it can't be determined.
 
-    The end of the preceding message must be known, either from `before` or from the message's own reference point.
+    The records start where the previous stream message ended. Either `before` or `entry.after` must give that end.
     """
     known = [one.offset for one in (entry.after, before) if one is not None and one.sequence + 1 == message.sequence]
     return max(entry.after.offset, entry.floor, *known) if known else None
@@ -215,9 +215,10 @@ def first_offset(message: Stored, entry: Entry, before: Position | None) -> int 
 def batches(
     messages: Sequence[Stored], before: Position | None, where: str, sent: tuple[bytes, Entry | None] = (b"", None)
 ) -> Iterator[tuple[Entry, RecordBatch, Position]]:
-    """Decode stream messages, and yield (entry, records, end position) for each whose offset can be determined.
+    """Decode stream messages, and yield (entry, records, end position) for each.
 
-    `sent` is this node's last message, both encoded and decoded, which saves decoding that message again.
+    A message is skipped if its first offset can't be determined. `sent` is the last message that this node sent, as
+    (bytes, entry). It saves decoding that message again.
     """
     for message in messages:
         entry = sent[1] if message.data == sent[0] else None
@@ -227,8 +228,8 @@ def batches(
         if offset is None:
             continue
         is_repetition = entry.last_ms and offset > entry.floor
-        # A reference point at or after the message itself means that the stream had lost its end. The writer didn't
-        # acknowledge such records, so ignore them.
+        # Ignore the records in two cases. Either a resumed migration has stored them a second time, or they were
+        # appended just after the stream lost its newest messages. In the second case, they were never acknowledged.
         if is_repetition or entry.after.sequence >= message.sequence:
             entry = entry._replace(records=0, data=b"", topics=None)
         first_ms, last_ms = entry.first_ms or message.time_ms, entry.last_ms or message.time_ms

@@ -1,8 +1,11 @@
 """A log's topic index, which lets a reader of a few topics skip most of the stream.
 
-The stream `HW_index-log-<name>` has one *block* per 4 MiB of records or 4,096 stream messages. A block divides those
-messages into *groups* of 64 KiB or 17 messages, and lists each group's topics. The block is split by topic hash into 32
-*parts*, each stored as one message. A reader of one topic fetches one part, and then only the groups with that topic.
+The stream `HW_index-log-<name>` has one *block* per 4 MiB of records or 4,096 stream messages. A block divides its
+share of the log into *ranges* of 64 KiB or 17 stream messages, and lists the topics in each range. In this module's
+names, such a range is called a `group`. It has nothing to do with shared subscriptions.
+
+Each block is split by topic hash into 32 *parts*, and each part is stored as one stream message. A reader of one topic
+fetches one part, and then only the ranges of the log that contain the topic.
 
 The log is authoritative. Readers fall back to the log if a block is missing or damaged, and for records that aren't
 indexed yet. Any node may add a block. The write is atomic and conditional, so concurrent writers can't corrupt the
@@ -11,14 +14,13 @@ index.
 Each part is compressed, and has a checksum:
 
      +---+--------+-------------------------------------------+-------------------------------+
-     | 3 | groups | positions: a sequence of the stream and   | topics: a u32 for each topic  |
-     |u8 |   u8   | an offset, i64 each, where a group begins | of each group, ascending      |
+     | 3 | ranges | positions: a sequence of the stream and   | topics: a u32 for each topic  |
+     |u8 |   u8   | an offset, i64 each, where a range begins | of each range, ascending      |
      +---+--------+-------------------------------------------+-------------------------------+
 
-The last position is the end of the block. A topic is stored as 22 bits of its CRC-32, followed by the group number.
-
-Each topic level is also listed separately, except in version 2. A wildcard filter can match only in groups that have
-all of its literal levels.
+The last position is the end of the block. A topic is stored as 22 bits of its CRC-32, followed by the number of its
+range. Each topic level is also listed separately, except in version 2. The filter `plant/+/temp` can match only in
+ranges that list both `plant` and `temp`.
 """
 
 import asyncio
@@ -52,19 +54,23 @@ PARTS = 32
 BLOCK_BYTES = 4 << 20  # bytes of records per index block; records that aren't indexed yet stay in memory
 BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
-_GROUP_MESSAGES = 17  # the smallest size at which a block's group count still fits into one byte
-_MAX_READ_PARTS = 8  # if a search needs more parts of each block, reading the log directly is just as fast
+# Stream messages per indexed range. With 16, a block could have 256 ranges, too many to count in one byte.
+_GROUP_MESSAGES = 17
+# A search reads at most this many of an index block's 32 parts. Beyond that, reading the log itself is just as fast.
+_MAX_READ_PARTS = 8
 _REMEMBERED_BLOCKS = 4
 MAX_FILTERS = 64
 _READ_BLOCKS = 32  # index blocks per read request
-_READ_GROUPS = 16  # message groups that are read concurrently
+_READ_GROUPS = 16  # how many ranges of the log a search reads concurrently
 
 _VERSION = 3
 _WITHOUT_LEVELS = 2  # the previous index version, which doesn't list topic levels
 _HEAD = struct.Struct(">BB")
 _POSITION_BYTES = 16
-_TOPIC_BITS = 0x3FFF_FF00  # Python sorts integers below 2^30 fastest
-_MAX_GROUPS = 256  # per block, because the group number is the low 8 bits of an index entry
+# The bits of a topic's hash that the index keeps. The top two are dropped, because Python sorts integers below 2^30
+# fastest.
+_TOPIC_BITS = 0x3FFF_FF00
+_MAX_GROUPS = 256  # the limit on ranges per block: the index has 8 bits for a range's number
 _PART_SHIFT = 25
 
 _logger = logging.getLogger(__name__)
@@ -90,7 +96,7 @@ class _Group(NamedTuple):
 
 
 class _Found(NamedTuple):
-    """A search result: the message groups within the offsets [start, end) that may contain the wanted topics."""
+    """The result of searching the offsets [start, end). `groups` are the ranges that may have the wanted topics."""
 
     start: int
     end: int
@@ -111,15 +117,19 @@ class TopicIndex:
         self._own: deque[dict[int, Collection[bytes]]] = deque([{}], maxlen=_REMEMBERED_BLOCKS)
         self._own_bytes = 0  # bytes appended by all nodes since the newest dict in `_own` was started
         self._is_adding = False
-        self._has_turn = False  # whether the other nodes have left it to this node to add blocks
-        self._wide: WeakSet[frozenset[bytes]] = WeakSet()  # filters that match most groups; reading the log is faster
+        self._has_turn = False  # whether this node, rather than another one, is extending the index now
+        # Topic filters that match most of the log, so that the index doesn't help.
+        self._wide: WeakSet[frozenset[bytes]] = WeakSet()
         self._blocks = 0  # the number of index blocks at the last check
         self._ends: dict[int, Position] = {}  # cache: the end position of each block, by block number
 
     # Writing.
 
     def follow(self, batch: RecordBatch, *, own: bool) -> None:
-        """Count a new batch. If the batch fills an index block and this node wrote it, start adding the block."""
+        """Count a new batch towards the next index block.
+
+        The node whose batch fills the block starts writing that block. `own` is True for this node's batches.
+        """
         size = weight_of(batch)
         self._new_bytes += size
         self._own_bytes += size
@@ -135,12 +145,18 @@ class TopicIndex:
                 self._node.start(self._add_blocks())
 
     def own_topics(self, start: int, end: int) -> list[tuple[int, str]]:
-        """Return the offset and the joined topics of this node's recent batches in [start, end)."""
+        """Return (first offset, topics) for each batch in [start, end) that this node has recently written.
+
+        The topics of a batch are joined into one string, for sending to another node.
+        """
         batches = (batch for block in self._own for batch in block.items())
         return [(offset, join_names(topics).decode("latin-1")) for offset, topics in batches if start <= offset < end]
 
     async def _known_topics(self, found: list[tuple[RecordBatch, Position]]) -> dict[int, Collection[bytes]]:
-        """Return each batch's topics by offset, as remembered by the node that wrote it. This saves decoding."""
+        """Return the topics of recent batches, keyed by each batch's first offset.
+
+        Every node remembers the topics that it has written. Asking the nodes is cheaper than decoding the batches.
+        """
         known = {offset: topics for block in self._own for offset, topics in block.items()}
         if any(batch.count and batch.base_offset not in known for batch, _ in found):
             request = self._log.name, found[0][0].base_offset, found[-1][1].offset
@@ -149,12 +165,15 @@ class TopicIndex:
         return known
 
     def adds_blocks(self, other: str) -> bool:
-        """Return whether node `other` should leave indexing to this node. In a tie, the lower node name wins."""
+        """Return whether this node is extending the index, so that node `other` needn't.
+
+        If both nodes start at once, the node whose name sorts first continues.
+        """
         return self._is_adding and (self._has_turn or self._node.node < other)
 
     async def _add_blocks(self) -> None:
         try:
-            # Under load, each node would make the same block, and the servers would refuse all but one.
+            # Ask whether another node is already indexing. Otherwise, several nodes would build the same block.
             self._has_turn = not any(await self._node.ask_others("indexes", (self._log.name, self._node.node)))
             while self._has_turn and await self.add_block():
                 pass
@@ -192,12 +211,12 @@ class TopicIndex:
         return False
 
     async def _sequences(self) -> tuple[int, int]:
-        """Return the sequences of the first and the last message."""
+        """Return the first and the last sequence number of the index's own stream."""
         state = (await self._node.link.request(f"STREAM.INFO.{self._stream}"))["state"]
         return state["first_seq"], state["last_seq"]
 
     async def _end_of(self, block: int) -> Position:
-        """Return a block's end position. If the block was deleted, return the end of a later block."""
+        """Return the log position at which an index block ends. If the block was deleted, use a later block."""
         last = (block + 1) * PARTS
         for sequence in range(last, last - PARTS, -1):
             for message in await self._node.link.read(self._stream, 1, seq=sequence):
@@ -216,9 +235,10 @@ class TopicIndex:
         return Position(0, 0)
 
     async def without_block(self, last: int) -> list[tuple[RecordBatch, Position]]:
-        """Return the unindexed messages up to sequence number `last`.
+        """Return the stream messages that aren't indexed yet, up to sequence number `last`.
 
-        If there are too many, index them first. If there are still too many, return an empty list.
+        If they exceed 1.5 times `BLOCK_BYTES`, extend the index first. If the rest is still too large, return an empty
+        list.
         """
         found = await self._read_few(last)
         if found is None and not self._is_adding:
@@ -240,7 +260,7 @@ class TopicIndex:
         return found
 
     async def shorten(self) -> None:
-        """Delete the blocks whose records are all deleted from the log."""
+        """Delete the index blocks that describe only deleted records."""
         with suppress(StorageError):  # retried after the log's next deletion
             first = await self._block_at(self._log.log_start_offset) * PARTS + 1
             await self._node.link.request(f"STREAM.PURGE.{self._stream}", {"seq": first})
@@ -303,10 +323,10 @@ class TopicIndex:
         return end
 
     async def _find(self, offset: int, topics: frozenset[bytes], back: int = 0) -> _Found | None:
-        """Search a run of index blocks for the message groups that may contain `topics`.
+        """Use the index to find the ranges of the log that may contain `topics`.
 
-        The run starts `back` blocks before the block that covers `offset`. Return None if the index can't help at
-        `offset`.
+        One call searches up to `_READ_BLOCKS` index blocks. It normally starts at the block that covers `offset`. With
+        `back=3`, it starts three blocks earlier. Return None if the caller must read the log without the index.
         """
         needed = [set(map(_number_of, _words_of(topic))) for topic in islice(topics, MAX_FILTERS + 1)]
         numbers: set[int] = set().union(*needed)
@@ -344,7 +364,10 @@ class TopicIndex:
     async def _records(
         self, groups: Iterable[_Group], topics: frozenset[bytes], start: int, end: int
     ) -> list[Record] | None:
-        """Read `groups`, and return their records on `topics` within [start, end). Return None if reading fails."""
+        """Read the given ranges of the log, and return the records that match `topics`.
+
+        Only offsets in [start, end) are included. Return None if reading fails.
+        """
 
         async def read(group: _Group) -> list[RecordBatch]:
             chunks = self._log.chunks(group.start, group.end.sequence)
@@ -372,7 +395,7 @@ def _select(batches: Iterable[RecordBatch], topics: Collection[bytes], start: in
     needed = list(map(_words_of, topics))
     is_wanted = FilterSet(topics).may_match if any(map(has_wildcard, topics)) else topics.__contains__
     for batch in batches:
-        # Search the raw bytes before decoding, because most messages in a group don't contain the topic.
+        # Search the raw bytes before decoding, because most of these batches don't contain the topic.
         if any(all(word in batch.data for word in words) for words in needed):
             columns = batch.columns()
             chosen = [index for index, topic in enumerate(columns.topics) if is_wanted(topic)]
@@ -380,7 +403,7 @@ def _select(batches: Iterable[RecordBatch], topics: Collection[bytes], start: in
 
 
 def _words_of(topic_filter: bytes) -> list[bytes]:
-    """Return the terms to look up for a filter: the whole topic, or the literal levels of a wildcard filter."""
+    """Return what to look up in the index: `a/b` for the filter `a/b`, but `a` and `b` for the filter `a/+/b`."""
     if not has_wildcard(topic_filter):
         return [topic_filter]
     return [level for level in topic_filter.split(b"/") if not has_wildcard(level)]
@@ -393,10 +416,13 @@ def _number_of(topic: bytes) -> int:
 def _encode_block(
     start: Position, messages: Iterable[tuple[RecordBatch, Position]], known: Mapping[int, Collection[bytes]]
 ) -> list[bytes]:
-    """Encode the index block for `messages`, which follow position `start`, and return its parts.
+    """Build the index block for `messages`, and return its 32 encoded parts.
 
-    `known` has the topics of batches by offset. Every stored record is indexed, so this avoids a Python loop per
-    record.
+    `start` is the position before the first message. `known` maps a batch's first offset to its topics, which saves
+    decoding that batch.
+
+    All of a log's traffic passes through this function. For speed, it uses sets and `map` instead of a Python loop over
+    the records.
     """
     positions = [start]
     groups: list[set[bytes]] = [set()]
@@ -424,7 +450,10 @@ def _encode_block(
 
 
 def _decode(message: bytes, min_version: int = _WITHOUT_LEVELS) -> tuple[list[Position], Sequence[int]] | None:
-    """Decode one part of a block into positions and topic hashes. Return None if it is damaged or unsupported."""
+    """Decode one part of an index block into (positions, topic hashes).
+
+    Return None if the part is damaged, or has an unsupported version.
+    """
     try:
         data = ZstdDecompressor().decompress(message)
     except ZstdError:
@@ -438,7 +467,10 @@ def _decode(message: bytes, min_version: int = _WITHOUT_LEVELS) -> tuple[list[Po
 
 
 def _join(messages: Iterable[Stored], wanted: Collection[int], min_version: int = _WITHOUT_LEVELS) -> _Found:
-    """Collect the groups with a `wanted` topic hash from consecutive blocks. Stop at a missing or damaged block."""
+    """Return the ranges of the log that contain one of the `wanted` topic hashes.
+
+    `messages` come from consecutive index blocks. The search stops at a missing or damaged block.
+    """
     found = _Found(0, 0, [])
     for message in messages:
         block = _decode(message.data, min_version)

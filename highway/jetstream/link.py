@@ -33,7 +33,7 @@ ANSWER_S = 3.0  # timeout for a request to the servers
 READ_MESSAGES = 1024
 READ_BYTES = 1 << 20
 _READ_S = 10.0
-# The headers count towards `max_payload`, and a server closes the connection after a larger message.
+# Space reserved for headers, which count towards `max_payload`. A server disconnects a client that exceeds that limit.
 _HEADER_BYTES = 512
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LIMITS = ("max_age", "max_bytes")  # a stream's retention limits; 0 or -1 means unlimited
@@ -42,7 +42,7 @@ _logger = logging.getLogger(__name__)
 
 
 def time_ms(text: str) -> int:
-    """Return a time of the servers, such as 2026-12-23T21:04:53.98Z, as Unix time in milliseconds."""
+    """Convert a NATS timestamp, such as 2026-12-23T21:04:53.98Z, to Unix time in milliseconds."""
     return (datetime.fromisoformat(text) - _UNIX_EPOCH) // timedelta(milliseconds=1)
 
 
@@ -52,9 +52,9 @@ def _stored(message: Msg) -> Stored:
 
 
 def _to_restore(wanted: dict[str, Any], found: dict[str, Any]) -> dict[str, Any]:
-    """Return the `wanted` stream settings that differ in `found`.
+    """Compare a stream's actual settings (`found`) with `wanted`, and return the settings to change back.
 
-    A raised retention limit is left out, because it may come from new topic entries.
+    A retention limit that was raised stays as it is, because another node may have raised it in a reload.
     """
     lost = {key: value for key, value in wanted.items() if found.get(key) != value}
     return {key: value for key, value in lost.items() if key not in _LIMITS or _is_lower(found.get(key, 0), value)}
@@ -170,11 +170,13 @@ class Link:
                 raise UnavailableError(f"another node is creating stream {name}") from error
         config = {**config, "num_replicas": max(config["num_replicas"], found["config"]["num_replicas"])}
         if all(found["config"].get(key) == value for key, value in config.items()):
-            return found  # servers with a full store may refuse even an update that changes nothing
+            return found  # skip the needless update, which a server with a full disk might refuse
         return await self._update(config)
 
     async def _update(self, config: dict[str, Any]) -> dict[str, Any]:
-        await self.stored_format()  # raises if a newer release owns the streams, whose settings must not be overwritten
+        # Raises an error if a newer release has upgraded the streams. This node must not overwrite that release's
+        # settings.
+        await self.stored_format()
         return await self.request(f"STREAM.UPDATE.{config['name']}", config)
 
     async def restore_streams(self) -> None:
@@ -201,8 +203,9 @@ class Link:
     ) -> int:
         """Store a message, and return its sequence number. The message expires after `ttl_s`; 0 means never.
 
-        `after` and `after_on_subject` make the write conditional on the last sequence number of the stream and of the
-        subject. An empty subject has the number 0. Raises ConflictError on a mismatch.
+        With `after=7`, the write succeeds only if the stream's last sequence number is 7. `after_on_subject` does the
+        same for the last message on `subject`; 0 means that the subject has no message. Raises ConflictError on a
+        mismatch.
         """
         headers = {"Nats-TTL": str(ttl_s)} if ttl_s else {}
         if after is not None:
@@ -234,8 +237,10 @@ class Link:
     async def read(self, stream: str, limit: int = READ_MESSAGES, **start: int | str) -> list[Stored]:
         """Return up to `limit` messages, starting at sequence number `seq` or at `start_time`.
 
-        Pass `next_by_subj` to read only one subject. Otherwise, the returned messages are consecutive. Any replica may
-        answer, but a missing first message is confirmed with the leader, because the replica may be lagging.
+        Pass `next_by_subj` to read only one subject. Otherwise, the returned messages are consecutive.
+
+        Any replica may answer, including one that lags behind. If the replica lacks the first message, this method asks
+        the stream's leader.
         """
         query = {"next_by_subj": ">", **start}
         found = await self._read_replica(stream, {"batch": limit, "max_bytes": READ_BYTES, **query})

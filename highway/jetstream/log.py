@@ -48,7 +48,8 @@ MAX_TAIL_BYTES = 8 << 20
 _MARK_DISTANCE = 128  # stream messages between two remembered positions in `_marks`
 _NEAR = 8  # a search for an offset stops once it is within this many stream messages
 _MAX_ENDS = 1024
-_FIRST_READ = 2 * _NEAR  # stream messages in a reader's first request; sequential reads then grow
+# How many stream messages a reader fetches at first. The number grows as the reader continues.
+_FIRST_READ = 2 * _NEAR
 _LOADED_BATCHES = 4
 _FEW_RECORDS = 4  # a log with at most this many records per stream message counts as quick to search
 _AGE_STEPS = 32  # age-based deletion runs in steps of 1/32 of the retention time
@@ -76,7 +77,7 @@ class StreamLog(EntryStream):
         self.stored_bytes = 0
         self.kept_from = 0  # see `Engine.keep_from`
         self._tail = Tail()
-        self._is_filled = False  # whether loading the newest records into memory has been started
+        self._is_filled = False  # whether this node has started to load the newest records into `_tail`
         # Cache of recent reads, for readers that take one record at a time.
         self._loaded: deque[RecordBatch] = deque(maxlen=_LOADED_BATCHES)
         self._marks = [position]
@@ -84,10 +85,12 @@ class StreamLog(EntryStream):
         self.writers = self._writers.runs
         self._first = 0  # the sequence number of the oldest stream message; 0 if unknown
         self._was_empty = False  # whether the stream was empty when `_first` was set
-        self._moved_ms = 0  # the oldest stream message's last commit time if `highway migrate` wrote it, otherwise 0
+        # Nonzero only if `highway migrate` wrote the oldest stream message. It is then the original commit time of that
+        # message's last record.
+        self._moved_ms = 0
         self._oldest_ms: int | None = None  # the commit time of the first record, once it is known
-        # Lets sequential readers skip the search: maps a recent read's end offset to its position and the next read
-        # size.
+        # Where recent reads ended, so that a reader can continue without a search: {end offset: (position, number of
+        # stream messages to fetch next)}.
         self._ends: dict[int, tuple[Position, int]] = {}
         self._sizes = Sizes(node.link, f"HW_{self.stream}")
         self._times = TimeSearch(node.link, self.stream)
@@ -109,7 +112,7 @@ class StreamLog(EntryStream):
 
     @property
     def journal_bytes(self) -> int:
-        return 0  # the size of the stream includes its newest records
+        return 0  # there is no separate journal: `stored_bytes` already counts all records
 
     def totals(self) -> LogTotals:
         count = self._count(self.log_start_offset, self.high_watermark)
@@ -124,7 +127,7 @@ class StreamLog(EntryStream):
         return self.stored_bytes * records // max(1, self.totals().records)
 
     def _offset_after(self, records: int) -> int:
-        """Return the offset at which the log would start if its oldest `records` records were deleted."""
+        """Return the offset at which the log would start after deleting the given number of records."""
         for start, end in subtract([(self.log_start_offset, self.high_watermark)], self.gaps):
             if records <= end - start:
                 return start + records
@@ -137,7 +140,7 @@ class StreamLog(EntryStream):
 
     @property
     def _nodes_expire(self) -> bool:
-        """Whether the nodes delete by age, instead of the servers: see `retention.py`."""
+        """Whether Highway deletes this log's old messages. If False, the NATS servers do. See `retention.py`."""
         return self.settings.retention_is_built_in or self.settings.is_held or self.name.startswith(HISTORY_LOG_PREFIX)
 
     def change(self, settings: LogSettings) -> None:
@@ -156,7 +159,7 @@ class StreamLog(EntryStream):
         await super().open()
         end = (await self._index.end()).offset
         if end > self.high_watermark:
-            await self.refresh()  # another node may have added the block since
+            await self.refresh()  # the index may be ahead only because this node hasn't read the newest records
         if end > self.high_watermark:
             # The index describes records that the servers have lost, and their offsets will be reused.
             await self._index.delete()
@@ -165,7 +168,10 @@ class StreamLog(EntryStream):
         self._is_filled = True
 
     async def _fill_tail(self) -> None:
-        """Load the unindexed messages into memory, so that reconnecting sessions needn't each fetch them."""
+        """Load the newest messages, which the topic index doesn't cover yet, into memory.
+
+        Otherwise, every reconnecting session would fetch them from the NATS servers.
+        """
         tail = self._tail
         last = tail.messages[0][1].sequence - 1 if tail.messages else self.position.sequence
         dropped = tail.dropped
@@ -207,7 +213,7 @@ class StreamLog(EntryStream):
         if offset > self.high_watermark:
             self.add(floor=offset)
 
-    # Following.
+    # Reading what the nodes have stored.
 
     def _take(self, messages: Sequence[Stored]) -> None:
         last = self.position.sequence
@@ -228,7 +234,8 @@ class StreamLog(EntryStream):
                 self.last_ms = batch.last_ms
             self._index.follow(batch, own=entry.writer == self._node.writer)
         super()._extend(found)
-        # Notify the broker before trimming the tail, because the broker reads new retained messages from there.
+        # Notify the broker before dropping records from memory below. The broker reads new retained messages from
+        # memory.
         if self.on_visible is not None:
             self.on_visible()
         if self._tail.weight > MAX_TAIL_BYTES:
@@ -237,7 +244,7 @@ class StreamLog(EntryStream):
             self._tail.drop_below(tail[max(1, len(tail) // 4) - 1][1].offset)
 
     def _reason_of_gap(self, entry: Entry) -> str:
-        """Return why the offsets between the end of the log and a new entry have no records."""
+        """Return the reason why a new stream message (`entry`) skips some offsets."""
         was_deleted_unseen = self.position.offset > self.high_watermark
         was_deleted_before_move = entry.last_ms and not self.high_watermark
         return RETENTION if was_deleted_unseen or was_deleted_before_move else SKIPPED
@@ -247,21 +254,22 @@ class StreamLog(EntryStream):
         if not self.last_ms and not self._first:
             found_ms = await self._times.newest_ms(state["first_seq"], state["last_seq"])
             self.last_ms = max(self.last_ms, found_ms)
-        # The position jumps if messages were deleted before this node read them.
+        # Move the end of the log past any messages that were deleted before this node could read them.
         self.high_watermark = self.position.offset
         if state["first_seq"] > self._first or (self._was_empty and state["messages"]):
             await self._begin_after(state["first_seq"])
         age_ms = self._node.time.age_ms(self._moved_ms)
         retention_ms = None if self._nodes_expire else self.settings.retention_ms
         if self._moved_ms and retention_ms is not None and age_ms > retention_ms:
-            # Expire migrated records here, because the servers count their age from the migration.
+            # Delete expired records that `highway migrate` copied. The NATS servers would keep them too long, because
+            # the servers count a record's age from the migration.
             await self._trim(await self._retained_from(self.settings), dry_run=False)
         if self._oldest_ms is None and self.totals().records:
             with suppress(StorageError):  # not urgent; the next refresh tries again
                 await self._find_oldest()
 
     async def _find_oldest(self) -> None:
-        """Read the oldest record's commit time, which is unknown after a trim or if the stream starts with markers."""
+        """Fetch the commit time of the log's oldest record from the NATS servers, and cache it."""
         start = self._marks[0]
         found_ms = await self._times.oldest_ms(start.sequence + 1)
         if found_ms is not None and start == self._marks[0]:
@@ -277,7 +285,7 @@ class StreamLog(EntryStream):
                 start, moved_ms = Position(end.sequence - 1, batch.base_offset), entry.last_ms
                 oldest_ms = (entry.first_ms or message.time_ms) if batch.count else None
         if self._first <= start.sequence + 1 and start.sequence <= self.position.sequence:
-            # A concurrent call may have moved the start further already.
+            # The condition above keeps the log's start from moving backwards if a concurrent call has advanced it.
             self._first, self._moved_ms = start.sequence + 1, moved_ms
             self._begin_at(start)
             self._oldest_ms = oldest_ms
@@ -289,7 +297,10 @@ class StreamLog(EntryStream):
             await self._begin_after(state["first_seq"])
 
     async def _position_before(self, first: int) -> Position:
-        """Return the position just before stream message `first`, or before the oldest message if `first` is deleted."""
+        """Return the position just before the stream message with sequence number `first`.
+
+        If that message is deleted, use the oldest remaining message.
+        """
         found = await position_before(self._node.link, f"HW_{self.stream}", max(first, 1), [self.position], self.gaps)
         if found is None:
             raise UnavailableError(f"log {self.name}: the NATS servers have just deleted message {first}")
@@ -313,7 +324,8 @@ class StreamLog(EntryStream):
             self._node.start(self._index.shorten())
         self.log_start_offset = start.offset
         self._oldest_ms = None
-        # Retention gaps below the start are redundant, because offsets there count as deleted by default.
+        # Forget the gaps that retention left below the new start. Readers assume anyway that those offsets were
+        # deleted.
         needed = [gap for gap in self.gaps if gap.reason != RETENTION or gap.to_offset > start.offset]
         self.gaps = pass_gaps(needed, start.offset)
         self._marks = [start, *(mark for mark in self._marks if mark.sequence > start.sequence)]
@@ -428,7 +440,9 @@ class StreamLog(EntryStream):
         index = max(bisect_right(marks, offset, key=lambda one: one.offset), 1)
         low = marks[index - 1]
         high = marks[index] if index < len(marks) else self.position
-        may_guess = True  # alternate interpolation with bisection, because messages can differ greatly in size
+        # Alternate between estimating where the offset is, and halving the range. Estimates alone can be slow, because
+        # stream messages differ greatly in size.
+        may_guess = True
         while (distance := high.sequence - low.sequence) > _NEAR and offset - low.offset > _NEAR:
             share = (offset - low.offset) / max(1, high.offset - low.offset) if may_guess else 0.5
             middle = low.sequence + min(max(int(distance * share), _NEAR // 2), distance - 1)
@@ -450,7 +464,7 @@ class StreamLog(EntryStream):
         return low
 
     def _entry_position(self, message: Stored) -> Position:
-        """Return a stream message's reference point: the end of the log as its writer knew it."""
+        """Return the position in a stream message's header: how far the sending node had read the log."""
         return decode_entry(message.data, self.stream).after
 
     def read_before(self, offset: int) -> RecordBatch | None:
@@ -496,7 +510,8 @@ class StreamLog(EntryStream):
     async def _start_at(self, wall_ms: int) -> int:
         """Return the first offset stored at or after `wall_ms`.
 
-        Also update the log's start, so that deleted records aren't mistaken for records from before `wall_ms`.
+        Also refresh `log_start_offset`, so that the caller can tell whether retention has deleted records since that
+        time.
         """
         offset = await self._offset_at(wall_ms)
         if offset > self.log_start_offset:
@@ -523,7 +538,8 @@ class StreamLog(EntryStream):
     def expirable_end(self) -> int:
         """The offset below which retention may delete by age.
 
-        Messages that the history writer needs are protected, unless the store is full and only deleting can free it.
+        Messages that aren't in the history yet are normally kept. If the NATS servers are out of space, those messages
+        may be deleted too.
         """
         if not self.settings.is_held or isinstance(self._node.fault, DiskFullError):
             return self.high_watermark
@@ -532,7 +548,7 @@ class StreamLog(EntryStream):
 
     @property
     def is_beyond_limits(self) -> bool:
-        """Whether the log exceeds a retention limit that the nodes enforce, rather than the servers."""
+        """Whether the nodes must delete messages now. Limits that the NATS servers enforce aren't checked here."""
         limit, retention_ms = self.settings.retention_bytes, self.settings.retention_ms
         if limit and self.stored_bytes > limit:
             return True
@@ -584,7 +600,7 @@ class StreamLog(EntryStream):
     async def _trim(self, offset: int, *, dry_run: bool, is_order: bool = False) -> Deletion | None:
         """Delete the stream messages whose records are all below `offset`."""
         if is_order:
-            await self.refresh()  # the result reports a size, and the cached stream size may be a second old
+            await self.refresh()  # get the stream's current size, to report how many bytes the trim frees
         start, from_offset = self._marks[0], self.log_start_offset
         before = await self._end_below(offset)
         if before == start:

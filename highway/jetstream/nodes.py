@@ -4,8 +4,8 @@ Each node keeps renewing a lease: a key that expires on the servers. An expired 
 take over. Fencing makes the takeover safe: the servers reject all further appends of the old node, regardless of any
 clock.
 
-One key in `HW_owners` lists the members, oldest first. A node adds itself before storing anything. It is removed when
-it stops or is fenced, and is then called *gone*. The oldest member takes over its clients (`orphans.py`).
+One key in `HW_owners` lists the nodes, oldest first. A node adds itself before storing anything. It is removed when
+it stops or is fenced, and is then called *gone*. The oldest node takes over its clients (`orphans.py`).
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from .owners import Owners
 from .upgrades import earlier_nodes
 
 LEASES = "HW_leases"
-LEASE_S = 15.0  # the servers need up to 9 s to notice that a leader is gone and to elect another one
+LEASE_S = 15.0  # long enough to outlast the failure of a NATS leader, whose replacement takes up to 9 s
 _STEADY_S = 8.0  # after an outage of the servers, the other nodes have this long to renew their leases
 _MEMBERS = b"members"
 
@@ -41,14 +41,16 @@ class Nodes:
         self._calls = calls
         self.prepare: Callable[[], Awaitable[None]] | None = None  # called after each membership change
         self.on_prepared: Callable[[], None] = lambda: None
-        self.refusal: StorageError | None = None  # set while a full store prevents this node from taking over clients
+        # Set while this node can't take over clients, because the NATS servers are full.
+        self.refusal: StorageError | None = None
         self._owners = owners
         self._has_joined = False
-        self._gone: set[str] = set()  # former members; this node has read all that they have stored
+        # The nodes that have left the cluster. This node has read everything that they stored.
+        self._gone: set[str] = set()
         self._seen: set[str] = set()  # all other nodes that this one has heard of
         self._oldest = ""
-        self.revision = 0  # the membership revision that `_gone`, `_seen` and `_oldest` reflect
-        self._prepared = 0  # the last membership revision for which `prepare` has finished
+        self.revision = 0  # the version of the cluster's node list that this node last processed
+        self._prepared = 0  # the last version of the node list for which `prepare` has finished
         self._is_preparing = self._is_refreshing = False
         self._fence = fence
         self._leases = Bucket(node.link, LEASES)
@@ -68,14 +70,14 @@ class Nodes:
         return nodes & self._gone
 
     def keeper(self, node: str) -> str:
-        """Return who is responsible for a node's data: the node itself, or the oldest member if the node has left."""
+        """Return the node that is responsible for the data of `node`. If `node` has left, that is the oldest node."""
         return self._oldest if self.is_gone(node) else node
 
     def _members(self) -> list[str]:
         return (self._owners.get(_MEMBERS) or b"").decode().split()
 
     def others(self) -> list[str]:
-        """Return the other members of the cluster, as last seen by this node."""
+        """Return the other nodes of the cluster, as last seen by this node."""
         return [node for node in self._members() if node != self._own]
 
     @property
@@ -88,7 +90,7 @@ class Nodes:
         return self.revision != self._owners.revision(_MEMBERS)
 
     def view(self) -> int:
-        """Return the membership revision, or 0 while this node is still joining or handling a membership change."""
+        """Return the version of the cluster's node list, or 0 while this node is joining or handling a change to it."""
         if self.is_changing:
             self.refresh_soon()
             return 0
@@ -164,7 +166,7 @@ class Nodes:
         return [node for node, is_online in zip(nodes, answers, strict=True) if is_online]
 
     async def join(self) -> None:
-        """Join the cluster. If no other member is online, take over from all of them at once."""
+        """Join the cluster. If all other nodes are offline, take over from them without waiting for their leases."""
         await self._calls.listen(self._own)
         await self._leases.create(self._node.replicas, LEASE_S)
         await self.renew()
@@ -204,7 +206,9 @@ class Nodes:
         since = min(now, self._steady_since) if self.has_lease else now
         try:
             await self._leases.put(self._own, b"online")
-        except RefusedError:  # a full store refuses every node's lease; keep serving subscribers, and expel nobody
+        except RefusedError:
+            # The NATS servers are full, so no node can renew its lease. Keep serving subscribers, and don't treat the
+            # other nodes as dead.
             since = math.inf
         except StorageError:
             self._steady_since = math.inf
@@ -216,7 +220,7 @@ class Nodes:
         """Take over from the nodes whose lease has expired."""
         if not self._has_joined and not self._node.is_closed:
             await self._enter()
-        # List the members before the leases, so that a node that joins in between isn't expelled.
+        # List the nodes before the leases. Otherwise, a node that joins in between would seem to have no lease.
         others = self.others()
         if others and self.has_lease and time.monotonic() - self._steady_since >= _STEADY_S:
             leased = await self._leases.keys()
@@ -225,7 +229,7 @@ class Nodes:
                     await self.expel(node, "its lease has expired")
 
     async def expel(self, node: str, why: str) -> None:
-        """Fence a node, and remove it from the members. Raises RefusedError if the store is too full for that."""
+        """Fence a node, and remove it from the cluster. Raises RefusedError if the NATS servers are full."""
         _logger.warning("taking over from another node, because %s: node=%s", why, node)
         await self._fence(node)
         await self._change_members([node])

@@ -1,6 +1,6 @@
 """Take over the clients of nodes that have left the cluster.
 
-Only the oldest member does this. It remains the oldest until it leaves, so two nodes never take over at once. Until the
+Only the oldest node does this. It remains the oldest until it leaves, so two nodes never take over at once. Until the
 takeover has finished, logins of unknown clients must retry, because their sessions may still be loading.
 `highway/broker/cluster/session_shares.py` rebalances the sessions afterwards.
 """
@@ -23,7 +23,10 @@ _AT_ONCE = 500  # clients that are stored in one turn of the event loop
 
 
 class Orphans:
-    """Runs the takeover. After each membership change, `adopt` must finish before the node accepts new clients."""
+    """Takes over the clients of nodes that have left the cluster.
+
+    Whenever a node joins or leaves, `adopt` must finish before this node accepts new clients.
+    """
 
     def __init__(self, node: Node, streams: Streams, nodes: Nodes, clients: Clients, copy: ClientCopy) -> None:
         self._node = node
@@ -33,7 +36,7 @@ class Orphans:
         self._copy = copy
 
     async def adopt(self) -> None:
-        """Take over the clients of all former nodes, if this node is the oldest. Raises StorageError."""
+        """If this node is the oldest, take over the clients of all nodes that have left. Raises StorageError."""
         if not self._copy.exists:
             await self._copy.update()
         if not self._nodes.is_oldest:
@@ -60,9 +63,10 @@ class Orphans:
         return self._streams.sequences()
 
     async def _delete_copies(self, nodes: set[str], number: int) -> None:
-        """Delete the client checkpoints of former nodes, once the takeover (append `number`) is stored.
+        """Delete the checkpoints of `nodes`, whose clients this node has taken over.
 
-        A failure is harmless: whoever reads such a checkpoint later also sees that its clients have moved.
+        First wait for append `number`, which completes the takeover. A failed deletion is harmless: a node that reads
+        the leftover checkpoint also reads the takeover.
         """
         await self._streams.state.wait_for(number)
         with suppress(StorageError):

@@ -129,7 +129,7 @@ class Owners:
         return False
 
     async def _is_republished(self, key: bytes, revision: int) -> bool:
-        """Wait briefly for the update that caused a conflict to be republished, and return whether it has arrived."""
+        """After a write conflict, wait briefly for the other node's value of `key`. Return whether it has arrived."""
         with suppress(TimeoutError):
             async with asyncio.timeout(REPUBLISHED_S):
                 while self.revision(key) == revision:
@@ -154,7 +154,9 @@ class Owners:
             try:
                 is_changed = await self.put(key, value, revision)
                 break
-            except RefusedError:  # the store is full: keep retrying, but don't hold up unrelated acknowledgements
+            except RefusedError:
+                # The NATS servers are full. Keep retrying, but don't make acknowledgements to clients wait for this
+                # update.
                 self._end(number)
             except StorageError as error:
                 self._node.unavailable(error)

@@ -15,7 +15,9 @@ from nats.errors import Error as NatsError
 from .connection import SILENT_S
 
 _FIRST_RETRY_S = 0.2  # several round trips between data centres
-_BACKOFF = 1.5  # eight attempts fit into ten seconds; with one silent server of three, all fail in 1 of 6,561 reads
+# Each retry waits this much longer than the last, which allows eight attempts in ten seconds. If one of three servers
+# is silent, only 1 read in 6,561 sends all eight to that server.
+_BACKOFF = 1.5
 _STALLED_S = 1.0  # a replica that pauses this long in the middle of a batch may have lost power
 
 
@@ -30,9 +32,10 @@ class ReplicaRead:
         self._replies: asyncio.Queue[Msg] = asyncio.Queue()
 
     async def messages(self) -> list[Msg]:
-        """Return the batch of the first replica that answers, or the start of that batch if the replica goes silent.
+        """Return the messages from the first replica that answers.
 
-        The list is empty if the replica has no messages or reports an error. The caller must set a timeout.
+        If that replica stops partway, return the messages received so far. The list is empty if the replica has no
+        messages or reports an error. The caller must set a timeout.
         """
         subscription = await self._client.subscribe(f"{self._inbox}.*", cb=self._replies.put)
         try:
@@ -63,14 +66,14 @@ class ReplicaRead:
         return batch
 
     async def _next_reply(self, seconds: float) -> Msg | None:
-        """Return the next reply to any attempt, or None if none has reached this node's server within `seconds`."""
-        if not self._replies.empty():  # a timer for each message of a batch would cost CPU time
+        """Return the next reply from any replica, or None after a timeout of `seconds`."""
+        if not self._replies.empty():  # skip the timer if a reply is waiting, to save CPU time
             return self._replies.get_nowait()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 return await self._replies.get()
-        # The reply may be queued behind other traffic, on a slow link or at a busy node. Another attempt would only add
-        # to that load. The node therefore sends itself a marker, which arrives after everything that is queued now.
+        # The reply may only be queued behind other traffic, and a retry would add to that load. To find out, this node
+        # sends itself an empty message. If that message arrives first, no reply was queued.
         marker = f"{self._inbox}.marker"
         await self._client.publish(marker)
         reply = await self._replies.get()

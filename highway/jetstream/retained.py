@@ -1,11 +1,12 @@
 """The stream `HW_retained`, which protects retained messages until the next checkpoint.
 
-A change to a retained message is stored in its log. Retention could delete it before a checkpoint includes it, for
-example while all nodes are down. A node therefore also stores the change here, before acknowledging the message. This
-stream is read only by a starting node that finds log messages deleted.
+A change to a retained message is stored in the topic's log. Retention could delete the change before a checkpoint
+includes it, for example while all nodes are down. A node therefore also stores the change in `HW_retained`, before
+acknowledging the PUBLISH. A starting node reads this stream only if retention has deleted a part of the log that the
+node needs.
 
-Each message is an `Entry` without records. Its `after` field is the end position of the original message in the log,
-and its state changes carry their final ranks.
+Each stream message here is an `Entry` with state changes, but no records. Its `after` field says where the log had
+those changes. The changes are numbered by their rank, instead of their append number.
 """
 
 import asyncio
@@ -30,17 +31,23 @@ async def create_retained_stream(node: Node) -> None:
 
 
 class RetainedChanges:
-    """One log's subject in `HW_retained`. After `add`, await `store` before acknowledging the message."""
+    """Duplicates one log's changes to retained messages in `HW_retained`, where retention can't delete them.
+
+    After `add`, the caller must await `store` before acknowledging the PUBLISH.
+    """
 
     def __init__(self, node: Node, stream: str) -> None:
-        self.last = 0  # the sequence number of this node's last message here; 0 once it is purged
+        self.last = 0  # the sequence number of this node's last write to `HW_retained`; 0 once that is purged
         self._node = node
         self._subject = f"hw.retained.{stream}"
         self._puts: list[bytes] = []
         self._end = Position(0, 0)
 
     def add(self, rank: int, puts: Sequence[Put], end: Position) -> None:
-        """Queue the retained-message changes of a stream message that this node has just stored in the log."""
+        """Queue changes to retained messages for the next call of `store`.
+
+        The changes are already in the log, just before position `end`.
+        """
         self._puts.append(encode_puts(rank, puts))
         self._end = end
 
@@ -54,7 +61,7 @@ class RetainedChanges:
         while True:
             try:
                 self.last = await node.link.store(self._subject, data)
-            except RefusedError:  # the store has just become full; rely on the original in the log
+            except RefusedError:  # the NATS servers are full; give up, since the log still has the changes
                 return
             except StorageError as error:
                 node.unavailable(error)
@@ -65,7 +72,10 @@ class RetainedChanges:
                 await create_retained_stream(node)  # the stream may have been deleted
 
     async def read(self, sequences: range) -> AsyncIterator[tuple[Rank, list[Put]]]:
-        """Yield the retained-message changes that were in the log's stream messages `sequences`."""
+        """Yield (rank, changes to retained messages) for a deleted part of the log.
+
+        `sequences` are the sequence numbers of that part.
+        """
         link, start = self._node.link, 1
         try:
             await link.describe(_STREAM)
@@ -80,7 +90,7 @@ class RetainedChanges:
                         yield (number, entry.writer), puts
 
     async def delete_to(self, last: int) -> None:
-        """Purge this log's changes up to sequence number `last`, whichever node wrote them."""
+        """Delete this log's changes from `HW_retained` up to sequence number `last`, whichever node wrote them."""
         await self._node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": last + 1})
         if self.last == last:
             self.last = 0

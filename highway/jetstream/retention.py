@@ -1,8 +1,8 @@
 """The retention limits that the nodes enforce, because the NATS servers would delete without warning.
 
-    size limits and built-in ages      messages that offline sessions wait for must be copied first
+    size limits and built-in ages      messages that offline sessions wait for must be saved first
     the age of a log with a history    deletion waits for the history writer (`Engine.keep_from`)
-    the age of a history               a node may have to keep the previous limit in force
+    the age of a history               a shortened `history` setting may have to be postponed
 
 The oldest node runs each deletion in three steps:
 
@@ -30,18 +30,22 @@ from .cluster import NatsCluster
 from .log import StreamLog
 from .node import Node, called_back
 
-# How long a deletion waits for an unresponsive node. Unless the store is full, that node is expelled much sooner.
+# How long a deletion waits for a node that doesn't answer. Normally, such a node is removed from the cluster much
+# sooner, but that is impossible while the NATS servers are full.
 PATIENCE_S = 45.0
 _CHECK_S = 1.0
-_ANSWER_S = 1.0  # a node that needs longer to prepare answers False, and is asked again
+_ANSWER_S = 1.0  # a node that needs longer to prepare for a deletion replies "not ready", and is asked again
 _RETRY_S = 0.5
-_HOLD_S = 10.0  # handovers resume this long after the last request, in case the deleting node has died
+_HOLD_S = 10.0  # a deletion request blocks handovers for at most this long, in case the requesting node dies
 
 _logger = logging.getLogger(__name__)
 
 
 class StreamReaper:
-    """Runs deletions, and prepares this node for those of other nodes. Call `start` after joining the cluster."""
+    """Deletes messages that exceed a retention limit, and prepares this node when another node deletes.
+
+    Call `start` after joining the cluster.
+    """
 
     def __init__(
         self, node: Node, cluster: NatsCluster, logs: Mapping[str, StreamLog], settle: Callable[[], Awaitable[None]]
@@ -52,9 +56,9 @@ class StreamReaper:
         self._logs = logs
         self._settle = settle
         self._reaping: set[str] = set()  # the logs in which this node is deleting
-        # By log: the monotonic time since which a deletion is due, but unannounced.
+        # By log: the monotonic time at which this node found the log over its limit. Reset when a node starts deleting.
         self._due_since: dict[str, float] = {}
-        # By log: the latest deletion request, and an event that is set once this node is prepared.
+        # By log: (latest deletion request, event). The event is set once this node is ready for that deletion.
         self._preparing: dict[str, tuple[list[Any], asyncio.Event]] = {}
 
     def start(self) -> None:
@@ -67,7 +71,10 @@ class StreamReaper:
             self.check()
 
     def check(self) -> None:
-        """Start deleting in logs that exceed a limit. The oldest node does so at once, and others after `PATIENCE_S`."""
+        """Start deleting in the logs that exceed a limit.
+
+        This is the oldest node's job. Another node steps in if no deletion has started after `PATIENCE_S`.
+        """
         now = time.monotonic()
         due = [name for name, log in self._logs.items() if log.is_beyond_limits]
         self._due_since = {name: self._due_since.get(name, now) for name in due}
@@ -84,11 +91,13 @@ class StreamReaper:
                 request = [log.name, end.offset, reason]
                 is_complete = await self._announce(request)
                 await self._cluster.refresh()
-                # With a configured age limit, the nodes don't check which sessions lose messages.
+                # Report the deletion to the broker only if every node has checked which sessions lose messages. The
+                # nodes skip that check when messages reach an age limit that the operator has set.
                 all_have_looked = is_complete and (reason != AGE or settings.retention_is_built_in)
                 if all_have_looked and (announced := self._cluster.handlers.get("announced")) is not None:
                     await announced((log.name, end.offset))
-            # The history writer may need these messages again if the topic's timestamp settings have changed meanwhile.
+            # Check again that the history doesn't need these messages. If a topic's timestamp settings have just
+            # changed, the history writer may have to reread them.
             is_needed_again = reason == AGE and end.offset > log.expirable_end
             if log.settings == settings and not is_needed_again:
                 await log.delete_before(end)
@@ -113,7 +122,8 @@ class StreamReaper:
             except StorageError as error:
                 answers = [False]
                 if time.monotonic() - answered_at > PATIENCE_S:
-                    await cluster.refresh()  # raises if the NATS servers are down, rather than the node
+                    # If the NATS servers are the cause, this raises an error and postpones the deletion.
+                    await cluster.refresh()
                     what = "retention deletes messages that the sessions of a node may wait for: %s"
                     _logger.warning(what, error, extra=about(log=request[0]))
                     while not await self._answer([*request, token]):
@@ -150,7 +160,8 @@ class StreamReaper:
             if self._node.before_retention is not None:
                 await called_back(partial(self._node.before_retention, name, end, reason))
             with suppress(StorageError):
-                # If the store is full, delete anyway; the copies are stored once there is space.
+                # Wait until the messages saved for offline sessions are stored. If the NATS servers are full, let the
+                # deletion go ahead, which frees space for them.
                 await self._settle()
         finally:
             self._cluster.clients.hold(name, 0, 0)

@@ -49,7 +49,7 @@ def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
 
 
 def holders_of(stream: Mapping[str, Any], asked_at: float) -> dict[str, float]:
-    """Map each running server with a replica of a stream to the monotonic time at which it was last known to run.
+    """Return the running NATS servers that have a replica of a stream, as {name: monotonic time last seen}.
 
     `stream` is the reply to a STREAM.INFO request that was sent at `asked_at`.
     """
@@ -63,7 +63,7 @@ def holders_of(stream: Mapping[str, Any], asked_at: float) -> dict[str, float]:
 
 
 def replicas_of(stream: Mapping[str, Any]) -> set[str]:
-    """Return the names of the servers that should follow the leader of a stream."""
+    """Return the names of the servers that should have a replica of a stream, except the stream's leader."""
     return {replica["name"] for replica in stream.get("cluster", {}).get("replicas", ())}
 
 
@@ -79,11 +79,11 @@ class Servers:
         self._silent: dict[str, float] = {}  # by monitoring URL: the monotonic time at which it stopped answering
         self._absent: dict[str, float] = {}  # by server name: the monotonic time at which its replica went missing
         self._open: set[str] = set()  # the names of the servers that accept clients without a login
-        # The monitoring URLs, keyed by their form without credentials.
+        # Maps each monitoring URL as it is logged, with credentials hidden, to the full URL.
         self._monitors = {hide_credentials(monitor): monitor for monitor in monitors}
 
     async def ask(self) -> None:
-        """Ask all servers, and log which ones don't answer any more, or answer again."""
+        """Poll each server's monitoring endpoint. Log when a server stops or resumes answering."""
         answers = await asyncio.gather(
             *(asyncio.to_thread(_ask, monitor, self._tls) for monitor in self._monitors.values())
         )
@@ -116,8 +116,9 @@ class Servers:
     def check_sync(self, holders: Iterable[tuple[str, float]]) -> None:
         """Raise StorageError if a server acknowledges messages before it syncs them.
 
-        `holders` are items of `holders_of`, collected before the last `ask`. A server that runs while its monitoring
-        endpoint is down counts as unsafe, because it may have restarted with other settings.
+        `holders` lists the servers with replicas, as (name, time last seen). The caller must collect this list before
+        calling `ask`. A running server whose monitoring endpoint is down counts as unsafe, because it may have
+        restarted with other settings.
 
         Raises UnavailableError if at least half of the monitoring endpoints don't answer.
         """
@@ -135,9 +136,9 @@ class Servers:
     def silent(self, absent_replicas: Iterable[str]) -> dict[str, str]:
         """Return the servers that don't answer, each with its warning.
 
-        Monitoring endpoints are optional, and a partitioned server's endpoint may still answer. Replicas that their
-        leader can't reach are therefore reported too. They are left out while an endpoint is down, to avoid listing a
-        server twice.
+        If any monitoring endpoints are down, report those. Otherwise, report `absent_replicas`: the servers that a
+        stream's leader can't reach. That list also reveals a server that has no endpoint, or is cut off from the other
+        servers. Using only one list avoids reporting a server twice.
         """
         now = time.monotonic()
         absent = () if self._silent else absent_replicas
@@ -166,8 +167,8 @@ class Servers:
     def room_bytes(self) -> int:
         """The bytes that logs may still use on the fullest server, after subtracting a reserve.
 
-        The reserve leaves space for sessions. It also keeps trimming possible, because a full server can't elect a
-        leader.
+        The reserve leaves space for sessions. It also lets the operator still trim a log: trimming needs a NATS leader,
+        and completely full servers can't elect one.
         """
         sizes = [(one["config"]["max_storage"], one["stats"]["storage"]) for one in self._answers.values()]
         return min((size - min(size // 8, _RESERVE_BYTES) - used for size, used in sizes), default=_UNKNOWN_BYTES)

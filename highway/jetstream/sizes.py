@@ -13,7 +13,9 @@ from .format import Stored
 from .link import READ_MESSAGES, Link
 
 _STEPS = 8  # a deletion frees extra space: an eighth of the limit, or `segment_bytes` if that is less
-_RUNS = 4  # sizes are tracked in runs of messages, each a quarter of the extra space that a deletion frees
+# Sizes are summed over consecutive stream messages, instead of being kept for each. If a deletion frees 8 MiB of extra
+# space, each sum covers about 2 MiB.
+_RUNS = 4
 _MESSAGE_BYTES = 120  # the approximate storage overhead of one stream message: subject, headers and framing
 _MAX_READ_BYTES = 256 << 20  # the most data to read from the stream while planning one deletion
 
@@ -23,7 +25,11 @@ def _step_of(settings: LogSettings) -> int:
 
 
 def bytes_to_delete(stored_bytes: int, settings: LogSettings) -> int:
-    """Return how much the size limit takes from a stream: its excess, and one step so that deletions are rare."""
+    """Return how many bytes to delete from a stream, or 0 if the stream is within its size limit.
+
+    The result includes extra space, so that deletions are rare. With a limit of 80 MiB, a stream of 81 MiB loses the 1
+    MiB of excess, and up to 10 MiB more.
+    """
     limit = settings.retention_bytes
     return stored_bytes - limit + _step_of(settings) if limit and stored_bytes > limit else 0
 
@@ -35,7 +41,7 @@ class Sizes:
         self._link = link
         self._stream = stream
         self._step = 0
-        self._runs: deque[list[int]] = deque()  # [first sequence number, total bytes] for each run of messages
+        self._runs: deque[list[int]] = deque()  # [first sequence number, total bytes] for each range of stream messages
 
     def add(self, messages: Iterable[Stored], settings: LogSettings) -> None:
         """Record the sizes of new stream messages."""
@@ -51,7 +57,7 @@ class Sizes:
         return self._runs
 
     def begin_at(self, sequence: int) -> None:
-        """Forget the messages below a sequence."""
+        """Forget the sizes of the stream messages before `sequence`."""
         while self._runs and self._runs[0][0] < sequence:
             self._runs.popleft()
 

@@ -1,8 +1,8 @@
 """Find the first offset of a stream message whose predecessors have been deleted.
 
-Each message has a reference point: the end of the log as its writer knew it. With concurrent writers, that point may
-lie among the deleted messages. The search then finds a later reference point, and counts the records backwards from
-there.
+Each stream message has a reference point in its header, such as "after stream message 70, the log ended at offset
+5,000". Counting forwards from there is impossible if message 71 is deleted. The search then finds a later reference
+point, and counts the records backwards.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,15 +12,18 @@ from highway.storage import Gap
 from .format import Entry, Position, decode_entry
 from .link import Link
 
-_READ_MESSAGES = 16  # usually enough to find a reference point, because each node has only one message in flight
+# How many stream messages the search fetches at once. It usually needs about one per node, because each node has only
+# one write in flight.
+_READ_MESSAGES = 16
 
 
 async def position_before(
     link: Link, stream: str, first: int, known: Iterable[Position], gaps: Sequence[Gap]
 ) -> Position | None:
-    """Return the position just before stream message `first`, or before the oldest message if `first` is deleted.
+    """Return the position just before the stream message with sequence number `first`.
 
-    `known` are extra reference points. Return None if no reference point is usable. Raises StorageError.
+    If that message is deleted, use the oldest remaining message. The offset is calculated from a position in `known` or
+    in a message's header. Return None if there is no usable position. Raises StorageError.
     """
     ends = {position.sequence: position.offset for position in known}
     entries: list[Entry] = []  # the messages read so far, starting at `first`
@@ -45,7 +48,9 @@ def _count_back(end: int, entries: Sequence[Entry], gaps: Sequence[Gap]) -> int:
     skipped = {gap.to_offset: gap.from_offset for gap in gaps}
     offset = end
     for entry in reversed(entries):
-        if entry.last_ms:  # migrated records may be duplicates, so use their stored offset instead of counting
+        # `highway migrate` may have stored these records twice, so counting them is unreliable. Use the offset in their
+        # header.
+        if entry.last_ms:
             offset = entry.floor
         elif entry.records:
             offset = skipped.get(offset, offset) - entry.records

@@ -12,9 +12,9 @@ from typing import TypeAlias
 from .client_keys import ClientKeys, is_client_key
 from .format import Put
 
-# Orders the changes to a key: (append number, writer id). The writer id breaks ties between nodes.
+# Decides which change to a key is newer: (append number, node id). The node id breaks ties.
 Rank: TypeAlias = tuple[int, int]
-# The rank of the append that set a key, and its value: None if the key is deleted.
+# (rank, value) of a key's latest change. The value is None if the key is deleted.
 Value: TypeAlias = "tuple[Rank, bytes | None]"
 
 _NO_VALUE: Value = ((0, 0), None)
@@ -40,9 +40,11 @@ class State:
         self.clients = ClientKeys()
         self._values: dict[bytes, Value] = {}
         self.uncopied: dict[bytes, Value] = {}  # values that are stored in a stream, but not yet checkpointed
-        # Checkpointed tombstones. They are needed for as long as an older value could arrive through another stream.
+        # The tombstones that are already in a checkpoint. Each is kept while an older value of its key could still
+        # arrive.
         self.deleted: dict[bytes, Rank] = {}
-        # Keys grouped by the part before their first NUL, so that `items` finds one client's keys without a full scan.
+        # An index of the keys by their text before the first NUL. It lets `items` find a prefix without scanning all
+        # keys.
         self._keys: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
 
     def get(self, key: bytes) -> bytes | None:
@@ -63,7 +65,7 @@ class State:
         return iter([*((key, value) for key, value in found if value is not None), *self.clients.starting_with(prefix)])
 
     def put(self, rank: Rank, puts: Iterable[Put]) -> None:
-        """Set keys for an append that isn't stored yet."""
+        """Apply this node's own changes in memory, before the NATS servers have stored them."""
         self._set(puts, rank)
 
     def put_copied(self, copied: Iterable[tuple[bytes, Value]]) -> None:
@@ -97,7 +99,11 @@ class State:
                 self.deleted[key] = found[0]
 
     def forget(self, deleted: Mapping[bytes, Rank]) -> None:
-        """Drop the given tombstones, except the newest, from which a starting node learns the highest append number."""
+        """Drop the tombstones in `deleted`, except the newest one.
+
+        A starting node continues counting from the highest append number in the state. The newest tombstone may be the
+        only record of that number.
+        """
         newest = max(deleted, key=deleted.__getitem__, default=None)
         for key, rank in deleted.items():
             if key == newest or self.deleted.get(key) != rank:
@@ -122,5 +128,5 @@ class State:
         return sum(len(key) + len(value or b"") + _HEAD_BYTES for key, (_, value) in self._values.items())
 
     def last_number(self) -> int:
-        """Return the highest number of an append that has set a key."""
+        """Return the highest append number in the shared state."""
         return max((number for (number, _), _ in self._values.values()), default=0)

@@ -24,7 +24,8 @@ from .versions import MARK
 _STREAM = "HW_keys"
 _VALUE = struct.Struct(">QQIi")
 _MESSAGE_BYTES = 256 * 1024  # target size of a checkpoint message; a larger value gets its own message
-_SMALL_BYTES = 4 << 20  # this much outdated data loads quickly, and doesn't justify a full checkpoint
+# A node writes a new full checkpoint once `HW_keys` exceeds twice the state's size plus this margin.
+_SMALL_BYTES = 4 << 20
 
 
 def _encode(values: Iterable[tuple[bytes, Value]], max_bytes: int) -> Iterator[tuple[dict[bytes, Value], bytes]]:
@@ -59,12 +60,13 @@ class StateCopy:
     """Reads and writes the checkpoint. Call `open` first, and never run two calls of `update` concurrently."""
 
     def __init__(self, link: Link, state: State, replicas: int) -> None:
-        self.positions: dict[str, Any] = {}  # what the last complete checkpoint covers; see `Streams.positions`
+        # How far each stream was read at the last complete checkpoint. See `Streams.positions`.
+        self.positions: dict[str, Any] = {}
         self._link = link
         self._state = state
         self.replicas = replicas
         self._sequence = 0  # the last sequence number of `HW_keys` that this node has read or written
-        self._is_complete = True  # whether the last known message completed a checkpoint
+        self._is_complete = True  # False if `HW_keys` ended in the middle of a checkpoint when last seen
         self._state_bytes = 0  # the estimated size of a full checkpoint, when this node last wrote or loaded one
 
     async def open(self, *, create: bool = True) -> str:
@@ -109,7 +111,8 @@ class StateCopy:
         await self._read(state.note_copied)
         if self._sequence > known and not self._is_complete:
             return  # another node is writing a checkpoint
-        positions = {**self.positions, **followed()}  # this node may not know a new log yet
+        # Keep the stored positions of new logs that this node doesn't know yet.
+        positions = {**self.positions, **followed()}
         if any(positions[name][0] < copied[0] for name, copied in self.positions.items() if name in positions):
             return
         try:
@@ -137,7 +140,7 @@ class StateCopy:
         self._state_bytes = self._state.size()
         first = self._sequence + 1
         for _, data in _encode(self._state.values(), self._link.max_message_bytes):
-            await settle()  # never checkpoint a value whose append could still be lost
+            await settle()  # wait until the changes are stored, so that the checkpoint has only durable values
             await self._append(data)
         await settle()  # pending deletions must be stored too, before the old values are purged
         await self._end(self.positions)

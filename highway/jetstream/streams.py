@@ -1,4 +1,4 @@
-"""The streams that a node uses: one per log, and `HW_state` for state changes that belong to no message."""
+"""The streams that a node uses: one per log, and `HW_state` for state changes that aren't part of a publish."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -11,7 +11,7 @@ from .log import StreamLog
 from .node import Node, run_all
 from .stream import EntryStream
 
-STATE = "state"  # the stream for state changes that belong to no message
+STATE = "state"  # the stream for state changes that aren't stored together with an MQTT message
 _LOG = "HW_log-"  # prefix of a log's stream name
 
 
@@ -41,7 +41,7 @@ class Streams(dict[str, EntryStream]):
             settings = configured.get(name) or unconfigured(name)
             self.add_log(settings, Position(sequence, offset), [Gap(*gap) for gap in gaps])
         for name, stream in self._by_log().items():
-            # Checkpoints of early releases lack the retained-message rank.
+            # Checkpoints of early releases lack the fourth field, `retained_rank`.
             (stream.retained_rank,) = positions.get(name, ())[3:] or [0]
             node.number = max(node.number, stream.retained_rank)
 
@@ -53,10 +53,10 @@ class Streams(dict[str, EntryStream]):
         """Return the streams keyed as in a checkpoint: by log name, with "" for the state stream."""
         return {**self.logs, "": self.state}
 
-    # Following.
+    # Reading what the nodes have stored.
 
     def positions(self) -> dict[str, Any]:
-        """Return how far this node has followed each stream: [sequence, offset, gaps, rank of retained messages]."""
+        """Return how far this node has read each stream, in the form that a checkpoint stores."""
         streams = self._by_log().items()
         return {name: [*one.position, [*map(list, one.gaps)], one.retained_rank] for name, one in streams}
 
@@ -84,8 +84,10 @@ class Streams(dict[str, EntryStream]):
         Raises StorageError if the stream exists, and this node still doesn't know it after catching up.
         """
         if await self._node.link.stream_names(f"hw.append.{name}"):
-            await self._node.read_streams()  # this fails until the topic entries are applied
-            if name not in self:  # this node missed a short-lived topic entry, and must rejoin to open its log
+            await self._node.read_streams()  # raises an error while this node's topic entries are outdated
+            # A reload added this log, and another removed it before this node noticed. This node must rejoin the
+            # cluster to open the log.
+            if name not in self:
                 self._node.expelled(f"another node has the stream HW_{name}, which no topic entry names")
                 raise UnavailableError(f"this node doesn't know stream HW_{name}")
 
@@ -96,7 +98,8 @@ class Streams(dict[str, EntryStream]):
             try:
                 await stream.maintain()
             except UnavailableError:
-                if stream.fault is None:  # ignore a stream whose store is full, because it keeps changing its leader
+                # Ignore the error if the stream is out of space, because such a stream keeps changing its leader.
+                if stream.fault is None:
                     raise
 
         try:

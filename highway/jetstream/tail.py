@@ -1,7 +1,7 @@
 """Keep a log's newest stream messages in memory, indexed by topic level.
 
-A session that moves here from another node has no backlog in memory. The index finds that session's messages without
-scanning all others. The index is built on demand, so a log without such readers pays nothing.
+When a session moves here from another node, this node must find the messages that the session has missed. The index
+finds them without scanning all other messages. It is built on first use, so it costs nothing until a reader needs it.
 """
 
 from bisect import bisect_left, bisect_right
@@ -31,7 +31,7 @@ class Tail:
         self.weight = 0
         self.dropped = 0  # the number of messages dropped so far
         self._listed_end = 0  # messages below this offset are indexed in `_offsets`
-        # By topic level hash: the first offset of each message with that level.
+        # The index: {hash of a topic level: start offsets of the batches that contain that level}.
         self._offsets: dict[int, list[int]] = {}
 
     def append(self, message: Message) -> None:
@@ -60,13 +60,16 @@ class Tail:
         return bisect_right(self.messages, offset, key=_end_offset)
 
     def after(self, sequence: int) -> list[Message] | None:
-        """Return the messages after `sequence`, or None if the tail doesn't reach back that far."""
+        """Return the stream messages after `sequence`, or None if some of them may not be in memory."""
         if not self.messages or self.messages[0][1].sequence > sequence + 1:
             return None
         return self.messages[bisect_right(self.messages, sequence, key=lambda one: one[1].sequence) :]
 
     def first_match(self, batch: RecordBatch, topic_filters: Collection[bytes]) -> int:
-        """Return the offset of the first message from `batch` on that may match a filter, or the tail's end."""
+        """Return the start offset of the first batch that may match one of the filters.
+
+        The search begins at `batch`. If nothing matches, return the offset after the newest batch.
+        """
         if len(topic_filters) > MAX_FILTERS:
             return batch.base_offset
         needed = [[level for level in one.split(b"/") if not has_wildcard(level)] for one in topic_filters]
@@ -82,7 +85,10 @@ class Tail:
             self._listed_end = end.offset
 
     def _first_with(self, levels: Sequence[bytes], start: int) -> int:
-        """Return the offset of the first message from `start` on that may contain all `levels`, or the tail's end."""
+        """Return the start offset of the first batch that may contain all of the topic `levels`.
+
+        The search begins at offset `start`. If nothing matches, return the offset after the newest batch.
+        """
         lists = [self._offsets.get(hash(level) % _SLOTS, ()) for level in levels]
         while True:
             found = start

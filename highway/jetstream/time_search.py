@@ -1,7 +1,7 @@
 """Find the messages of a stream by the commit times of their records.
 
-JetStream can search only by the time at which it stored a message. That isn't enough in two cases: records copied by
-`highway migrate` have earlier commit times, and markers such as fences contain no records.
+JetStream can search only by the time at which it stored a stream message. That isn't enough in two cases. Records
+copied by `highway migrate` keep their earlier commit times. Some stream messages contain no records at all.
 """
 
 from highway.log_lines import rfc3339
@@ -20,7 +20,7 @@ class TimeSearch:
         self._stream = stream
 
     async def oldest_ms(self, first: int) -> int | None:
-        """Return the commit time of the first record from the message `first` on; None if there is none."""
+        """Return the commit time of the oldest record at or after sequence number `first`, or None."""
         message = await self._read_records(seq=first)
         return None if message is None else decode_entry(message.data, self._stream).first_ms or message.time_ms
 
@@ -35,7 +35,8 @@ class TimeSearch:
     async def first_since(self, wall_ms: int, last: int) -> Stored | None:
         """Return the first stream message with a record committed at or after `wall_ms`, or None.
 
-        Migrated messages need a binary search, which stops at sequence number `last`.
+        JetStream doesn't know the original times of records that `highway migrate` copied. For those records, this
+        method does a binary search up to sequence number `last`.
         """
         found = await self._read_records(start_time=rfc3339(max(0, wall_ms)))
         if found is None or self._last_ms_of(found) >= wall_ms:
@@ -57,7 +58,7 @@ class TimeSearch:
         return messages[0] if messages else None
 
     async def _read_records(self, **start: int | str) -> Stored | None:
-        """Return the next message with records."""
+        """Like `read_one`, but skip stream messages that contain no records."""
         message = await self.read_one(**start)
         while message is not None and not decode_entry(message.data, self._stream).records:
             message = await self.read_one(seq=message.sequence + 1)

@@ -4,8 +4,8 @@ One format number covers both the stored data and the requests between nodes. Th
 stream `HW_keys`, and is returned by pings. A node refuses to start on a newer format. It upgrades an older format only
 while no other node is online.
 
-Releases up to 0.2.0 don't check the number, so `deny_delete` locks them out. Their first write resets the settings of
-`HW_keys`, which fails because NATS never allows `deny_delete` to be turned off.
+Releases up to 0.2.0 don't check the number. The setting `deny_delete` on `HW_keys` locks them out instead. At startup,
+such a release tries to turn that setting off, which NATS never allows.
 """
 
 from collections.abc import Mapping

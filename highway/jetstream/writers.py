@@ -1,9 +1,9 @@
-"""Track which node wrote each recent record, so that shared subscriptions can deliver records at that node."""
+"""Track at which node each recent message was published. Shared subscriptions prefer to deliver it at that node."""
 
 from bisect import bisect_right
 from collections.abc import Iterator
 
-_MAX_RUNS = 20_000  # shared subscriptions need only the last few seconds
+_MAX_RUNS = 20_000  # how many offset ranges to remember; shared subscriptions need only the last few seconds
 
 
 class Writers:
@@ -14,7 +14,7 @@ class Writers:
         self._nodes = [""]  # the node that wrote each range in `_ends`; "" means unknown
 
     def add(self, start: int, end: int, writer: int) -> None:
-        """Record that `writer` wrote the offsets [start, end)."""
+        """Record that the node with the id `writer` stored the offsets [start, end)."""
         for node, run_end in (("-", start), (f"{writer:x}", end)):  # "-" marks a gap, which no node wrote
             if run_end <= self._ends[-1]:
                 continue

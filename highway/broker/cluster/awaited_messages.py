@@ -1,8 +1,8 @@
-"""Protect the messages that offline sessions wait for from retention, across a cluster.
+"""Save the messages that offline sessions still need, before retention deletes them from a cluster's log.
 
-Before retention deletes messages, each node copies the ones that its own sessions still need, as a single broker does
-(`highway.broker.awaited_messages`). The copies go into the shared state, because a client may reconnect at any node.
-The oldest node deletes a copy once no node needs it.
+Each node saves the messages for its own sessions, as a single broker does (`highway.broker.awaited_messages`). The
+saved messages go into the shared state, because a client may reconnect at any node. The oldest node deletes a saved
+message once no node needs it. In this module's names, a saved message is called a `copy`.
 """
 
 from collections.abc import Awaitable, Callable
@@ -20,13 +20,13 @@ from highway.stored_keys import MESSAGE_COPY
 
 from .feed import SharedFeed
 
-# A copy must stay unneeded this long before it is deleted, because no node reports the needs of a session that is
-# moving between nodes.
+# A saved message is deleted only after no session has needed it for this long. The delay protects a session that is
+# moving between nodes, because neither node reports what that session needs.
 _MOVE_S = 5.0
 
 
 class SharedAwaitedMessages(AwaitedMessages):
-    """Copies messages for this node's sessions, and asks all nodes before deleting a copy."""
+    """Saves messages from retention for this node's sessions. Asks all nodes before deleting a saved message."""
 
     def __init__(
         self, core: Core, router: Router, sessions: Sessions, wait_for_sessions: Callable[[], Awaitable[None]]
@@ -36,22 +36,23 @@ class SharedAwaitedMessages(AwaitedMessages):
         assert self._core.storage.cluster is not None
         self._cluster = self._core.storage.cluster
         self._wait_for_sessions = wait_for_sessions
-        # By feed and offset: the monotonic time since which no node has needed the copy.
+        # The saved messages that no session needs any more: {feed: {offset: monotonic time when first found unneeded}}.
         self._unneeded: dict[Feed, dict[int, float]] = {}
         self._cluster.answer("needs", lambda log, answer: run(self._own_needs(log), answer))
         self._cluster.handlers["announced"] = self._announced
 
     def follow(self, key: bytes, value: bytes | None) -> None:
-        """Merge another node's change to a message copy or a harmless-gap record.
+        """Merge a state change from another node into this node's memory.
 
-        If that change overwrote additions made by this node, store the merged value.
+        The key holds either a message saved from retention, or a range of deleted offsets in which sessions lost
+        nothing (a harmless gap). If the other node has overwritten data from this node, store the merged value.
         """
         if key.startswith(MESSAGE_COPY):
             self._core.store(self._copies.merge(key, value))
         elif value is not None:
             self._core.store(self._router.harmless_gaps.merge(key, value))
 
-    # Making copies.
+    # Saving messages before retention deletes them.
 
     async def _prepare_deletion(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
         feed = self._router.logs.feeds.get(log)
@@ -77,14 +78,15 @@ class SharedAwaitedMessages(AwaitedMessages):
             feed.note_sleepers(exist=False)
 
     def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:  # noqa: ARG002
-        """Record the topic filters whose subscribers lose messages (`losers`).
+        """Store `losers`: the topic filters whose subscribers will lose messages in this deletion.
 
-        The deleted range isn't marked as harmless for other filters yet, because other nodes may still report losses.
+        A single broker also stores that all other filters lose nothing. In a cluster, `_announced` does that later,
+        once every node has reported its losses.
         """
         self._core.store(self._router.harmless_gaps.exclude_each(feed, losers))
 
     async def _announced(self, deletion: tuple[str, int]) -> None:
-        """Mark a deleted range as harmless for every topic filter for which no node has reported a loss.
+        """Store that a deletion costs subscribers no messages, apart from the losses that the nodes have reported.
 
         The engine calls this at one node, after all nodes have reported. `deletion` is the log name and the end offset.
         """
@@ -92,7 +94,7 @@ class SharedAwaitedMessages(AwaitedMessages):
         if (feed := self._router.logs.feeds.get(log)) is not None:
             super()._store_losers(feed, end, {})
 
-    # Deleting copies.
+    # Deleting the saved messages that no session needs.
 
     def tidy(self) -> None:
         if self._cluster.leads:
@@ -122,13 +124,17 @@ class SharedAwaitedMessages(AwaitedMessages):
         return needs
 
     async def _own_needs(self, log: str) -> list[Any] | None:
-        """Return the copies that this node's sessions need, as JSON-compatible lists, or None if that is unknown."""
+        """Report which of the messages saved from retention this node's sessions still need.
+
+        The result consists of lists, so that it can be sent as JSON. It is None if this node can't tell.
+        """
         feed = self._router.logs.feeds.get(log)
         if feed is None:
             return None
         await wait_for(self._core.storage.when_current)
         await self._wait_for_sessions()
-        # Use a separate queue to avoid a deadlock: a task in the queue of `_in_turn` may be waiting for this lookup.
+        # Run this lookup in a queue of its own. The task that asked for it may be blocking the usual queue, which would
+        # deadlock.
         queue, task = object(), partial(super()._needs, feed)
         look_up = partial(self._core.lookups.run, queue, task, is_wanted=lambda: not self._is_closed)
         needs: NeededCopies | Exception | None = await answer_to(look_up)

@@ -6,15 +6,16 @@
 
     next           every matching message below this offset has been claimed at some time
     free           offset ranges that were claimed and then released; any node may claim them
-    history_until  the value of `GroupCursor.history_until`, which all nodes share
-    claimed        the unacknowledged offset ranges of each holder; they become free if its node leaves the cluster
-    writers        the holders that deliver the messages published at their own node without claiming them first
+    history_until  messages below this offset go only to members that have the permission to replay
+    claimed        the unacknowledged offset ranges of each node; they become free if the node leaves the cluster
+    writers        the nodes that deliver the messages published there without claiming them first
 
-A holder is named `<node>.<number>`. A node uses a new number for each update. If the reply to an update is lost, the
-stored name shows whether the update succeeded.
+A *holder* is a node's name plus an update number, such as `a.7`. The node uses a new number for each update. If the
+reply to an update is lost, the stored holder shows whether the update succeeded.
 
-A node that advances `next` past a writer's messages adds them to that writer's `claimed` ranges. Other nodes can then
-deliver those messages if the writer dies.
+The nodes in `writers` are called *self-delivering*. Suppose that node A is self-delivering, and has stored offsets 70
+to 79. When node B advances `next` to 80, B adds those offsets to A's `claimed` ranges. If A dies, the offsets become
+free, and other nodes deliver them.
 
 A QoS 2 message belongs to one session once its packet id is stored, and must never go to another member. The claims are
 in a different stream, so they can't be updated in the same atomic write. The node therefore stores a list of *settled*
@@ -33,14 +34,15 @@ from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import KeyValues, RevisedValues
 from highway.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, SETTLED, SUBSCRIPTION
 
-GROUPS = COMPARED + b"group\0"  # key prefix; followed by the log name, NUL, and `Group.source`
-_SETTLED = SETTLED + b"\0"  # key prefix; followed by the node name, NUL, and the key of the claims
+# The prefix of a claims key. The whole key is: prefix, log name, NUL, group identifier.
+GROUPS = COMPARED + b"group\0"
+_SETTLED = SETTLED + b"\0"  # the prefix of the keys that `settled_key` builds
 
 Ranges = list[list[int]]  # [start, end] pairs; the end is exclusive
 
 
 class Claims(NamedTuple):
-    """The claims of all nodes for one group and log. The module docstring describes the fields."""
+    """Which node delivers which messages of one log to one group. The module docstring describes the fields."""
 
     next: int
     free: list[int]
@@ -53,13 +55,15 @@ class Claims(NamedTuple):
 
     @classmethod
     def decode(cls, encoded: bytes) -> Claims:
-        next_offset, free, history_until, claimed, *writers = json.loads(encoded)  # version 0.2.0 had no writers
+        # Release 0.2.0 didn't store the last field.
+        next_offset, free, history_until, claimed, *writers = json.loads(encoded)
         return cls(next_offset, _offsets(free), history_until, claimed, tuple(*writers))
 
     def left_by(self, holders: Iterable[str], key: bytes, state: KeyValues | Mapping[bytes, bytes]) -> list[int]:
-        """Return the free offsets, plus the unsettled offsets of `holders`, whose nodes have left the cluster.
+        """Return the offsets that any node may claim after the nodes in `holders` have left the cluster.
 
-        `key` is the key under which these claims are stored.
+        The result has the offsets that were free already, and the offsets that those nodes had claimed. Settled offsets
+        are left out, because they must not be delivered again. `key` is the key under which these claims are stored.
         """
         free = set(self.free)
         for holder in holders:
@@ -69,7 +73,7 @@ class Claims(NamedTuple):
 
 
 def ranges_of(offsets: Iterable[int]) -> Ranges:
-    """Return ascending offsets as ranges."""
+    """Merge ascending offsets into ranges: 3, 4, 7 becomes [[3, 5], [7, 8]]."""
     found: Ranges = []
     for offset in offsets:
         if found and found[-1][1] == offset:
@@ -84,22 +88,25 @@ def _offsets(ranges: Iterable[Sequence[int]]) -> list[int]:
 
 
 def node_of(holder: str) -> str:
-    """Return the node name in a holder name: `a` for `a.7`."""
+    """Strip the update number from a node's name in the claims: `a.7` becomes `a`."""
     return holder.partition(".")[0]
 
 
 def log_of(key: bytes) -> str:
-    """Return the log name in a claims key."""
+    """Extract the log name from the key under which a group's claims are stored."""
     return key.removeprefix(GROUPS).partition(b"\0")[0].decode()
 
 
 def source_of(key: bytes) -> bytes:
-    """Return the group's identifier (`Group.source`) in a claims key."""
+    """Extract the group's identifier from the key under which the group's claims are stored."""
     return key.removeprefix(GROUPS).partition(b"\0")[2]
 
 
 def settled_key(node: str, key: bytes) -> bytes:
-    """Return the state key that lists a node's settled offsets for the claims stored under `key`."""
+    """Return the state key under which `node` stores its settled offsets.
+
+    A node has one such list per group and log. The argument `key` identifies that group and log.
+    """
     return _SETTLED + node.encode() + b"\0" + key
 
 
@@ -119,9 +126,12 @@ def stored_groups(meta: KeyValues) -> set[bytes]:
 
 
 def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]) -> None:
-    """Delete the claims of groups without members, and the settled offsets that former nodes left behind.
+    """Delete the claims of groups that have no members any more.
 
-    Claims are kept if a current node is among their holders, or if their group is in `groups`, this node's own groups.
+    `groups` are the groups in use at this node. Their claims are kept. Claims that name a node which is still in the
+    cluster are kept too.
+
+    When a node has left the cluster and the claims no longer name it, also delete its list of settled offsets.
     """
     storage = core.storage
     nodes = {key: set(map(node_of, Claims.decode(value).claimed)) for key, value in values.items(GROUPS)}

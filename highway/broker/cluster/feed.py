@@ -13,7 +13,7 @@ from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 
 
 class SharedFeed(Feed):
-    """The feed of a log to which several nodes append.
+    """Delivers the new messages of a log to which several nodes append.
 
     Offsets are known only after the NATS servers have stored a batch, so this feed reads all new batches back from the
     log. This node's own batches are kept in memory until then, which saves decoding them again.
@@ -47,7 +47,7 @@ class SharedFeed(Feed):
         """Deliver the messages that any node has stored since the last call."""
         while self._taken < self.log.high_watermark:
             stored = self.log.read(self._taken) if self._needs_records() else None
-            if stored is None:  # nobody needs the records, or they aren't in memory, or the offsets are unused
+            if stored is None:  # no subscriber needs the records, or the log has none in memory at this offset
                 self._skip_routing(self.log.high_watermark)
                 self._taken = self.log.high_watermark
                 self._own.clear()
@@ -76,7 +76,7 @@ class SharedFeed(Feed):
 
 
 def _retained_of(batch: Batch, log: str, meta: KeyValues) -> list[Message]:
-    """Return the stored retained message of each topic on which the batch has a retained publish."""
+    """Find the topics that the batch publishes to with the retain flag. Return their current retained messages."""
     if max(batch.flags) < FLAG_RETAIN:
         return []
     offsets = {

@@ -2,7 +2,7 @@
 
 `groups.py` explains the design, and `claims.py` the stored record. A node gets a message in one of two ways:
 
-    take    A node that is listed in `Claims.writers` (a writer) takes the messages that were published at that node.
+    take    A self-delivering node (one in `Claims.writers`) takes the messages that were published at that node.
             Taking needs no request, because all other nodes skip those messages.
     claim   Any other message needs a compare-and-set update of the claims. Its offset moves from `_wanted` to
             `_claiming` when the update is sent, and to `_claimed` if the update succeeds.
@@ -30,12 +30,13 @@ from highway.storage import FLAG_QOS_MASK, Record, SharedLog
 
 from .claims import GROUPS, Claims, decode_settled, encode_settled, node_of, ranges_of, settled_key, stored_groups
 
-# The most unacknowledged messages that a node claims per log and group. Each update stores all of their offsets again.
+# The maximum number of unacknowledged messages that a node claims per log and group. The limit keeps updates small,
+# because each update of the claims lists all of those offsets.
 MAX_CLAIMED = 1024
-# A node lets other nodes deliver its messages once one has waited FULL_S while the local members are full, or STUCK_S
-# for any reason.
+# How long a message may wait at this node before other nodes may deliver it. FULL_S applies while the local group
+# members can't accept more messages. STUCK_S applies otherwise.
 FULL_S, STUCK_S = 0.05, 2.0
-_DECLINED_S = 30.0  # delay before checking again whether any member may receive the declined messages
+_DECLINED_S = 30.0  # how long to wait before retrying messages that access rules denied to the local group members
 _EXACTLY_ONCE = 2
 
 _numbers = count()
@@ -44,8 +45,9 @@ _numbers = count()
 class SharedCursor(GroupCursor):
     """A group's position in one log, and the messages that this node has claimed there.
 
-    `next_offset` is the next message to examine, and may be ahead of the stored `Claims.next`. Each message between the
-    two doesn't match the filter, belongs to a writer, or is about to be claimed.
+    `next_offset` is the next message to examine. It may be ahead of the stored position, `Claims.next`. The cursor
+    passes a message for one of three reasons: the topic doesn't match, a self-delivering node handles the message, or
+    this node is about to claim it.
 
     The caller must call `wake` when the stored claims change, and `leave` when the last local member leaves the group.
     """
@@ -76,7 +78,7 @@ class SharedCursor(GroupCursor):
     def __init__(
         self, group: Group, feed: Feed, next_offset: int, returned: Sequence[int], room: Callable[[], int]
     ) -> None:
-        """`room` returns how many messages the members can take now."""
+        """`room` must return how many more messages the group members at this node can accept now."""
         super().__init__(group, feed, next_offset, returned)
         assert group.core.storage.cluster is not None
         self._values = group.core.storage.cluster.claims
@@ -85,15 +87,19 @@ class SharedCursor(GroupCursor):
         self._holder = self._new_holder()
         self._wanted: list[int] = []  # offsets to claim in the next update
         self._freed: list[int] = []  # offsets to release in the next update
-        self._claiming: Sequence[int] = ()  # offsets that the update in flight newly claims
-        self._claimed: set[int] = set()  # offsets that this node holds according to its last successful update
-        self._declined: set[int] = set()  # offsets released because access rules deny them to all local online members
+        self._claiming: Sequence[int] = ()  # offsets that this node has asked to claim, and awaits the reply for
+        self._claimed: set[int] = set()  # offsets that this node has successfully claimed
+        # Offsets left to other nodes, because no group member connected here may read their topics.
+        self._declined: set[int] = set()
         self._room = 0  # the maximum number of offsets to claim in the next update
         self._is_storing = False
         self._must_store = False  # whether to update the claims now, instead of at the next periodic save
-        self._writers: dict[str, str] = {}  # node name to holder name, for the writers that are still in the cluster
-        self._taken = 0  # this node's own messages below this offset are already taken or claimed
-        self._may_take = True  # False while an update in flight could change who delivers this node's next messages
+        # The self-delivering nodes, each with the name that it has in the stored claims: {"a": "a.7"}.
+        self._writers: dict[str, str] = {}
+        self._taken = 0  # below this offset, the messages published at this node need no further claim or queueing
+        # Whether this node may queue its own messages without claiming them. False while an unanswered update of the
+        # claims could change which node delivers them.
+        self._may_take = True
         self._is_watched = self._has_fallen_behind = False
         self._seen: tuple[bytes, Claims] | None = None  # cache: the last stored claims, encoded and decoded
         if (claims := self._claims()) is not None:
@@ -114,16 +120,17 @@ class SharedCursor(GroupCursor):
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is nothing to do. Even at the end of the log, there may be released messages to claim."""
+        """Whether this cursor has nothing to deliver, and no message released by another node is left to claim."""
         if not super().is_idle or self._is_storing:
-            return super().is_idle  # if an update is in flight, its result wakes the cursor
+            return super().is_idle  # no need to check the claims during an update: its reply wakes the cursor
         claims = self._claims()
         return claims is None or self._declined.issuperset(self._free(claims))
 
     def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
-        """Extend the base method: messages that are free or being claimed also count as unsent.
+        """Return the topic filters that may still have unsent messages below `end`.
 
-        Otherwise, a topic's newer messages in another log could be claimed first, and overtake them.
+        A message that is waiting to be claimed also counts as unsent. This keeps a topic in order after it has moved to
+        another log: its newer messages there must wait.
         """
         claims = self._claims()
         unclaimed = chain(self._wanted, self._claiming, self._freed, () if claims is None else self._free(claims))
@@ -147,13 +154,13 @@ class SharedCursor(GroupCursor):
         return False
 
     def claim(self, offset: int) -> bool:
-        """Add a message to the next claim, or skip it if the node that stored it delivers it.
+        """Add a message to the next update of the claims, unless a self-delivering node handles that message.
 
         Return False if the cursor must stop at this message for now.
         """
         if self._writers or offset < self._taken:
             ((_, _, node),) = self._runs(offset, offset + 1)
-            if not node:  # the message's origin is unknown here, so leave it to nodes that know
+            if not node:  # this node doesn't know where the message was published, so another node must handle it
                 return False
             if self._is_of_other_writer(node) or (node == self._node and offset < self._taken):
                 return True
@@ -163,7 +170,10 @@ class SharedCursor(GroupCursor):
         return True
 
     def advance(self, budget: int) -> int:
-        """Give up to `budget` claimed messages to members, and claim more; return the number of examined messages."""
+        """Send up to `budget` claimed messages to group members, and claim more.
+
+        Return the number of messages examined.
+        """
         claims = self._claims()
         self._room = 0
         if not self._is_storing:
@@ -184,7 +194,8 @@ class SharedCursor(GroupCursor):
         if self._wanted or self._freed or self._must_store or self._writes() != self._is_writer:
             self.store()
         elif given and not self.live:
-            self.reader.wake()  # members may accept more, and at QoS 0 no acknowledgement will wake the group
+            # Schedule the next round of delivery now. QoS 0 messages get no acknowledgement that would trigger it.
+            self.reader.wake()
         return given
 
     # Messages that are delivered by the node at which they were published.
@@ -204,7 +215,10 @@ class SharedCursor(GroupCursor):
         return cast("SharedLog", self.feed.log).writers(start, end)
 
     def _follow(self, claims: Claims | None) -> None:
-        """Update the position and the writers from the stored claims, which are None for a new or ended group."""
+        """Read from the stored claims how far the group has got, and which nodes are self-delivering.
+
+        `claims` is None if the group is new or has ended.
+        """
         if claims is None:
             self._writers = {}
             return
@@ -212,11 +226,16 @@ class SharedCursor(GroupCursor):
         self._writers = {node_of(holder): holder for holder in claims.writers if not is_gone(node_of(holder))}
         if claims.next > self.next_offset or before.keys() != self._writers.keys():
             self._wanted = []
-            self._continue_at(claims.next)  # may move backwards, to revisit the skipped messages of a former writer
+            # This can move the cursor backwards. If a node has stopped delivering its own messages, the cursor must
+            # return to the messages that it skipped for that node.
+            self._continue_at(claims.next)
         self._take(min(claims.next, self.feed.log.high_watermark))
 
     def _pass_writers(self) -> None:
-        """Advance past the messages that writers deliver themselves, and queue this node's own for delivery."""
+        """Move the cursor past the messages of self-delivering nodes, which need no claim.
+
+        If this node is self-delivering, queue its messages for the local group members.
+        """
         start = end = self.next_offset
         for _, stop, node in self._runs(start, self.feed.visible_end) if self._writers else ():
             if node not in self._writers:
@@ -227,7 +246,7 @@ class SharedCursor(GroupCursor):
         self._take(end)
 
     def _take(self, end: int) -> None:
-        """Queue this node's own messages below `end` for delivery, if this node is listed in `Claims.writers`."""
+        """If this node is self-delivering, queue the messages that were published here, up to offset `end`."""
         if not self._is_writer or end <= self._taken:
             return
         for start, stop, node in self._runs(self._taken, end):
@@ -251,17 +270,17 @@ class SharedCursor(GroupCursor):
     def go_live(self) -> None:
         super().go_live()
         if self._is_writer:
-            self.feed.wake_on_advance(self)  # a writer reads each new batch from the log itself
+            self.feed.wake_on_advance(self)  # a self-delivering node must check each new batch for its own messages
 
     def _writes(self) -> bool:
-        """Return whether this node should deliver its own batches without claiming them.
+        """Return whether this node should deliver the messages published here without claiming them first.
 
         Always False for a log with a `delay`: a newly started node doesn't know which nodes stored the older batches.
         """
         if not self.reader.is_online or self._has_fallen_behind or self.feed.is_delayed:
             return False
         if self._node in self._writers:
-            return self._is_writer  # False while the entry belongs to an earlier cursor of this node
+            return self._is_writer  # the claims may still list an earlier cursor of this node, which doesn't count
         start, end = self.next_offset, self.feed.visible_end
         waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
         return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
@@ -291,7 +310,7 @@ class SharedCursor(GroupCursor):
             self.seek(offset)
 
     def _free(self, claims: Claims) -> list[int]:
-        """Return the offsets that any node may claim: released ones, and those held by former nodes."""
+        """Return the offsets that any node may claim, because their node has released them or has left the cluster."""
         is_gone = self.reader.core.storage.is_gone
         gone = [holder for holder in claims.claimed if is_gone(node_of(holder))]
         return claims.left_by(gone, self._key, self.reader.core.storage.meta) if gone else claims.free
@@ -311,9 +330,9 @@ class SharedCursor(GroupCursor):
             self.store_soon()
 
     def set_aside(self, offset: int) -> bool:
-        """Release a message that no local online member may receive, so that another node can claim it.
+        """Leave a message to other nodes, because no group member connected here may read its topic.
 
-        Return False if too many messages are already declined.
+        Return False if this node has already passed on `MAX_SET_ASIDE` messages in this way.
         """
         if len(self._declined) >= MAX_SET_ASIDE:
             return False
@@ -328,10 +347,12 @@ class SharedCursor(GroupCursor):
         self.wake()
 
     def _unsettled(self) -> Iterator[int]:
-        """Yield the offsets that other nodes must deliver if this node dies: unsent and unacknowledged QoS 1 messages.
+        """Yield the offsets that other nodes must deliver if this node dies.
 
-        A claimed QoS 1 message counts even if its session has stored it as in flight. The session deletes that record
-        when it goes offline, which happens before the claims are updated.
+        These are the unsent messages, and the QoS 1 messages that await a PUBACK.
+
+        A claimed QoS 1 message is included even if it is also stored in the member's session. The session can't be
+        relied on to resend it: on a disconnect, the session drops the message before the claims are updated.
         """
         yield from self.without_member
         for session in self.reader.active_holders:
@@ -345,7 +366,7 @@ class SharedCursor(GroupCursor):
                     yield where
 
     def settled_puts(self) -> Puts:
-        """Return the state change that lists the claimed messages which must never go to another member."""
+        """Return the state change that stores this node's settled offsets, so that no other node resends them."""
         settled = self._claimed.difference(self._unsettled(), self._freed)
         key = settled_key(self.reader.core.storage.node, self._key)
         return [(key, encode_settled(settled))] if settled else []
@@ -369,7 +390,7 @@ class SharedCursor(GroupCursor):
         self.store_soon()
 
     def store_soon(self) -> None:
-        """Update the claims in the next event loop iteration, after the state changes on which they depend."""
+        """Update the claims in the next event loop iteration, so that the caller can queue its state changes first."""
         if self._claims() is None:
             self.store()  # store a new group at once, so that the SUBACK waits for its start position
         else:
@@ -382,8 +403,9 @@ class SharedCursor(GroupCursor):
             return
         claims = stored or Claims(self.next_offset, [], self.history_until, {})
         if self._claimed and self._holder not in claims.claimed:
-            # Another node has released this node's claims, so this node has probably been fenced. Fencing doesn't block
-            # updates of the claims, so read all streams to find out before writing again.
+            # Another node has removed this node from the claims, so this node has probably been fenced. The NATS
+            # servers accept claims even from a fenced node. Before writing again, read all streams, which reveals a
+            # fence.
             self._is_storing, self._wanted = True, []
             self._continue_at(claims.next)
             group.core.storage.when_current(self._begin_again)
@@ -404,8 +426,8 @@ class SharedCursor(GroupCursor):
         claimed = sorted({*self._unsettled(), *wanted}) if group.members else None
         changed = self._changed(claims, claimed, wanted, freed, writes=writes)
         has_ended = not changed.claimed and group.source not in stored_groups(group.core.storage.meta)
-        # Skip an update that changes nothing, unless `_claimed` is incomplete. Another node may have recorded this
-        # node's messages, but `may_give` relies on `_claimed`, which only an update by this node extends.
+        # Skip the update if it changes nothing. The exception is when another node has claimed messages on this node's
+        # behalf. Only an update by this node adds them to `_claimed`, and QoS 2 messages aren't sent until then.
         if changed == claims and not has_ended and self._claimed.issuperset(claimed or ()):
             self._freed.clear()
             self._has_fallen_behind = False
@@ -451,7 +473,8 @@ class SharedCursor(GroupCursor):
                 holder = self._writers[node]
                 claimed[holder] = [*claimed[holder], [start, end]]
             elif node != self._node:
-                # These messages were skipped for a writer that has since withdrawn.
+                # The node that stored these messages no longer delivers them itself. Let any node claim the ones that
+                # this cursor hasn't reached.
                 free.update(range(max(start, position), end))
         writers = {holder for holder in self._writers.values() if writes or holder != self._holder}
         if writes:
@@ -459,7 +482,10 @@ class SharedCursor(GroupCursor):
         return Claims(next_offset, sorted(free), claims.history_until, claimed, tuple(sorted(writers)))
 
     def _new_holder(self) -> str:
-        """Return a unique holder name. Finding the name in the stored claims later proves that an update succeeded."""
+        """Return this node's name with a new update number, such as `a.7`.
+
+        If the reply to an update is lost, finding this name in the stored claims proves that the update succeeded.
+        """
         return f"{self.reader.core.storage.node}.{next(_numbers)}"
 
     def _stored(self, change: _Change, is_changed: bool) -> None:  # noqa: FBT001  a callback
@@ -483,7 +509,7 @@ class SharedCursor(GroupCursor):
         self._follow(claims)
         self.wake()
         if self.reader.is_online:
-            self.reader.mark_dirty()  # acknowledgements may have come meanwhile
+            self.reader.mark_dirty()  # save again later, because members may have acknowledged messages meanwhile
         elif was_late or change.claimed is not None:
             self.store()
 

@@ -1,7 +1,7 @@
 """Shared subscriptions with members at several nodes: each message goes to one member in the whole cluster.
 
-Normally, a node delivers the messages that were published at that node to its local members. Other nodes skip those
-messages without decoding them. The node registers as a *writer* in the group's claims (`claims.py`), and saves its
+Normally, a node is *self-delivering*: it sends the messages published at that node to its local group members. Other
+nodes skip those messages without decoding them. The node registers in `Claims.writers` (`claims.py`), and saves its
 progress once a second. Only QoS 2 messages wait for a request to the NATS servers.
 
 Messages must be *claimed* if their node has no member online, has fallen behind or has died, or if their log has a
@@ -34,7 +34,7 @@ _ANSWERS_S = 1.0  # how long to cache whether a member at another node may recei
 
 
 class SharedGroup(Group):
-    """The local members of a shared subscription. They receive only messages that a `SharedCursor` has obtained."""
+    """One node's part of a shared subscription. A `SharedCursor` per log selects the messages to deliver here."""
 
     cursors: dict[Feed, SharedCursor]  # type: ignore[assignment]
 
@@ -43,14 +43,15 @@ class SharedGroup(Group):
         assert core.storage.cluster is not None
         self.cluster = core.storage.cluster
         self.is_durable = True  # members at other nodes keep the group alive if this node crashes
-        # By topic: whether a member at any node may receive it; None while asking.
+        # Cache, by topic: whether a group member at any node may read the topic. None until the nodes have replied.
         self._answers: dict[bytes, bool | None] = {}
 
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> SharedCursor:
         """Begin to read a log. The group starts at `next_offset`, unless another node has started it already."""
         earlier = self.logs.start_for_late_nodes(feed)
         if earlier < next_offset and any(source_of(key) == self.source for key, _ in self.cluster.claims.items(GROUPS)):
-            # A topic has just moved to this log, and the group's other nodes may not read the log yet.
+            # A reload has just moved a topic to this log. Start at the earlier offset, because the group's other nodes
+            # may not have delivered anything from this log yet.
             next_offset = earlier
         cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.room)
         feed.add_cursor(cursor)
@@ -67,19 +68,21 @@ class SharedGroup(Group):
 
     def deliver_pending(self) -> bool:
         has_more = super().deliver_pending()
-        for cursor in self._due:  # watch all cursors, because only the first one runs while the members are full
+        # Check every waiting cursor for stalled messages. While the members can't accept more, the call above reaches
+        # only the first cursor.
+        for cursor in self._due:
             cast("SharedCursor", cursor).watch()
         return has_more
 
     def room(self) -> int:
-        """Return how many messages the members can take now."""
+        """Return how many more messages the group members at this node can accept now."""
         ready = [member for member in self._online if member.can_take() and not _lacks_right(member)]
         return sum(member.demand for member in ready)
 
     def has_member_for(self, topic_name: bytes) -> bool:
         """Return whether a local member, online or offline, is allowed to receive messages on a topic."""
         is_allowed = any(member.options_for(topic_name) not in (DENIED, NOTHING) for member in self._online)
-        # An undecided permission counts as allowed, so that the message is kept.
+        # None means that the permission check hasn't finished. Treat that as allowed, so that the message is kept.
         return is_allowed or super()._is_awaited(topic_name) is not False
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
@@ -102,22 +105,25 @@ class SharedGroup(Group):
                 cast("SharedCursor", position).store_soon()
 
     def close(self) -> None:
-        self.enter_new_logs()  # create the cursors, which are missing if no member was ever online at this node
+        self.enter_new_logs()  # `leave` below needs the cursors, which don't exist yet if no member ever connected here
         super().close()
         for cursor in self.cursors.values():
             cursor.leave()
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
-        """Schedule an update of the claims.
+        """Save the group's progress, and return the state changes that the caller must store.
 
-        If `cursors` is given, return their settled offsets as state changes. The caller must store these atomically
-        with the packet ids of the messages.
+        The progress is saved in the claims, which each cursor updates in the background. Without `cursors`, the result
+        is therefore empty.
+
+        With `cursors`, the result lists their settled offsets: the messages that no other member may get. The caller
+        must store that list in the same atomic write as the packet ids of those messages.
         """
         puts: Puts = []
         self._lowest_in_flight()
         for cursor in list(self._moved if cursors is None else cursors):
             assert isinstance(cursor, SharedCursor)
-            if not cursor.has_claims:  # a cursor with claims stays listed, because acknowledgements will change them
+            if not cursor.has_claims:  # a cursor that still has claims must be saved again as acknowledgements arrive
                 self._moved.pop(cursor, None)
             cursor.store_soon()
             if cursors is not None:

@@ -29,7 +29,8 @@ from highway.storage import Arrival, Cluster, Wish
 
 logger = logging.getLogger("highway.broker")
 
-ARRIVED_S = 3.0  # this node takes a released client back if no other node has stored it within this time
+# Another node has this long to store a session that it asked for. After that, this node takes the session back.
+ARRIVED_S = 3.0
 _FEW_FILTERS = 16
 
 Done = Callable[[ProtocolError | None], None]
@@ -68,8 +69,8 @@ class Handover:
     def has(self, client_id: str) -> bool:
         """Return whether a client can log in without asking other nodes. If so, load its session.
 
-        This is safe even if this node has been fenced without noticing. The login of a persistent session waits for a
-        write, which the NATS servers would then reject.
+        This node may have been fenced without noticing, but the login is still safe. A persistent session must be
+        stored before the login completes, and the NATS servers reject writes from a fenced node.
         """
         if client_id in self._logins or not self._cluster.has_lease:
             return False
@@ -141,15 +142,16 @@ class Handover:
         return arrival.is_here
 
     def _schedule_will(self, client_id: str) -> None:
-        """Schedule the will of a client that has moved here. If the client then logs in, the usual rules apply."""
+        """Schedule the will of a client that has moved here, as if the client had just lost its connection."""
         wills, grace_s = self._sessions.wills, self._core.settings.will_grace_ms / 1000
         wills.resumed(client_id)
         wills.connection_lost(client_id, self._sessions.get(client_id), grace_s)
 
     def take_back_overdue(self) -> None:
-        """Take back released clients that no other node has stored, so that their expiry and wills still run on time.
+        """Take back the clients whose handover the other node never completed.
 
-        If an attempt fails, the next call tries again.
+        Otherwise, no node would expire their sessions or publish their wills. If an attempt fails, the next call tries
+        again.
         """
         for client_id in self._cluster.released_clients(ARRIVED_S):
             if client_id not in self._logins:
@@ -165,8 +167,8 @@ class Handover:
             if wish.claim:
                 claim, age_s = wish.claim
                 self._admission.check_claim(Claim(*claim))
-                # `age_s` excludes the request's transit time, so the login seems slightly newer than it is. That error
-                # can never cause a newer connection to be refused.
+                # Refuse the login if the client has connected here more recently. Network delay makes the login seem
+                # slightly newer than it is, so the delay never causes a wrong refusal.
                 self._admission.check_order(wish.client_id, self._core.clock.monotonic() - age_s)
         except ProtocolError as error:
             return error.detail
@@ -176,7 +178,8 @@ class Handover:
         """See `storage.interface.ClusterMember`."""
         session = self._sessions.get(client_id)
         if session is None:
-            return True  # assume so: the session isn't loaded yet, or is being handed over
+            # The session can't be checked while it is loading or moving, so assume that it needs the messages.
+            return True
         if session.connection is None:
             self._skip_to_missed(session)
         feeds = self._router.logs.feeds
@@ -210,9 +213,10 @@ class Handover:
         return progress
 
     def _skip_to_missed(self, session: Session) -> None:
-        """Advance an offline session's positions to its first missed messages, using only data in memory.
+        """Move an offline session's read position in each log forward to the first message that it has missed.
 
-        Both nodes of a handover do this, so that a sensor that has missed nothing causes no search of the log.
+        This method uses only data in memory. Both nodes of a handover call it. If a sensor has missed nothing, its new
+        node then doesn't have to search the log.
         """
         reader = session.subscriptions.ordinary
         for feed, cursor in () if reader.paused_subscriptions or reader.offsets.postponed else reader.cursors.items():

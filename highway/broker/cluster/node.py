@@ -77,25 +77,29 @@ def _start_alone(core: Core, router: Router, _: Dispatcher, sessions: Sessions, 
 
 
 class _OneGeneration(Generations):
-    """A cluster has a single generation of offsets, named by the engine. A restore changes the name."""
+    """Lets other brokers and databases tell apart two messages that got the same offset because of a restore.
+
+    Offsets are unique within one *generation* of the stored data. A cluster knows only its current generation, and a
+    restore starts a new one.
+    """
 
     def _stored(self) -> None:
-        """Ignore the generations in data that was migrated from a single broker."""
+        """Return None: a cluster ignores any list of generations that `highway migrate` copied from a single broker."""
 
     def begin(self, removed_ms: int = 0) -> None:
         """Do nothing."""
 
 
 class ClusterPeers(Peers):
-    """The broker's view of the other nodes, and the engine's view of this broker.
+    """Connects this broker to the cluster. The broker calls it as `Peers`, and the engine as `ClusterMember`.
 
     Call `start` once the sessions are loaded, and then `watch`. `Peers` and `ClusterMember` describe the methods
     without a docstring.
     """
 
     may_subscribe = may_publish = may_take_sessions = True
-    # Upper bound on how late a node applies new topic entries. Nodes poll twice a second, and a node that can't poll
-    # loses its lease long before this time.
+    # Every node applies changed topic entries within this time. Nodes check for changes twice a second. A node that
+    # can't check loses its lease much sooner than this.
     late_ms = 60_000
     generations_type = _OneGeneration
 
@@ -181,8 +185,8 @@ class ClusterPeers(Peers):
 
     async def _wait_for_sessions(self) -> None:
         """Wait until the session handovers in progress, to or from this node, have finished."""
-        # Wait only for the current requests, not for whole logins. A login may need a session that another node holds
-        # until its own call of this method returns, which would deadlock.
+        # Wait for the requests that are already sent, but not for their retries. The other node may be in this method
+        # too, and hold the session back until it returns. The two nodes would then wait for each other.
         cluster = self._cluster
         requests = set(self._handover.requests)
         released = set(cluster.released_clients())
@@ -269,7 +273,10 @@ class ClusterPeers(Peers):
         run(self._continue_sessions(self._core.scheduler.call_soon))
 
     async def _continue_sessions(self, when: Callable[[Callable[[], None]], object]) -> None:
-        """Once `when` calls back, load the sessions of former nodes, and schedule offline clients' wills."""
+        """Load the sessions taken over from other nodes, and schedule the wills of offline clients.
+
+        `when` is a function such as `call_soon`. Loading starts when that function runs its callback.
+        """
         # Do this first, because clients may reconnect while the sessions are loading.
         self._sessions.wills.note_stop(self._sessions, self._clients)
         await wait_for(when)
@@ -283,4 +290,4 @@ class ClusterPeers(Peers):
         delete_abandoned(self._core, self._cluster.claims, self._sessions.groups)
         for group in self._sessions.groups.values():
             for cursor in group.cursors.values():
-                cursor.wake()  # the messages that a former node had claimed can now be claimed here
+                cursor.wake()  # this node can now claim the messages of the nodes that have left

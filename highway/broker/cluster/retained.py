@@ -57,7 +57,8 @@ class SharedRetained(Retained):
         """Apply a stored change to a retained message (key `r/`) or a delayed retained message (key `d/`)."""
         if key.startswith(RETAINED_MESSAGE):
             if not self._stale:
-                # Defer the refresh. The log's feed usually delivers the same change first, together with its offset.
+                # Update the topic later. By then, normal delivery has usually applied the same change. Delivery is the
+                # better source, because it also knows the message's offset.
                 self._core.scheduler.call_soon(self._refresh)
             self._stale.add(key[2:])
         elif value is not None:
@@ -86,7 +87,10 @@ class SharedRetained(Retained):
         return True
 
     def _show(self, message: Message) -> None:
-        """Set a retained message in memory. Keep an identical existing message, because its offset may be known."""
+        """Set a topic's retained message in memory, unless the same message is already there.
+
+        The message in memory may include its log offset, which replacing it would lose.
+        """
         before = self._core.retained.get(message.topic_name)
         if before is None or retained_put(before) != retained_put(message):
             super().set(message)
@@ -128,14 +132,18 @@ class SharedRetained(Retained):
 
     async def _settle_due(self) -> None:
         if self._cluster.leads:
-            await wait_for(self._core.storage.when_current)  # the previous oldest node may have stored newer values
+            # Catch up first: another node may have done this job until now, and stored newer values.
+            await wait_for(self._core.storage.when_current)
             topic_names, self._due = self._due, set()
             await self._core.for_each(topic_names, self._settle_topic)
         else:
             self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
 
     def _settle_topic(self, topic_name: bytes) -> None:
-        """Store the newest message whose delay has passed as the topic's retained message, and delete older ones."""
+        """Store the topic's retained message, choosing the newest message whose delay has passed.
+
+        Also delete the temporary keys of that message and of older ones.
+        """
         last = self._last_due(topic_name)
         if last is None:
             return
@@ -146,4 +154,4 @@ class SharedRetained(Retained):
         earlier = [one for changes in self._stored_changes(topic_name) for one in takewhile(is_replaced, changes)]
         self._core.store([retained_put(last), *(delayed_drop(one.log, one.offset) for one in earlier)])
         self._stored_changes(topic_name)
-        self._show(last)  # deletes the message again if it exceeds a retained-message limit
+        self._show(last)  # this also enforces the limits on retained messages, and may delete the message
