@@ -300,6 +300,7 @@ def site(tmp_path, monkeypatch):
         yield WatchedSite(tmp_path, runner)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("campaign", "seed"),
     [

@@ -121,6 +121,7 @@ def says(warnings, log, *phrases):
     return any(text.startswith(f"topics.{log}:") and phrase in text for text in warnings for phrase in phrases)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_reading_disappears_or_changes_its_time_without_a_warning(site, seed):  # noqa: F811
     run = Run(site, seed)

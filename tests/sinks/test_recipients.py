@@ -184,6 +184,7 @@ def test_an_alarm_that_is_open_when_its_mute_ends_is_sent_once_also_if_the_broke
     assert site.told() == [WARM.replace("1", "4") + "\n\n2 other alarms still open."]
 
 
+@pytest.mark.slow
 def test_a_field_that_keeps_changing_is_a_few_notifications_an_hour_and_holds_back_no_other(site):
     site.notify()
     texts = []
@@ -220,6 +221,7 @@ def test_a_change_that_was_held_back_is_sent_in_the_end(site, last, text, is_kil
     assert site.told(99) == []
 
 
+@pytest.mark.slow
 def test_hours_of_flapping_delay_neither_a_new_alarm_nor_its_all_clear_beyond_one_token(site):
     site.notify()
     texts = []
@@ -282,6 +284,7 @@ def test_an_old_all_clear_that_a_gateway_sends_late_is_left_out(site):
     assert site.told() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))
 def test_a_person_always_knows_what_is_open(site, seed):
     """Whenever the phone works, its last line of each open alarm says so, unless the sensor is muted."""

@@ -7,6 +7,7 @@ import time
 from datetime import UTC, datetime
 from functools import partial
 
+import pytest
 import yaml
 
 from highway.broker.access.token_bucket import Rate
@@ -67,6 +68,7 @@ def play_a_day(site):
         wait_until(lambda: site.call(lambda: not any(sink.lag_records for sink in sinks)))
 
 
+@pytest.mark.slow
 def test_a_day_of_each_device_raises_no_alarm_and_each_death_is_notified(site, monkeypatch):
     monkeypatch.setattr("highway.broker.operations.broker_uptime.BREAK_S", math.inf)  # a step of the clock is no outage
     # The day passes in seconds, which the sinks would take for a steady stream that they should gather.
@@ -129,6 +131,7 @@ def test_the_recipes_use_the_timestamps_of_the_devices_and_the_preview_is_as_pri
     assert highway("sink", "test", "plc", "-c", broker.config).out.decode() == console.partition("\n")[2]
 
 
+@pytest.mark.slow
 def test_the_bridge_to_the_things_stack_reports_no_loss_when_it_reconnects(new_broker, tmp_path):
     """Like that server, a restarted amqtt speaks only MQTT 3.1.1 and has no session."""
     text, port, topic = section(GUIDE, "The Things Stack"), free_port(), "v3/farm@ttn/devices/well/up"
