@@ -28,6 +28,7 @@ from tests.harness.certificates import Authority
 from tests.harness.clock import ManualClock
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import RawClient
+from tests.harness.timing import PATIENCE_S
 from tests.storage.harness import StorageHarness
 
 TARGET = Path(__file__).parents[1] / "examples" / "screenshots"
@@ -124,7 +125,9 @@ def photograph(
         browser = playwright.chromium.launch(executable_path=chromium, args=sandbox)
         viewport = {"width": 390, "height": height} if name.endswith("phone") else {"width": 1280, "height": height}
         page = browser.new_page(viewport=viewport, color_scheme="dark" if dark else "light")
+        page.set_default_timeout(PATIENCE_S * 1000)
         page.goto(f"http://127.0.0.1:{port}/{path}")
+        page.wait_for_selector("#uptime:not(:empty)", state="attached")  # the first state has arrived
         if name == "topic":
             page.fill("#topic", "plant/truck-003/telemetry")
             page.fill("#from", "-400")
