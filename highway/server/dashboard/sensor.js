@@ -11,6 +11,12 @@ const IDLE_MS = 10_000; // a sensor goes silent without a message
 const TILE_CHARS = 9; // a longer value gets the room of two
 const FIRST_VALUES = matchMedia("(max-width: 720px)").matches ? 6 : 12; // more would push the chart out of sight
 
+// A field with `path: value` gives a bare payload a name. The API also lists that payload as ".".
+function withoutDuplicate(values) {
+  const isNamed = (bare) => values.some((other) => other !== bare && other.arrival === bare.arrival);
+  return values.filter((value) => value.field !== "." || !isNamed(value));
+}
+
 export class SensorCard {
   // `onField` gets the field whose value was pressed.
   constructor(topic, onField) {
@@ -51,7 +57,7 @@ export class SensorCard {
     this.desk.refresh();
     try {
       const [last, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
-      this.values = last.values;
+      this.values = withoutDuplicate(last.values);
       this.alarms = device?.alarms ?? [];
       this.open.set(device ?? { alarms: [] });
       this.showValues();

@@ -107,3 +107,8 @@ def test_a_state_holds_until_the_next_change_and_from_before_the_range(broker, s
     for share, text in zip((0.12, 0.55, 0.9), texts, strict=True):
         plot.hover(position={"x": share * plot.bounding_box()["width"], "y": 50})
         expect(page.locator("#plot .tip")).to_contain_text(f" {text}")
+
+
+def test_programs_still_find_a_named_payload_as_the_whole_payload(get):
+    values = get("/api/v1/values?topic=door/front").json()["values"]
+    assert {one["field"]: one["text"] for one in values} == {"door": "closed", ".": "closed"}
