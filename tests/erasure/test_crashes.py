@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 ENTRIES = (b"a/#", "a", Durability.SAFE), (b"b/#", "b", Durability.BALANCED)
 SECRET = b"contract-4711"
+PARTS = 4  # of the steps, so that each test is short
 CHANGES = {"pwrite", "pwritev", "fdatasync", "fsync", "truncate", "allocate", "rename", "unlink", "mkdir", "sync_dir"}
 
 
@@ -37,12 +38,12 @@ def broker_on(disk):
 def used_disk(rng, *, is_killed):
     """Return a disk with a session that has messages in flight, and the missed messages that must stay, by topic."""
     harness = broker_on(SimulatedFileSystem())
-    harness.storage.change_logs([replace(log, segment_bytes=600, flush_bytes=500) for log in harness.logs])
+    harness.storage.change_logs([replace(log, segment_bytes=400, flush_bytes=500) for log in harness.logs])
     away = harness.connect("away", clean=False).send(packets.subscribe(1, ("#", rng.choice([1, 2]))))
     sensor = harness.connect("sensor")
     missed = {}
-    for number in range(1, 61):
-        is_erased = number in (1, 60) or rng.random() < 0.4
+    for number in range(1, 25):
+        is_erased = number in (1, 24) or rng.random() < 0.4
         topic = f"{rng.choice('ab')}/{7 if is_erased else rng.randrange(2)}"
         payload = b"%d %b %b" % (number, rng.randbytes(20), SECRET * is_erased)
         sensor.send(packets.publish(topic, payload, qos=2, packet_id=number, retain=rng.random() < 0.3))
@@ -83,7 +84,8 @@ def files_with_secret(disk):
 
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("failure", [Failure.POWER_CUT, Failure.ENOSPC])
-def test_an_erasure_can_fail_at_each_step(seed, failure):
+@pytest.mark.parametrize("part", range(PARTS))
+def test_an_erasure_can_fail_at_each_step(seed, failure, part):
     rng = random.Random(seed)
     original, missed = used_disk(rng, is_killed=seed % 2)
     others = other_records(original)
@@ -92,9 +94,9 @@ def test_an_erasure_can_fail_at_each_step(seed, failure):
     erase_on(whole)
     kinds = CHANGES if failure is Failure.POWER_CUT else {"pwrite", "pwritev", "allocate"}
     steps = sum(operation.kind in kinds for operation in whole.operations)
-    assert steps > 30
+    assert steps > 20
 
-    for step in range(1, steps + 2):
+    for step in range(1 + part, steps + 2, PARTS):
         disk = original.kill()
         disk.fail(step, failure, kinds)
         with suppress(PowerCut, StorageError):

@@ -145,8 +145,11 @@ def erasing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
     try:
         with _renewing(layout, filesystem) as storage:
             yield storage
+        old_files = set(list_journal(filesystem, layout.journal))
         with _renewing(layout, filesystem):
-            pass
+            if old_files.issuperset(list_journal(filesystem, layout.journal)):
+                # The disk is full, and the first write would recycle an old file.
+                raise StorageError("the erasure is incomplete: can't create a journal file", _AGAIN)
         # Neither recovery nor a killed erasure has made its deletions durable.
         for directory in {path.parent for path in layout.files(filesystem)}:
             filesystem.sync_dir(directory)
