@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _IN_A_CLUSTER = (
     "a cluster can't erase topics, because one NATS message holds many of them; stop all nodes, move the data to a "
-    "directory with `highway migrate`, erase there, delete the streams, and migrate back (see docs/operations.md)"
+    "directory with `highway migrate`, erase there, delete the streams, and migrate back (see docs/erasure.md)"
 )
 
 
