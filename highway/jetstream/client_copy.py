@@ -29,8 +29,7 @@ from .streams import STATE, Streams
 
 _STREAM = "HW_sessions"
 _SUBJECT = "hw.sessions."
-# How many keys incremental checkpoints may add, beyond the size of the last full checkpoint. With more, the node writes
-# a new full checkpoint.
+# The node writes a new full checkpoint once its incremental ones together exceed the last full one by this many keys.
 _SMALL_KEYS = 20_000
 _FOREVER = 1 << 63
 

@@ -98,7 +98,7 @@ class Streams(dict[str, EntryStream]):
             try:
                 await stream.maintain()
             except UnavailableError:
-                # Ignore the error if the stream is out of space, because such a stream keeps changing its leader.
+                # A stream that is out of space (`fault`) keeps changing its leader, so it is often unavailable.
                 if stream.fault is None:
                     raise
 

@@ -44,8 +44,8 @@ class SharedAwaitedMessages(AwaitedMessages):
     def follow(self, key: bytes, value: bytes | None) -> None:
         """Merge a state change from another node into this node's memory.
 
-        The key holds either a message saved from retention, or a range of deleted offsets in which sessions lost
-        nothing (a harmless gap). If the other node has overwritten data from this node, store the merged value.
+        The key holds a saved message or a harmless gap. A gap is harmless if no session needed its deleted messages.
+        If the other node has overwritten data from this node, store the merged value.
         """
         if key.startswith(MESSAGE_COPY):
             self._core.store(self._copies.merge(key, value))
@@ -86,7 +86,7 @@ class SharedAwaitedMessages(AwaitedMessages):
         self._core.store(self._router.harmless_gaps.exclude_each(feed, losers))
 
     async def _announced(self, deletion: tuple[str, int]) -> None:
-        """Store that a deletion costs subscribers no messages, apart from the losses that the nodes have reported.
+        """Mark a deletion as harmless for every topic filter for which no node has reported a loss.
 
         The engine calls this at one node, after all nodes have reported. `deletion` is the log name and the end offset.
         """

@@ -185,8 +185,8 @@ class ClusterPeers(Peers):
 
     async def _wait_for_sessions(self) -> None:
         """Wait until the session handovers in progress, to or from this node, have finished."""
-        # Wait for the requests that are already sent, but not for their retries. The other node may be in this method
-        # too, and hold the session back until it returns. The two nodes would then wait for each other.
+        # Wait only for the requests that are already sent. Waiting for their retries could deadlock: the other node may
+        # be waiting here too, and refuse to hand the session over meanwhile.
         cluster = self._cluster
         requests = set(self._handover.requests)
         released = set(cluster.released_clients())

@@ -57,8 +57,8 @@ class SharedRetained(Retained):
         """Apply a stored change to a retained message (key `r/`) or a delayed retained message (key `d/`)."""
         if key.startswith(RETAINED_MESSAGE):
             if not self._stale:
-                # Update the topic later. By then, normal delivery has usually applied the same change. Delivery is the
-                # better source, because it also knows the message's offset.
+                # Delivering the message usually calls `set`, which also learns the message's offset. Let that happen
+                # first. `_refresh` then updates only the topics that are still stale.
                 self._core.scheduler.call_soon(self._refresh)
             self._stale.add(key[2:])
         elif value is not None:
