@@ -25,7 +25,7 @@ def preview_of(file: CheckedFile, plan: Plan, spool: Spool) -> Row:
     """Return the preview as the object of --json."""
     layouts = file.layouts.values()
     first_rows = spool.first_rows(_FIRST_ROWS)
-    notes = chain(*map(_notes_on_fields, layouts), _notes_on_rows(file), _notes_on_stored(file, plan))
+    notes = chain(*map(_notes_on_fields, layouts), _notes_on_rows(file, plan), _notes_on_stored(file, plan))
     return {
         "format": file.table.summary,
         "topics": [sensor.topic for sensor in file.sensors.values()],
@@ -110,7 +110,11 @@ def _notes_on_fields(layout: Layout) -> Iterator[str]:
             yield f"{what}; it is stored, but charts leave it out"
 
 
-def _notes_on_rows(file: CheckedFile) -> Iterator[str]:
+def _notes_on_rows(file: CheckedFile, plan: Plan) -> Iterator[str]:
+    if plan.simultaneous:
+        what = f"{counted(plan.simultaneous, 'row')} share a time but differ in their values"
+        hint = "check --time-column, or tell several sensors apart with a column 'topic'"
+        yield f"{what}, first in line {plan.first_simultaneous_line}; {hint}"
     if file.without_values:
         yield f"left out: {counted(file.without_values, 'row')} with a time but no value"
     if file.outside_period:
@@ -127,4 +131,4 @@ def _notes_on_stored(file: CheckedFile, plan: Plan) -> Iterator[str]:
         yield f"other values are stored for the time of {counted(plan.conflicting, 'row')}, and count as well{hint}"
     if plan.left_over:
         what = f"the replaced imports keep {counted(plan.left_over, 'reading')} outside the period"
-        yield f"{what}; to replace these too, widen it with --from and --until"
+        yield f"{what}; if these are wrong too, remove them by widening it with --from and --until"

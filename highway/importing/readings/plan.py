@@ -49,6 +49,8 @@ class Plan:
         self._spared: Counter[tuple[int, bytes]] = Counter()
         self.new = 0
         self.conflicting = 0  # new readings with the time of a stored one
+        self.simultaneous = 0  # rows of the file that have the same topic and time, but different values
+        self.first_simultaneous_line = 0
         self.bytes_by_log: Counter[str] = Counter()
 
     @property
@@ -129,6 +131,9 @@ class Plan:
             new = _unmatched(moment, self._file.sensors[moment.sensor].layout.target.description)
             matched = len(moment.in_file) - len(new)
             self.conflicting += min(len(new), len(moment.stored) - matched)
+            if moment.in_file[1:] != moment.in_file[:-1]:  # not all are equal
+                self.simultaneous += len(moment.in_file)
+                self.first_simultaneous_line = self.first_simultaneous_line or moment.lines[0]
             for index in new:
                 yield _Row(moment.sensor, moment.lines[index], moment.time_ms, moment.in_file[index])
             unreported += len(moment.in_file)

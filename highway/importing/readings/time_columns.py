@@ -7,7 +7,7 @@ from datetime import tzinfo
 from highway.descriptions import Description
 
 from .table import Cells, UnusableFileError, quoted
-from .timestamps import has_date, is_calendar_date, is_clock, is_day, zone_written
+from .timestamps import has_date, is_calendar_date, is_clock, is_day, is_midnight, zone_written
 
 # A usual name, perhaps with a remark, as in `Date Time, GMT+01:00` and `time [s]`.
 _TIME_NAME = re.compile(
@@ -16,6 +16,7 @@ _TIME_NAME = re.compile(
     re.IGNORECASE,
 )
 _ZONE_IN_NAME = re.compile(r"(?<![a-z])(UTC|GMT)(?![a-z])( ?[+-][01]?\d(:?[0-5]\d)?)?", re.IGNORECASE)
+_START_OF_CLOCK = re.compile(r"\d\d?[:h]\d\d ?([-\u2013]|$)")  # as in `12h00` and `12:00 - 12:15`
 _LISTED_COLUMNS = 20
 
 
@@ -33,8 +34,8 @@ def time_names_of(description: Description) -> list[str]:
 
 
 def column_named(name: str, columns: Iterable[str]) -> str | None:
-    """Return the column with a name; failing that, one whose name differs only in case."""
-    alike = [column for column in columns if column.casefold() == name.casefold()]
+    """Return the column with a name; failing that, one whose name differs only in case and spacing."""
+    alike = [column for column in columns if column.casefold().split() == name.casefold().split()]
     return name if name in alike else next(iter(alike), None)
 
 
@@ -57,8 +58,17 @@ def find_time_columns(first_row: Cells, chosen: Sequence[str], preferred: Sequen
     if is_day(texts[main]):
         # A column such as `Time` belongs to the date even if it can't be read, or all readings would be at midnight.
         undated = {column: text for column, text in others.items() if not has_date(text)}
-        clocks = [column for column, text in undated.items() if is_clock(text) or is_time_name(column)]
+        clocks = [
+            column
+            for column, text in undated.items()
+            if is_clock(text) or _START_OF_CLOCK.match(text) or is_time_name(column)
+        ]
         return [main, *_only_one(clocks)]
+    if is_midnight(texts[main]):
+        # It may be a mere date, whose time of day is in another column.
+        clocks = [column for column, text in others.items() if is_time_name(column) and is_clock(text)]
+        if clocks:
+            raise _unclear_column([main, *clocks])
     return [main]
 
 
@@ -91,9 +101,13 @@ def _only_one(columns: list[str]) -> list[str]:
     """Return at most one of some columns: the only one, or the only one with a usual name."""
     best = [column for column in columns if is_time_name(column)] or columns
     if len(best) > 1:
-        what = f"the time may be in column {' or '.join(map(quoted, best[:_LISTED_COLUMNS]))}"
-        raise UnusableFileError(what, "choose with --time-column; repeat it for a date and a time in two columns")
+        raise _unclear_column(best)
     return best
+
+
+def _unclear_column(columns: list[str]) -> UnusableFileError:
+    what = f"the time may be in column {' or '.join(map(quoted, columns[:_LISTED_COLUMNS]))}"
+    return UnusableFileError(what, "choose with --time-column; repeat it for a date and a time in two columns")
 
 
 def zone_in_names(columns: Sequence[str]) -> tzinfo | None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from functools import lru_cache
+from itertools import pairwise
 
 from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms, zone_named
 
@@ -23,7 +24,10 @@ _CLOCK = re.compile(
 )
 _WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
 _DAY = r"(?:\d{1,4}|[a-z]{3,9})(?:[-./] ?| )(?:\d\d?|[a-z]{3,9})(?:[-./,] ?| )(?:\d{4}|\d\d?)"
-_DATE_AND_CLOCK = re.compile(rf"{_WEEKDAY}(?P<day>{_DAY})(?:(?:,?\s+|[T_])(?P<clock>{_CLOCK.pattern}))?", re.IGNORECASE)
+_MIDNIGHT = r"(?:[ T](?:00?:00(?::00)?|12:00(?::00)? AM))"  # which spreadsheets and databases add to a date
+_DATE_AND_CLOCK = re.compile(
+    rf"{_WEEKDAY}(?P<day>{_DAY})(?:{_MIDNIGHT}?(?:,?\s+|[T_])(?P<clock>{_CLOCK.pattern}))?", re.IGNORECASE
+)
 _COMPACT = re.compile(r"((?:19|20)\d\d[01]\d[0-3]\d)(?:[T _]?(\d\d:?\d\d(?::?\d\d)?(?:Z|[+-][\d:]+)?))?")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ](?!24)\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?")
 _SERIAL_DAY = re.compile(r"[34]\d{4}([.,]\d+)?")  # counted from 1900 or from 1904, which the file doesn't say
@@ -33,6 +37,7 @@ _PARTS = re.compile(r"[^-./, ]+")
 _CERTAIN = ("%Y %m %d", "%Y %b %d", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y", "%d %b %y", "%b %d %y")
 _DAY_FIRST = "day first"
 _ORDERS = {_DAY_FIRST: ("%d %m %Y", "%d %m %y"), "month first": ("%m %d %Y", "%m %d %y"), "year first": ("%y %m %d",)}
+_LOGGING_INTERVAL = timedelta(hours=6)  # rows that are so close weren't written by hand once a month
 _CACHED = 4096
 
 
@@ -64,6 +69,11 @@ def is_day(text: str) -> bool:
     if found := _DATE_AND_CLOCK.fullmatch(text):
         return found["clock"] is None
     return is_calendar_date(text) and len(text) == len("YYYYMMDD")
+
+
+def is_midnight(text: str) -> bool:
+    """Return whether a text looks like a date with the time 00:00 and no zone."""
+    return re.fullmatch(_DAY + _MIDNIGHT, text, re.IGNORECASE) is not None
 
 
 def is_clock(text: str) -> bool:
@@ -125,24 +135,54 @@ class Timestamps:
         return day
 
     def _find_order(self, first_text: str, first_day: str) -> str:
-        """Read ahead until the dates leave one order. Raises ValueError if the first date fits none."""
-        if "." in first_day:  # no country writes the month first with dots
-            return _DAY_FIRST
-        orders = [order for order, patterns in _ORDERS.items() if _day_in(first_day, patterns)]
+        """Return the only order that the dates allow. Raises ValueError if the first date fits none."""
+        timestamps = filter(None, map(_DATE_AND_CLOCK.fullmatch, self._all_texts()))
+        possible = _orders_with_dots(timestamps) if "." in first_day else self._fitting_orders(first_day, timestamps)
+        orders = [order for order in possible if _day_in(first_day, _ORDERS[order])]
         if not orders:
             raise ValueError(first_text)
-        for found in filter(None, map(_DATE_AND_CLOCK.fullmatch, self._all_texts())):
+        if len(orders) == 1:
+            return orders[0]
+        flags = " or ".join(f"--time-format '{_format_of(first_text, order)}'" for order in orders)
+        what = f"the date {quoted(first_text)} is ambiguous: it may have the {' or the '.join(orders)}"
+        raise UnusableFileError(what, f"add {flags}")
+
+    def _fitting_orders(self, first_day: str, timestamps: Iterable[re.Match[str]]) -> list[str]:
+        """Read ahead until the dates leave one order."""
+        orders = [order for order, patterns in _ORDERS.items() if _day_in(first_day, patterns)]
+        for found in timestamps:
             # A date that fits no order is reported when its row is read.
             orders = [order for order in orders if self._fits(found["day"], order)] or orders
-            if len(orders) == 1:
-                return orders[0]
-        flags = " or ".join(f"--time-format '{_format_of(first_text, order)}'" for order in orders)
-        what = f"the date {quoted(first_text)} is ambiguous: every date fits with the {' and with the '.join(orders)}"
-        raise UnusableFileError(what, f"add {flags}")
+            if len(orders) <= 1:
+                break
+        return orders
 
     def _fits(self, text: str, order: str) -> bool:
         day = _day_in(text, _ORDERS[order])
         return day is not None and day <= self._last_day
+
+
+def _orders_with_dots(timestamps: Iterable[re.Match[str]]) -> list[str]:
+    """Return day first, and any other order in which the rows continue across the first change of the date.
+
+    People write the day first with dots. Logger software may not: `21.04.08 23:45` is followed by `21.04.09 00:00`.
+    """
+    for before, after in pairwise(timestamps):
+        if before["day"] != after["day"]:
+            close = [order for order in _ORDERS if _are_close(before, after, order)]
+            return [_DAY_FIRST] if _DAY_FIRST in close else [_DAY_FIRST, *close]
+    return [_DAY_FIRST]
+
+
+def _are_close(before: re.Match[str], after: re.Match[str], order: str) -> bool:
+    day, next_day = (_day_in(found["day"], _ORDERS[order]) for found in (before, after))
+    if day is None or next_day is None:
+        return False
+    try:
+        clock, next_clock = (_read_clock(found["clock"] or "0:00")[0] for found in (before, after))
+    except ValueError:  # reported when its row is read
+        return False
+    return abs(next_day - day + next_clock - clock) <= _LOGGING_INTERVAL
 
 
 def _in_format(text: str, form: str) -> datetime:

@@ -119,6 +119,11 @@ def test_imports_are_no_messages_and_no_last_values(room, broker):
     assert room.readings() == [(1, 35), (5, 20), (6, 50), (7, 21)]
 
 
+def test_the_preview_points_out_different_rows_with_the_same_time(room):
+    room.write((1, 20), (1, 20), (2, 21), (2, 55))
+    assert "2 rows share a time but differ in their values, first in line 4" in room.run().out.decode()
+
+
 def test_stored_rows_are_skipped_but_identical_rows_all_count(room):
     room.publish(1, 20)
     room.write((1, 20), (2, 21.5), (2, 21.5))

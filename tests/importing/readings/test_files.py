@@ -70,6 +70,11 @@ def test_usual_encodings_are_detected(read, encoding):
     [
         ("time,v\n01/02/2024,1\n02/02/2024,1", 2, "--time-format '%d/%m/%Y' or --time-format '%m/%d/%Y'"),
         ("time,v\n24/03/13,1", 2, "year first"),
+        ("time,v\n21.04.08 23:45,1\n21.04.09 00:00,1", 2, "--time-format '%y.%m.%d %H:%M'"),
+        ("time,v\n04.09.2021 00:00,1\n04.08.2021 23:00,1", 2, "--time-format '%m.%d.%Y %H:%M'"),
+        ("Date,Time,v\n3/13/2024 0:00,12:00:00,1", 2, "column 'Date' or 'Time'"),
+        ("Date;Heure;v\n13/03/2024;12h00;1", 2, "--time-format"),
+        ("Date,Interval,v\n2024-03-13,00:15 - 00:30,1", 2, "can't be read as a date"),
         ("time,v\n13/02/2024,1\n\n02/14/2024,1", 4, "with the day first, like the others"),
         ("time,v\n2024-02-30,1", 2, "can't be read as a date"),
         ("time,v\n12:00,1", 2, "can't be read as a date"),
@@ -111,6 +116,21 @@ def test_the_formats_that_an_ambiguous_date_suggests_work(read):
         read(text)
     forms = re.findall("'(.*?)'", refusal.value.hint)
     assert [read(text, time_format=form)[0][0] for form in forms] == ["2024-02-01 13:00", "2024-01-02 13:00"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("01.01.24", "01.02.24"), ("01.01.24 18:00", "01.02.24 8:00"), ("31.01.24 23:45", "01.02.24")]
+)
+def test_dates_with_dots_usually_begin_with_the_day(read, first, second):
+    assert read(f"time,v\n{first},1\n{second},2")[1][0].startswith("2024-02-01")
+
+
+def test_a_time_of_day_replaces_the_midnight_that_a_spreadsheet_adds_to_a_date(read):
+    assert read("Date,Time,°C\n2024-03-12 00:00:00,13:00,21.5", time_columns=("Date", "Time")) == SAMPLE[:1]
+
+
+def test_a_column_can_be_named_as_the_file_spells_it(read):
+    assert read("time,Temp  1\n2024-03-12 13:00,21.5", fields=(("°C", "Temp  1"),)) == SAMPLE[:1]
 
 
 @pytest.mark.parametrize(("later", "mark", "number"), [("0,5", None, 1234), ("0.5", None, 1.234), ("5", ",", 1234)])
