@@ -48,7 +48,7 @@ class Plan:
         self._superseded: Counter[tuple[int, bytes]] = Counter()
         self._spared: Counter[tuple[int, bytes]] = Counter()
         self.new = 0
-        self.conflicting = 0  # new readings with the time of a stored one
+        self.conflicting = 0  # new readings with the time and a field of a stored one
         self.simultaneous = 0  # rows of the file that have the same topic and time, but different values
         self.first_simultaneous_line = 0
         self.bytes_by_log: Counter[str] = Counter()
@@ -128,9 +128,8 @@ class Plan:
     def _new_rows(self, advance: Advance) -> Iterator[_Row]:
         unreported = 0
         for moment in self._spool.moments():
-            new = _unmatched(moment, self._file.sensors[moment.sensor].layout.target.description)
-            matched = len(moment.in_file) - len(new)
-            self.conflicting += min(len(new), len(moment.stored) - matched)
+            new, other_values = _unmatched(moment, self._file.sensors[moment.sensor].layout.target.description)
+            self.conflicting += min(len(new), other_values)
             if moment.in_file[1:] != moment.in_file[:-1]:  # not all are equal
                 self.simultaneous += len(moment.in_file)
                 self.first_simultaneous_line = self.first_simultaneous_line or moment.lines[0]
@@ -143,12 +142,15 @@ class Plan:
         advance(unreported)
 
 
-def _unmatched(moment: Moment, description: Description) -> Sequence[int]:
-    """Return the indexes of the rows that aren't stored. A message may have more fields, such as its timestamp."""
+def _unmatched(moment: Moment, description: Description) -> tuple[Sequence[int], int]:
+    """Return the indexes of the rows that aren't stored, and the number of stored readings with other values.
+
+    Only the fields of the rows are compared. A message may have more, such as its timestamp.
+    """
     if not moment.stored:
-        return range(len(moment.in_file))
+        return range(len(moment.in_file)), 0
     if moment.stored == moment.in_file:
-        return ()
+        return (), 0
     keys = {key for content in moment.in_file for key in _keys_of(content)}
     readers = [_reader_of(key, description) for key in keys]
 
@@ -161,7 +163,8 @@ def _unmatched(moment: Moment, description: Description) -> Sequence[int]:
         stored[values] -= 1
         if stored[values] < 0:
             new.append(index)
-    return new
+    del stored[(None,) * len(readers)]  # readings that have only other fields
+    return new, sum(count for count in stored.values() if count > 0)
 
 
 def _keys_of(content: Any) -> Iterable[str]:

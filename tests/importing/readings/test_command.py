@@ -124,6 +124,13 @@ def test_the_preview_points_out_different_rows_with_the_same_time(room):
     assert "2 rows share a time but differ in their values, first in line 4" in room.run().out.decode()
 
 
+def test_a_file_with_another_field_gets_no_advice_to_replace_the_first(room):
+    room.write((1, 20))
+    room.apply()
+    room.file.write_text("time,humidity\n2025-01-01 1:00,55\n")
+    assert not [note for note in room.apply()["notes"] if "--replace" in note]
+
+
 def test_stored_rows_are_skipped_but_identical_rows_all_count(room):
     room.publish(1, 20)
     room.write((1, 20), (2, 21.5), (2, 21.5))
