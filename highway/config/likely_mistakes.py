@@ -39,7 +39,7 @@ def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, 
             mistakes = map(_item_mistake, name) if isinstance(name, list) else [_name_mistake(key, name or "")]
             yield ("auth", "acl", number, key), next(filter(None, mistakes), "")
     for number, entry in enumerate(model.topics):
-        yield from _entry_mistakes(("topics", number), entry)
+        yield from _entry_mistakes(document, ("topics", number), entry)
     yield from _missed_alarms(model)
     yield from _other_spellings(model)
 
@@ -81,10 +81,11 @@ def _wrong_characters(node: Node, path: KeyPath = ()) -> Iterator[tuple[KeyPath,
             yield from _wrong_characters(child, (*path, key))
 
 
-def _entry_mistakes(path: KeyPath, entry: TopicSection) -> Iterator[tuple[KeyPath, str]]:
+def _entry_mistakes(document: Document, path: KeyPath, entry: TopicSection) -> Iterator[tuple[KeyPath, str]]:
     for name, field in (entry.fields or {}).items():
         if field.alarm is not None and isinstance(field.alarm.equals, str):
-            yield (*path, "fields", name, "alarm", "equals"), _equals_mistake(field.alarm.equals)
+            key = (*path, "fields", name, "alarm", "equals")
+            yield key, _equals_mistake(field.alarm.equals, is_quoted=not document.spelling_of(key))
         if isinstance(field.path, str) and SEPARATOR.search(field.path):
             remedy = "write alternatives as [temperature, t], and a nested field as gps.lat"
             yield (*path, "fields", name, "path"), f"{field.path!r} is one path; {remedy}"
@@ -92,11 +93,11 @@ def _entry_mistakes(path: KeyPath, entry: TopicSection) -> Iterator[tuple[KeyPat
         yield (*path, "time_format"), f"{letters[0]!r} has no '%', and matches only itself; write a time as %H:%M:%S"
 
 
-def _equals_mistake(text: str) -> str:
+def _equals_mistake(text: str, *, is_quoted: bool) -> str:
     if _CONDITION.search(text):
         remedy = "`equals` has no patterns or operators: name the value that raises the alarm"
-    elif _ALTERNATIVES.search(text):
-        remedy = "for several values, give each its own field with the same `path`"
+    elif _ALTERNATIVES.search(text) and not is_quoted:
+        remedy = "for several values, give each its own field with the same `path`; if it is one text, put it in quotes"
     elif text != text.strip():
         remedy = "remove the space at its start or end"
     else:

@@ -69,7 +69,8 @@ def explain_unknown_key(document: Document, path: KeyPath) -> str:
     if _NEGATION.match(key) and "equals" in known:
         return "unknown key; a rule can't be negated: name the value that raises the alarm, with `equals`"
     meant = nearest(key, known, likeness=_ONE_LETTER_OFF)
-    is_misspelt = meant is not None and document.node_at((*path[:-1], meant)) is None
+    # `alarm` is a key of its own, and no abbreviation of `alarm_time`.
+    is_misspelt = meant and not meant.startswith(f"{key}_") and document.node_at((*path[:-1], meant)) is None
     if not is_misspelt and (advice := _key_as_name(path[:-1]) or _other_place(document, path)):
         return f"unknown key here; {advice}"
     # A key of a distant section may be a coincidence, so it comes last.
@@ -120,7 +121,8 @@ def _misplaced_name(document: Document, path: KeyPath) -> str:
     for key in level.section.subsections():
         inner = level.below(key)
         if inner.has_names and node.value.keys() <= set(inner.below(_NAME).known):
-            return f"if it is one of the `{key}`, indent it below that key"
+            parent = "that key" if document.node_at((*path[:-1], key)) else f"a new line `{key}:`"
+            return f"if it is one of the `{key}`, indent it below {parent}"
     return ""
 
 
@@ -129,6 +131,15 @@ def _key_as_name(path: KeyPath) -> str:
     if _level_at(path[:-1]).has_names and path[-1] in _level_at(path).known:
         *_, names, key = path
         return f"`{key}` is read as the name of one of the `{names}`; indent it below a name: {names}.{_NAME}.{key}"
+    return ""
+
+
+def _missing_parent(level: _Level, item: object) -> str:
+    """Recognise the item of a list by its keys, such as an access rule directly in `auth`."""
+    if isinstance(item, dict) and not item.keys() <= set(level.known):
+        for key in level.section.subsections():
+            if item.keys() <= set(level.below(key).known):
+                return f"the line `{key}:` is missing above these items"
     return ""
 
 
@@ -146,7 +157,7 @@ def section_advice(path: KeyPath, given: object) -> str:
     if isinstance(given, str) and (found := _KEY_AND_VALUE.match(given)) and found[1] in level.known:
         return f"write {{{found[1]}: ...}}"
     if isinstance(given, list) and any(isinstance(item, dict) for item in given):
-        return "write all its keys together, without '-' or [...]"
+        return _missing_parent(level, given[0]) or "write all its keys together, without '-' or [...]"
     required = [field.alias or name for name, field in level.section.model_fields.items() if field.is_required()]
     shown = (required or level.known)[:_SHOWN_KEYS]
     return f"write {{KEY: VALUE}}, with keys such as {', '.join(shown)}" if shown else ""

@@ -205,7 +205,10 @@ def _load_section(path: Path) -> Node:
     if not isinstance(root.value, dict) and not root.problems:
         fault = "keys such as `listeners:` are expected here, not a list or a single value"
         if isinstance(root.value, list) and any("topic" in entry for entry in root.plain() if isinstance(entry, dict)):
-            fault += "; the file to check is the one that names this list: `topics: FILE`"
+            if path.parent.name == "conf.d":
+                fault += "; above topic entries, add the line `topics:`"
+            else:
+                fault += "; the file to check is the one that names this list: `topics: FILE`"
         elif (
             isinstance(root.value, str)
             and (key := root.value.partition(":")[0]) in ConfigFile.model_fields

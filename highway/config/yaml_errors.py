@@ -39,6 +39,10 @@ _WRONG_LINES = {
 }
 _OPEN_QUOTE = re.compile(r"""^[^#"'\n]*[:,\[-] *(["'])(?:(?!\1).)*\n""", re.MULTILINE)
 
+_TOO_DEEP = (
+    "the key above has a value, so nothing can be indented below it: check the indentation of both lines, "
+    "or add a missing parent line, such as `fields:` or `alarm:`"
+)
 _BACKSLASH = "a backslash begins an escape inside double quotes; use single quotes"
 
 # Part of PyYAML's or libyaml's message -> explanation.
@@ -126,7 +130,8 @@ def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, s
     if text.startswith(",", at) and before.rstrip().endswith(","):
         return at, "there are two commas; remove one"
     if "mapping values" in problem:
-        return _wrong_line(text, _line_above(text, at)) or (at, explanation)
+        is_first_key = ":" not in before
+        return _wrong_line(text, _line_above(text, at)) or (at, _TOO_DEEP if is_first_key else explanation)
     if "block" in context and text.startswith(("}", "]", ","), at):
         return at, f"this {text[at]!r} is outside of any {{...}} or [...]; remove it"
     if context.endswith(("flow mapping", "flow sequence")) and text.find("\n", began, at) >= 0:

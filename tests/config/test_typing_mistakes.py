@@ -68,6 +68,7 @@ def test_a_valid_but_unlikely_value_gets_one_warning(right, typed, words, tmp_pa
     [
         ("open", "door open"),
         ("open", "n/a"),
+        ("open", '"Error, sensor open"'),
         ("unit: C", "unit: '\"'"),
         ("unit: C", "path: Inputs/Pressure"),
         ("cold/+", "/esp/living room/+"),
@@ -87,6 +88,11 @@ def test_an_ordinary_value_gets_no_warning(right, typed, tmp_path):
         ("  alarm:\n          equals", "alarm:\n          equals", 14, "`alarm` is read as the name of one of the"),
         ("unit: C", "silent_after: 1h", 6, "`silent_after` belongs beside `fields`"),
         ("  door:", "door:", 11, "if it is one of the `fields`, indent it below"),
+        ("    fields:\n", "", 4, "add a missing parent line"),
+        ("        alarm:\n", "", 7, "add a missing parent line"),
+        ("sinks:", "  - {topic: a, temp: {unit: C}}\nsinks:", 15, "below a new line `fields:`"),
+        ("sinks:", "auth: [{allow: publish, topic: a}]\nsinks:", 15, "the line `acl:` is missing"),
+        ("time_field: ts", "alarm: {above: 7}", 3, "it belongs in fields.NAME"),
         ("below: 3", "below: 3,5", 10, "below: a number can't have a comma"),
         ("above: 7", "above: 7,5", 8, "a number can't have a comma"),
         ("below: 3", "equals: open, ajar", 10, "the comma ends the value of `equals`"),
@@ -115,6 +121,14 @@ def test_an_invalid_file_gets_one_error_that_names_the_cause(right, typed, line,
     (problem,) = raised.value.problems
     assert f"c.yaml:{line}:" in problem
     assert words in problem
+
+
+def test_topic_entries_in_a_drop_in_file_need_their_parent_line(tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d" / "doors.yaml").write_text("- topic: door/+\n")
+    with pytest.raises(ConfigError) as raised:
+        load(tmp_path)
+    assert "add the line `topics:`" in raised.value.problems[0]
 
 
 @pytest.mark.parametrize("ending", ["  \n", "\t\r\n", "\n\n\n"])
