@@ -14,7 +14,6 @@ from highway.cli.admin_socket import WHERE, listed, missing_log_hint
 from highway.cli.cluster_copy import cluster_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
-from highway.cli.output import remark
 from highway.cli.terminal import say
 from highway.mqtt.topics import matches
 from highway.readings.selection import Selection
@@ -66,8 +65,6 @@ def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tupl
     # A history has the same topics as its log, but no messages.
     logs = {log: stored for log, stored in view.logs.items() if log == name or not is_history_log(log)}
     if not is_topic(name, logs, topic_filter):
-        if topic_filter is not None and not _has_topic(logs[name], topic_filter, lambda _: None):
-            remark(f"highway: no readable message of the log {name!r} matches --topic {topic_filter!r}")
         return name, topic_filter
     lost: dict[str, list[Lost]] = {log: [] for log in logs}
     holding = [log for log, stored in logs.items() if _has_topic(stored, name, lost[log].append)]

@@ -30,6 +30,7 @@ from highway.cli.output import json_option, print_object, progress, remark, want
 from highway.cli.positions import POSITION, parse_position
 from highway.cli.query_logs import DirectoryLog, offsets_between
 from highway.cli.terminal import say, shown_data
+from highway.cli.unknown_topics import explain_empty_result
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
 from highway.errors import HighwayError
@@ -245,6 +246,8 @@ def export_records(
     except BrokenPipeError:  # the reader, such as `head`, has ended
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return Exit.SUCCESS
+    if topic is not None and not state.records and limit != 0:
+        explain_empty_result(view.layout.directory, topic, start, until)
     return _print_result(log, view.layout.directory, target, state, time.monotonic() - started, decoder)
 
 
@@ -270,6 +273,7 @@ def _print_result(
     log: str, data_dir: Path, target: Path | None, done: Progress, seconds: float, decoder: Decoder
 ) -> int:
     """Print what was exported and what couldn't be read; return the exit code."""
+    has_no_field = 0 < done.records <= decoder.empty
     unconverted, faults = decoder.take_faults()
     log_start = 0
     if done.lost:
@@ -300,6 +304,9 @@ def _print_result(
         )
     if unconverted:
         remark(f"highway: {faults}")
+    if has_no_field:
+        names = " or ".join(repr(column.name) for column in decoder.columns)
+        remark(f"highway: no message has a value for {names}; `highway query 'describe readings'` lists the fields")
     for start, end, _ in trimmed:
         say(f"highway: offsets {start}..{end - 1} were deleted by retention during the export", err=True)
     for start, end, reason in damaged:

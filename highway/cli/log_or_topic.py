@@ -7,6 +7,7 @@ import click
 
 from highway.cli.admin_socket import check_topic_filter, entry_hint, listed
 from highway.cli.exits import CommandError, Exit
+from highway.cli.unknown_topics import TOPIC_ADVICE
 
 
 def _not_empty(_context: click.Context, _argument: click.Parameter, name: str) -> str:
@@ -36,6 +37,8 @@ def nothing_found(name: str, logs: Collection[str], *, has_history: bool = False
     text = f"there is no log {name!r}, and no stored message on such a topic; existing logs: {listed(logs)}"
     if hint := entry_hint(name, logs):
         text += f"{hint}, or a topic filter; `highway tail` follows a filter in all its logs"
+    elif "/" in name:
+        text += f"; {TOPIC_ADVICE}"
     if has_history:
         text += "; `highway query` reads the history of deleted messages"
     return CommandError(text, Exit.NOT_FOUND)

@@ -15,6 +15,7 @@ from highway.cli.positions import POSITION, parse_position
 from highway.cli.query_output import FILE_FORMATS, print_result, save_result
 from highway.cli.query_source import Request, SelectedReadings
 from highway.cli.terminal import say
+from highway.cli.unknown_topics import explain_empty_result
 from highway.config.units import parse_size
 from highway.extras import install_command
 from highway.readings.decoding import Column
@@ -115,6 +116,9 @@ def query(
             warnings = result.take_warnings()
     except table_columns.SqlError as error:
         raise CommandError(str(error), Exit.USAGE) from error
+    finally:  # a misspelt topic also causes errors about unknown columns
+        if topic is not None and readings.found_nothing:
+            explain_empty_result(data_dir, topic, start, until)
     for line in [*warnings, *readings.warnings(), *readings.faults.values()]:
         say(f"highway: {line}", err=True)
     return Exit.DAMAGED if readings.faults else Exit.SUCCESS

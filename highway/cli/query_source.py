@@ -332,6 +332,7 @@ class SelectedReadings:
         warn_of_missing_offsets([log.end for log in logs.values()], request.start, request.until)
 
         self.faults: Faults = {}
+        self.found_nothing = False  # the last search, by `sample` or `read`, has ended without a reading
         self._logs = {
             name: _Log(
                 log, stored.get(history_log_of(name)), entries.get(entry_of(name), UNDESCRIBED), request, self.faults
@@ -342,8 +343,12 @@ class SelectedReadings:
         self.has_period = Period.between(request.start, request.until) != Period()
 
     def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
-        for log in self._logs.values():
-            yield from log.read(prefers_messages=prefers_messages)
+        parts = chain.from_iterable(log.read(prefers_messages=prefers_messages) for log in self._logs.values())
+        first = next(parts, None)
+        self.found_nothing = first is None
+        if first is not None:
+            yield first
+            yield from parts
 
     def read_for_import(self) -> Iterator[Part | BlockPart]:
         """Yield the selected readings of the logs that have a history, and the imported ones of any period.
@@ -360,6 +365,7 @@ class SelectedReadings:
             for reading in log.sample(_share_of_sample(len(filled))):
                 has_readings = True
                 yield reading
+        self.found_nothing = not has_readings
         if not has_readings:  # a statement that names a field should find no rows, and not fail
             for log in self._logs.values():
                 yield from log.latest_sample(_share_of_sample(len(self._logs)))

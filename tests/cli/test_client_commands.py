@@ -94,7 +94,7 @@ def test_the_from_option_becomes_part_of_the_filter(start, topic_filter, expecte
     assert replay_filter(start, topic_filter) == expected
 
 
-@pytest.mark.parametrize("start", ["", "-0", "1.5", "@", "2y", "Earliest"])
+@pytest.mark.parametrize("start", ["", "-0", "1.5", "@", "2x", "Earliest"])
 def test_an_invalid_from_is_wrong_usage(start):
     with pytest.raises(click.BadParameter):
         POSITION(start)

@@ -59,6 +59,8 @@ def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
         ("export csv cold --until 2h --from 1h", "swap them"),
         ("export csv cold --from 2026-12-25 --until 2026-12-25", "--until is exclusive"),
         ("export csv cold --topic box", "matches --topic 'box'"),
+        ("log dump cold --topic clod/+ --from 1h", "matches no known topic"),
+        ("export csv cold --field tmep", "no message has a value for 'tmep'"),
     ],
 )
 def test_an_unlikely_command_succeeds_with_a_warning(typed, words, site, highway):
@@ -70,6 +72,24 @@ def test_an_unlikely_command_succeeds_with_a_warning(typed, words, site, highway
 @pytest.mark.parametrize("topic_filter", ["#", "cold/box/#", "+/box"])
 def test_a_mute_that_matches_gets_no_warning(topic_filter, site, highway):
     assert highway("alarms", "mute", topic_filter, "--for", "1h", "--data-dir", site[0]).err == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("selected", "code"), [("count(*)", 0), ("*", 0), ("avg(value)", 2)])
+def test_a_query_names_a_misspelt_topic(selected, code, site, highway):
+    query = ("query", f"select {selected} from readings", "--data-dir", site[0], "--topic")
+    result = highway(*query, "clod/+")
+    assert result.code == code
+    assert "no readable message matches --topic 'clod/+'" in result.err
+    assert highway(*query, "cold/+").err == ""
+    assert "cold/+" not in highway(*query, "cold/+", "--until", "1d").err
+
+
+@pytest.mark.parametrize("command", ["export csv", "log dump"])
+def test_an_empty_period_gets_no_warning_and_no_search_of_the_log(command, site, highway, monkeypatch):
+    monkeypatch.delattr("highway.cli.data_directory._has_topic")
+    result = highway(*command.split(), "cold", "--topic", "cold/+", "--from", "latest", "--data-dir", site[0])
+    assert (result.code, result.err) == (0, "")
 
 
 def test_a_refused_login_says_that_the_password_was_the_first_line(tmp_path):
